@@ -108,7 +108,8 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Returns the definition of the whole command line, including commands that [`Command`] lacks.
+/// Returns the clap definition of the whole command line, including the commands and flags that are
+/// not in the public enum [`Command`].
 pub fn definition() -> clap::Command {
     let inspect = ServiceInspectArgs::augment_args(clap::Command::new("inspect"));
     let command = Cli::command()

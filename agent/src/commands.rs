@@ -56,11 +56,12 @@ use crate::cli::{Command, DoctorScope, Invocation};
 
 pub use names::answer_shell;
 
-/// The agent's worker threads: one for the core task, and one for socket I/O.
+/// The agent's worker threads: one for the task that owns the cluster state, and one for socket
+/// I/O.
 const AGENT_THREADS: usize = 2;
 
 /// Runs a command line and returns the exit code: 0 for success, 1 for failure, 2 for invalid usage
-/// or configuration. `serve` runs the agent until its token is cancelled.
+/// or configuration. `serve` runs the agent until the given `CancellationToken` is cancelled.
 pub fn run<S>(arguments: impl IntoIterator<Item = OsString>, serve: S) -> ExitCode
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
@@ -84,7 +85,8 @@ where
     };
     let done = runtime(&invocation).and_then(|runtime| {
         let done = runtime.block_on(dispatch(invocation, serve));
-        // A read of standard input may still be blocking another thread.
+        // Do not wait for the runtime's threads, because one may still be blocked reading standard
+        // input.
         runtime.shutdown_background();
         done
     });

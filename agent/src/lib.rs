@@ -11,8 +11,9 @@ pub use weft_node as node;
 
 /// Runs the program selected by the executable's name (`argv[0]`).
 ///
-/// This is in the library because the binary is built more than once, and the static build would
-/// otherwise recompile the whole agent. The crate's unit tests do not need it.
+/// This function is in the library because the binary is built more than once. If it were in
+/// `main.rs`, the static build would recompile the whole agent. Unit tests do not need the
+/// function, so their build omits it.
 #[cfg(not(test))]
 pub fn program() -> std::process::ExitCode {
     if cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {

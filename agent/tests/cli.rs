@@ -195,7 +195,8 @@ fn the_unit_keeps_mounts_shared_and_the_data_path_alive() {
     for runtime in ["docker.service", "containerd.service", "crio.service", "nomad.service"] {
         assert!(before.split(' ').any(|found| found == runtime), "{runtime}");
     }
-    // Each of these gives the service a mount namespace of its own (systemd.exec(5)).
+    // The systemd unit must not use these settings, because each gives the agent its own mount
+    // namespace (systemd.exec(5)).
     for key in [
         "DynamicUser=",
         "InaccessiblePaths=",

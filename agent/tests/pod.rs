@@ -235,7 +235,7 @@ fn flags_override_cnitool_environment_variables() {
     let call = fixture.asked().remove(0);
     assert_eq!(call[..5], ["DEL", "web", "", "net1", "A=1;B=2"]);
     let parsed: Value = serde_json::from_str(&call[5]).unwrap();
-    // The plugin has no capability `ips`.
+    // The plugin does not declare the capability `ips`, so it receives only `mac`.
     assert_eq!(parsed["runtimeConfig"], json!({"mac": "02:00:00:00:00:01"}));
 
     let flags = ["--args", "C=3", "--ifname", "net2", "--cap", "mac=\"x\""];
@@ -336,7 +336,8 @@ fn gc_keeps_and_reports_attachments_it_cannot_detach() {
     assert!(text(&output.stderr).contains("`db`: ") && text(&output.stderr).contains("(code 11)"));
     let asked = fixture.asked();
     assert_eq!(asked.iter().filter(|call| call[0] == "DEL").count(), 1);
-    // The attachment is listed as valid, so that plugins keep their state for a retry.
+    // The attachment whose DEL failed is passed to GC as still in use, so that plugins keep their
+    // state for a retry.
     assert!(asked.last().unwrap()[5].contains(r#"{"containerID":"db","ifname":"eth0"}"#));
     assert_eq!(fixture.json("ls --json").0.as_array().unwrap().len(), 1);
 }

@@ -1,4 +1,5 @@
-//! The routes of the control API for exposed networks and for services with options.
+//! Control API requests that expose networks to a host's programs, and that create services with
+//! fixed addresses or published ports.
 
 use std::net::IpAddr;
 
@@ -32,7 +33,7 @@ pub struct ExposureResource {
 /// The body of `POST /services/configured`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// The fields that earlier releases also accept.
+    /// The basic service fields, which agents of earlier releases also accept.
     #[serde(flatten)]
     pub service: ServiceCreate,
     /// Fixed virtual IPs, at most one per address family.

@@ -1,4 +1,4 @@
-//! The client of the control socket, used by the command line and the lab.
+//! The client of the agent's control socket, used by the command line and by `weft lab`.
 //!
 //! Each operation has a typed method, and each call opens its own connection. Networks and
 //! endpoints are identified by full id, unique id prefix, or name.
@@ -88,7 +88,8 @@ impl Client {
         self.send(Method::POST, Target::new("/cluster/forget"), request).await
     }
 
-    /// Evicts nodes and replaces the key; returns them and the nodes that were locked out.
+    /// Evicts nodes and replaces the cluster key. Returns the evicted nodes, and the unreachable
+    /// nodes that are locked out because they did not receive the new key.
     pub async fn evict(&self, request: &ForgetRequest) -> Called<Vec<MemberResource>> {
         self.send(Method::POST, Target::new("/cluster/evict"), request).await
     }
@@ -98,12 +99,12 @@ impl Client {
         self.get(Target::new("/cluster/keys")).await
     }
 
-    /// Switches all nodes to a new cluster key. Returns once all of them have it.
+    /// Switches all nodes to a new cluster key. Returns once every node has the new key.
     pub async fn rotate_key(&self, request: &RotateRequest) -> Called<Vec<KeyResource>> {
         self.send(Method::POST, Target::new("/cluster/keys"), request).await
     }
 
-    /// Removes a key that is no longer used for sending.
+    /// Removes a cluster key that nodes no longer use to encrypt outgoing messages.
     pub async fn retire_key(&self, key: &str, query: &KeyQuery) -> Called<()> {
         let target = Target::new(format!("/cluster/keys/{}", segment(key)));
         self.delete(if query.force { target.query("force", "true") } else { target }).await
@@ -257,7 +258,7 @@ impl Client {
         self.delete(endpoint_target(network, endpoint, "")).await
     }
 
-    /// Joins an endpoint to a sandbox.
+    /// Joins an endpoint to a sandbox (a container's network namespace).
     pub async fn join_sandbox(
         &self,
         network: &str,
@@ -319,7 +320,7 @@ impl Client {
         self.delete(attachment_target(of)).await
     }
 
-    /// Deletes the attachments that the runtime does not list as valid.
+    /// Deletes the CNI attachments that the container runtime does not list as still in use.
     pub async fn collect_attachments(&self, request: &AttachmentGc) -> Called<AttachmentsGone> {
         self.send(Method::POST, Target::new("/attachments/gc"), request).await
     }
@@ -329,7 +330,7 @@ impl Client {
         self.get(of_network(Target::new("/attachments/status"), network)).await
     }
 
-    /// Lists the tables of a network.
+    /// Lists a network's replicated key-value tables.
     pub async fn tables(&self, network: &str) -> Called<Vec<TableResource>> {
         self.get(Target::new(format!("/networks/{}/tables", segment(network)))).await
     }
@@ -403,7 +404,7 @@ fn endpoint_target(network: &str, endpoint: &str, rest: &str) -> Target {
     Target::new(format!("/networks/{}/endpoints/{}{rest}", segment(network), segment(endpoint)))
 }
 
-/// Returns an attachment's request path and query.
+/// Returns the URL path and query string that identify an attachment in the control API.
 pub fn attachment_target(of: &AttachmentRef) -> Target {
     let AttachmentRef { network, configuration, key } = of;
     let (container, ifname) = (segment(&key.container_id), segment(&key.ifname));

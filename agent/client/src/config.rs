@@ -65,8 +65,8 @@ pub enum StartUp {
     Init,
     /// Join a cluster.
     Join {
-        /// Nodes to join through; one is enough. Empty if a Docker Engine in a Swarm reports the
-        /// nodes.
+        /// Addresses of cluster members to contact; one is enough. Empty if the addresses come from
+        /// the local Docker Engine's Swarm instead.
         seeds: Vec<Seed>,
         /// The file that holds the token.
         token_file: PathBuf,
@@ -78,13 +78,14 @@ pub enum StartUp {
 pub struct Docker {
     /// The plugin's socket, at a path that the engine searches.
     pub socket: PathBuf,
-    /// The scope of the engine's networks.
+    /// The scope, local or global, of the networks that the Docker Engine creates with the plugin.
     pub scope: Scope,
     /// The plugin's name in the engine, which users give as the driver name.
     pub name: String,
     /// The engine's API socket, used to read container names.
     pub engine: PathBuf,
-    /// How long an allocated pool or address is kept without a network or endpoint that uses it.
+    /// How long a pool or address that the Docker Engine allocated stays reserved while no network
+    /// or endpoint uses it.
     pub unused: Duration,
 }
 
@@ -99,7 +100,7 @@ pub struct Config {
     pub socket: PathBuf,
     /// The node's name.
     pub name: String,
-    /// The underlay address at which peers and their VTEPs reach this node.
+    /// The address at which peers reach this host, for both gossip and VXLAN tunnels.
     pub advertise: IpAddr,
     /// This host's own underlay address. Differs from [`Self::advertise`] behind NAT.
     pub local_address: IpAddr,
@@ -127,7 +128,7 @@ pub struct Config {
     pub docker: Option<Docker>,
     /// The default subnet pools and VNI range of a cluster created on this node.
     pub pools: Pools,
-    /// The reuse delay of a released address.
+    /// How long a released IP address waits before it is allocated again.
     pub rest: Duration,
     /// This host's DNS settings.
     pub names: Names,
@@ -138,7 +139,8 @@ pub struct Config {
 pub struct Names {
     /// The address at which the resolver serves container names to the host's processes.
     pub listen: Option<SocketAddr>,
-    /// Upstream DNS servers for all other names. If empty, the host's own servers are used.
+    /// Upstream DNS servers for names outside Weft's networks. If empty, the host's own servers are
+    /// used.
     pub servers: Vec<IpAddr>,
 }
 
@@ -190,7 +192,8 @@ impl Config {
         }
         let port = checked_port("port", layer.port, DEFAULT_PORT)?;
         let vxlan_port = checked_port("vxlan_port", layer.vxlan_port, 4789)?;
-        // The default avoids both other ports, so configurations that already use it stay valid.
+        // The default WireGuard port skips the gossip and VXLAN ports. A configuration that uses
+        // 51820 for one of those therefore stays valid.
         let free = (WIREGUARD_PORT..).find(|free| ![port, vxlan_port].contains(free));
         let default = free.unwrap_or(WIREGUARD_PORT);
         let wireguard_port = checked_port("wireguard_port", layer.wireguard_port, default)?;
@@ -265,7 +268,8 @@ fn start_up(layer: &Layer) -> Result<StartUp, ConfigError> {
         (true, false) => Err(ConfigError::InitAndJoin),
         (true, true) => Ok(StartUp::Init),
         (false, true) if layer.docker_socket.is_none() => Ok(StartUp::Wait),
-        // An engine in a Swarm reports the nodes, so only the token is needed.
+        // Without `join` addresses, the agent can get the addresses of other nodes from the Docker
+        // Engine's Swarm. A token file is then enough to join.
         (false, true) => Ok(match layer.token_file.clone() {
             Some(token_file) => StartUp::Join { seeds: Vec::new(), token_file },
             None => StartUp::Wait,

@@ -18,16 +18,18 @@ pub fn is_engine_local(name: &str) -> bool {
     id.len() == SHORT_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns the path of the socket on which the agent accepts calls from the Swarm's relay plugin.
-/// The file is not named after its directory, because Docker would then detect it as another
-/// plugin.
+/// Returns the socket on which the agent accepts the calls that Weft's Swarm plugin relays.
+///
+/// Docker treats any `NAME/NAME.sock` in its plugin directory as a plugin, so the socket's name
+/// must differ from its directory's name.
 pub fn relay_socket(plugin_socket: &Path) -> PathBuf {
     let mut directory = plugin_socket.with_extension("").into_os_string();
     directory.push("-swarm");
     Path::new(&directory).join("agent.sock")
 }
 
-/// Returns whether a Docker network id is a Swarm's. Ids of local networks have 64 hex digits.
+/// Returns whether a Docker network id belongs to a Swarm network. Only local (non-Swarm) networks
+/// have ids of 64 hex digits.
 pub fn is_swarm_network(network_id: &str) -> bool {
     !(network_id.len() == 64 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }

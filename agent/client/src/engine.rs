@@ -71,7 +71,8 @@ struct Message {
 #[derive(Debug, Clone)]
 pub struct Engine {
     socket: PathBuf,
-    /// The prefix of request paths, such as `/v1.41`. Empty before the negotiation.
+    /// The API version prefix of request paths, such as `/v1.41`. Empty until `connect` has read
+    /// the version from the engine.
     version: String,
     /// The connection that all requests share. If `None`, each request opens its own connection.
     connection: Option<Arc<Mutex<SendRequest<Full<Bytes>>>>>,
@@ -83,7 +84,8 @@ impl Engine {
         Self { socket: socket.to_owned(), version: String::new(), connection: None }
     }
 
-    /// Negotiates the API version, because requests without one are deprecated.
+    /// Creates a client that uses the engine's API version, because Docker has deprecated requests
+    /// without a version.
     pub async fn connect(socket: &Path) -> Result<Self, EngineError> {
         let engine = Self::new(socket);
         let response = engine.get("/_ping").await?;
@@ -92,8 +94,10 @@ impl Engine {
         Ok(Self { version, ..engine })
     }
 
-    /// Returns a client that connects only once. With socket activation, a new connection would
-    /// restart an engine that is stopping. Cancelling a request closes the connection.
+    /// Returns a client that sends all requests over one connection and never reconnects.
+    ///
+    /// With systemd socket activation, a new connection would restart a Docker Engine that is
+    /// stopping. Cancelling a request closes the connection.
     pub async fn on_one_connection(&self) -> Result<Self, EngineError> {
         let sender = connect(&self.socket).await.map_err(|error| self.exchange_error(error))?;
         let engine = Self { connection: Some(Arc::new(Mutex::new(sender))), ..self.clone() };
@@ -107,13 +111,14 @@ impl Engine {
         self.request(Method::GET, path, None).await
     }
 
-    /// Reads an object.
+    /// Sends a GET request, and decodes the JSON response.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let bytes = self.collect(self.get(path).await?).await?;
         serde_json::from_slice(&bytes).map_err(|error| self.bad_response(error))
     }
 
-    /// Reads an object that may not exist.
+    /// Sends a GET request, and decodes the JSON response. Returns `None` if the object does not
+    /// exist.
     pub async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, EngineError> {
         match self.read(path).await {
             Err(EngineError::Absent { .. }) => Ok(None),
@@ -149,7 +154,7 @@ impl Engine {
         EngineError::Answer { path: self.socket.clone(), reason: reason.to_string() }
     }
 
-    /// `body` is a media type and the content.
+    /// Sends a request to the engine. `body` holds the `Content-Type` and the content.
     async fn request(
         &self,
         method: Method,

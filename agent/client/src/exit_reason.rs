@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::failure::Failure;
 
-/// Appended to the socket's path.
+/// Appended to the control socket's path to name the file that stores the exit reason.
 const SUFFIX: &str = ".ended";
-/// Maximum length of a reason that is read.
+/// Maximum number of bytes read from the exit reason file.
 const REASON_BYTES_MAX: usize = 4096;
 
 /// Why an agent exited.
@@ -37,9 +37,9 @@ impl ExitReason {
         let _ = fs::write(beside(socket), reason);
     }
 
-    /// Deletes the stored reason, once an agent runs.
+    /// Deletes the stored exit reason. Called once a new agent is running.
     pub fn forget(socket: &Path) {
-        // Usually there is none.
+        // The error is ignored, because the file usually does not exist.
         let _ = fs::remove_file(beside(socket));
     }
 

@@ -15,11 +15,11 @@ pub struct Failure {
 /// The kind of failure, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FailureKind {
-    /// The operation failed (1).
+    /// The operation failed: exit code 1.
     Operation,
-    /// The usage or configuration is invalid (2).
+    /// The usage or configuration is invalid: exit code 2.
     Usage,
-    /// The reader closed standard output, which is not an error (0).
+    /// The program that reads standard output closed the pipe. This is not an error: exit code 0.
     BrokenPipe,
 }
 

@@ -18,8 +18,11 @@ pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
     })
 }
 
-/// Copies each `weft_agent::MODULE` directive for every internal crate that may define the module.
-/// A plain `weft_agent` directive needs no copies, because it is a prefix of those crates' names.
+/// Makes `weft_agent::MODULE` log filters also match the agent's internal crates.
+///
+/// Each such directive is copied for every crate that may define the module, for example as
+/// `weft_agent_daemon::MODULE`. A plain `weft_agent` directive needs no copies, because it is a
+/// prefix of those crates' names.
 fn with_internal_crates(filter: &str) -> String {
     let modules = filter.split(',').filter_map(|directive| directive.strip_prefix("weft_agent::"));
     let more = modules.flat_map(|module| {
@@ -35,8 +38,8 @@ fn with_internal_crates(filter: &str) -> String {
 pub fn start(config: &Config) -> Result<(), Failure> {
     let filter = filter(config)?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
-    // Do not report failed log writes. The report would go to the same full disk or closed pipe,
-    // and that would panic.
+    // Do not let `tracing` report failed log writes. It would print the report to the same full
+    // disk or closed pipe, and a failed print panics.
     let lines = lines.log_internal_errors(false);
     let started = match config.log_format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).try_init(),

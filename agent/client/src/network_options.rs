@@ -17,13 +17,14 @@ pub use subnet::validate_subnet;
 pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// MTU of the endpoints, in bytes.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-/// No egress.
+/// The option that makes a network internal: its containers cannot reach outside addresses.
 pub const INTERNAL: &str = "com.docker.network.internal";
-/// Whether containers get Weft's DNS resolver, which also sets up their services.
+/// The option that selects whether containers get Weft's DNS resolver. The resolver process also
+/// writes their load balancing rules for services.
 pub const RESOLVER: &str = "weft.resolver";
 /// The prefix of libnetwork's labels.
 pub(super) const LABELS: &str = "com.docker.network.";
-/// Names that users may try for the driver's options, each with the correct name.
+/// Option names that users may type, each paired with the correct name of the driver option.
 const NAMES: [(&str, &str); 9] = [
     ("driver.mtu", MTU),
     ("mtu", MTU),
@@ -37,7 +38,8 @@ const NAMES: [(&str, &str); 9] = [
 ];
 /// Boolean options.
 const BOOLEAN_OPTIONS: [&str; 2] = [Definition::MULTICAST, Definition::FLOATING];
-/// Option names that request encryption: that of Docker's overlay driver, and common variants.
+/// Option names that request encryption: `encrypted`, as in Docker's overlay driver, and common
+/// variants.
 const ENCRYPTION: [&str; 3] = ["encrypted", "encrypt", "encryption"];
 /// The prefix of the agent's own options.
 const WEFT_PREFIX: &str = "weft.";
@@ -105,8 +107,10 @@ pub fn encryption_of(options: &BTreeMap<String, String>) -> Answer<Option<bool>>
     Ok(found)
 }
 
-/// Replaces an option that requests encryption with the encrypted driver, so that an agent without
-/// encryption support refuses the network. Returns the requested setting, or `None` if unspecified.
+/// Normalises how a request asks for encryption. Returns whether it asks, or `None` if unspecified.
+///
+/// An option that enables encryption is removed, and the encrypted driver is selected instead. An
+/// agent without encryption support would ignore the option, but refuses the unknown driver.
 ///
 /// # Errors
 /// An option is ambiguous, or conflicts with another option or the driver.

@@ -14,9 +14,9 @@ pub struct PublishedAttachmentAdd {
     pub attachment: AttachmentAdd,
     /// The container's DNS names. Names that cannot be queried in DNS are ignored.
     pub names: Vec<String>,
-    /// The ports to publish. They are published only for the address families in which this
-    /// attachment provides the container's default route. A runtime may therefore pass the same
-    /// ports to each of the container's networks.
+    /// The ports to publish. A port is published for IPv4 or IPv6 only if this attachment provides
+    /// the container's default route in that family. A runtime may therefore pass the same ports to
+    /// each of the container's networks without causing a conflict.
     pub ports: Vec<PortMapping>,
 }
 

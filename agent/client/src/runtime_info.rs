@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::spool::target;
 
-/// Appended to the socket's path.
+/// Appended to the control socket's path to name the runtime info file.
 const INFO_SUFFIX: &str = ".places";
 const EXPECTED_SUFFIX: &str = ".expected";
 /// Maximum size of the runtime info file.
@@ -43,14 +43,15 @@ impl RuntimeInfo {
         );
     }
 
-    /// Reads the runtime info of the socket's last agent.
+    /// Reads the runtime info of the agent that last listened on `socket`.
     pub fn read(socket: &Path) -> Option<Self> {
         let file = File::open(beside(socket, INFO_SUFFIX)).ok()?;
         serde_json::from_reader(io::BufReader::new(file.take(INFO_BYTES_MAX))).ok()
     }
 }
 
-/// Marks the agent as stopping or starting, as in an upgrade, so that callers wait for it.
+/// Writes a marker file that makes clients wait for the agent, because the agent is stopping or
+/// starting, as in an upgrade.
 pub fn expect(socket: &Path) {
     write_atomically(&beside(socket, EXPECTED_SUFFIX), &[]);
 }
@@ -58,7 +59,7 @@ pub fn expect(socket: &Path) {
 /// Removes the file that makes callers wait for the agent. Called once the agent runs or has
 /// failed.
 pub fn expect_no_more(socket: &Path) {
-    // If the removal fails, the mark expires anyway.
+    // A failed removal is harmless: clients ignore a marker file older than `EXPECTED_FOR`.
     let _ = fs::remove_file(beside(socket, EXPECTED_SUFFIX));
 }
 
@@ -71,7 +72,7 @@ pub fn is_expected(socket: &Path) -> bool {
 /// Replaces a file atomically, without following a symbolic link.
 fn write_atomically(path: &Path, bytes: &[u8]) {
     let new = path.with_extension("new");
-    // Usually there is none.
+    // Remove any leftover temporary file. Usually none exists, so the error is ignored.
     let _ = fs::remove_file(&new);
     let written = File::create_new(&new).and_then(|mut file| file.write_all(bytes));
     if let Err(error) = written.and_then(|()| fs::rename(&new, path)) {

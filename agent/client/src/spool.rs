@@ -1,9 +1,11 @@
-//! The spool of CNI DEL requests that could not reach the agent. Each attachment has one file in
-//! `cni-detached`, beside the control socket, until the agent has deleted the attachment.
+//! A queue on disk for CNI DEL requests that could not reach the agent.
+//!
+//! Each attachment has one file in the directory `cni-detached`, beside the control socket, until
+//! the agent has deleted the attachment. The directory need not survive a reboot, because the
+//! containers' network namespaces do not survive one either.
 //!
 //! File names are digests, so container and network names cannot cause path traversal, and a
-//! repeated DEL rewrites the same file. Like the sandboxes, the directory need not survive a
-//! reboot.
+//! repeated DEL rewrites the same file.
 
 use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -26,7 +28,7 @@ const BYTES_MAX: u64 = 64 << 10;
 const COMPLETE: &str = ".json";
 /// The suffix of a file that is being written.
 const PARTIAL: &str = ".part";
-/// The age at which a partial file's writer is assumed to have died.
+/// A partly written file of this age is considered abandoned by a process that died.
 const PARTIAL_AGE: Duration = Duration::from_secs(60);
 /// Number of digest bytes in a file name.
 const DIGEST_BYTES: usize = 20;
@@ -62,7 +64,7 @@ impl Spool {
         &self.directory
     }
 
-    /// Records an attachment atomically and durably.
+    /// Queues the deletion of an attachment, by writing its file atomically and durably.
     ///
     /// # Errors
     /// When the directory is full, cannot be written, or can be written by other users.
@@ -90,7 +92,7 @@ impl Spool {
         written
     }
 
-    /// Returns whether an attachment is recorded.
+    /// Returns whether the deletion of an attachment is queued.
     pub fn has(&self, detached: &AttachmentRef) -> bool {
         self.check().is_ok() && self.path(detached).exists()
     }
@@ -133,8 +135,8 @@ impl Spool {
                 // The error may be temporary, so the file is kept.
                 Err(error) => return Err(error),
                 Ok(_) => {
-                    // The file is reported either way. If the removal fails, the next call retries
-                    // it.
+                    // The invalid file is listed as damaged even if its removal fails. The next
+                    // call to `list` then retries the removal.
                     let _ = fs::remove_file(&path);
                     listed.damaged.push(path);
                 }
@@ -190,8 +192,9 @@ pub(crate) fn target(socket: &Path) -> PathBuf {
     path
 }
 
-/// Hashes the fields that identify an attachment. Names contain no zero byte and a network name is
-/// never empty, so different attachments have different hash inputs.
+/// Hashes the fields that identify an attachment. Different attachments always have different hash
+/// inputs, because the separator (a zero byte) occurs in no name, and a network name is never
+/// empty.
 fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
     let of = if configuration.is_empty() { network.clone() } else { format!("\0{configuration}") };
     let spelled = [&of[..], &key.container_id, &key.ifname].join("\0");
@@ -226,7 +229,8 @@ fn clear_if_old(path: &Path) {
     let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
     let age = modified.ok().and_then(|modified| modified.elapsed().ok());
     if age.is_some_and(|age| age > PARTIAL_AGE) {
-        // The file is already gone, or the next call retries.
+        // The error is ignored: either the file is already gone, or the next call retries the
+        // removal.
         let _ = fs::remove_file(path);
     }
 }

@@ -24,7 +24,7 @@ const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 const HOST_NAME_MAX: usize = 63;
 const CHECKED_BYTES: usize = 1 + 16 + 32;
 const BYTES: usize = CHECKED_BYTES + 4;
-/// Base32 digits of [`BYTES`]: five bits each, rounded up.
+/// The number of base32 digits that encode [`BYTES`] bytes, at five bits per digit, rounded up.
 const DIGITS: usize = (BYTES * 8).div_ceil(5);
 
 /// The secret that a node needs to join a cluster. It prints as `Token(..)`; only
@@ -138,8 +138,9 @@ impl FromStr for Token {
     }
 }
 
-/// Returns whether a command-line argument looks like a whole or truncated token. A host may be
-/// called `weft1-a`, but no hostname is this long.
+/// Returns whether a command-line argument looks like a whole or truncated token. The prefix alone
+/// is not enough, because a host may be called `weft1-a`, so the argument must also be longer than
+/// a hostname can be.
 pub fn may_be_token(word: &OsStr) -> bool {
     let word = word.to_string_lossy();
     let word = text::bare(&word);

@@ -1,8 +1,9 @@
-//! Views of the whole cluster, which any agent gathers from its peers: the routes below `/cluster`
-//! that `weft ps`, `service ls`, `doctor`, `trace`, `events` and the web UI read.
+//! Requests for cluster-wide data, which any agent collects from its peers.
 //!
-//! Each type serialises like its older counterpart in the control API, with additional fields. An
-//! agent of release 0.2.0 lacks these routes, so the client then falls back to the older routes.
+//! These are the API routes below `/cluster`, which `weft ps`, `service ls`, `doctor`, `trace`,
+//! `events` and the web UI use. Each response has the JSON fields of the corresponding older route,
+//! and additional fields. An agent of release 0.2.0 lacks the `/cluster` routes, so the client then
+//! falls back to the older routes.
 
 mod event;
 mod finding;
@@ -19,7 +20,7 @@ pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatu
 
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
 
-/// Reads the views through one agent.
+/// A wrapper of the client that requests cluster-wide data from one agent.
 #[derive(Debug, Clone, Copy)]
 pub struct Views<'a>(pub &'a Client);
 

@@ -86,7 +86,7 @@ fn attach(
     Err(PluginError::new(Code::INTERNAL, "the agent returned another container's attachment"))
 }
 
-/// Builds the result, and deletes the attachment if that fails.
+/// Builds the CNI result. If that fails, deletes the attachment that was just created.
 fn reply(
     configuration: &Configuration,
     args: &CmdArgs,

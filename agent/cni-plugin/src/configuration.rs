@@ -14,7 +14,8 @@ use weft_api::control::{AttachmentKey, AttachmentRef};
 use super::field::{self, invalid};
 use super::socket::Agent;
 
-/// Keys beyond those of the CNI specification. `args` is a convention that other plugins use.
+/// The configuration keys that this plugin reads in addition to those of the CNI specification. The
+/// key `args` is a convention shared with other plugins.
 const PLUGIN_KEYS: [&str; 15] = [
     "args",
     "network",
@@ -37,7 +38,7 @@ const PLUGIN_KEYS: [&str; 15] = [
 pub(super) struct Configuration {
     /// The keys that the specification defines.
     pub(super) standard: NetConf,
-    /// All keys.
+    /// Every key of the configuration, with its JSON value.
     pub(super) members: Map<String, Value>,
 }
 
@@ -108,8 +109,9 @@ fn is_known(key: &str) -> bool {
     PLUGIN_KEYS.contains(&key) || NetConf::names(key)
 }
 
-/// Normalises the keys. Case is ignored, as in Go plugins, and so are plurals, hyphens and
-/// underscores. A key with the canonical spelling takes precedence.
+/// Renames misspelled keys to the plugin's own spelling. Matching ignores case (as Go plugins do),
+/// a plural `s`, hyphens and underscores. If the correctly spelled key is also present, it takes
+/// precedence.
 fn named(members: Map<String, Value>) -> Map<String, Value> {
     let fold = |key: &str| {
         let key = key.replace(['-', '_'], "").to_lowercase();

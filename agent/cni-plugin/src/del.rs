@@ -1,5 +1,5 @@
-//! The DEL command. It succeeds if the attachment is gone, or its deletion is spooled for the
-//! agent.
+//! The CNI DEL command. It succeeds once the attachment is deleted, or the deletion is queued on
+//! disk for the agent.
 
 use cni::invoke::blocking::{Exec, delegate_del};
 use cni::skel::CmdArgs;
@@ -19,14 +19,14 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     });
     match asked {
         Ok((agent, attachment)) => detach(&agent, &attachment)?,
-        // ADD rejects such a configuration, so it cannot have created anything.
+        // ADD rejects an invalid configuration too, so no attachment can exist for this one.
         Err(error) => log(&format!("invalid configuration, nothing to detach: {error}")),
     }
     let Some(plugin) = configuration.ipam() else { return Ok(()) };
     delegate_del(plugin, &args.stdin, exec).map_err(|error| delegated(plugin, &error))
 }
 
-/// Deletes an attachment, or spools the deletion if the agent cannot accept it now.
+/// Deletes an attachment. If the agent cannot accept the request, queues the deletion on disk.
 pub(super) fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> {
     let error = match agent.delete(attachment) {
         Ok(()) => return Ok(()),

@@ -5,11 +5,11 @@ use weft_api::control::{ControlError, ErrorKind};
 
 use super::socket::CallError;
 
-/// CHECK: the attachment is missing or modified.
+/// The error code of CHECK for an attachment that is missing or was modified.
 pub(super) const ATTACHMENT_MISMATCH: Code = Code(100);
 /// The requested resource is in use, or conflicts with an existing one.
 pub(super) const CONFLICT: Code = Code(101);
-/// GC: some attachments could not be deleted.
+/// The error code of GC if some attachments could not be deleted.
 pub(super) const GC_INCOMPLETE: Code = Code(102);
 
 /// Converts an error response from the agent.
@@ -24,7 +24,7 @@ pub(super) fn refused(error: ControlError) -> PluginError {
     PluginError::new(code, error.error).with_details(error.hint.unwrap_or_default())
 }
 
-/// Converts a failed call.
+/// Converts a failed call to the agent into a CNI error.
 pub(super) fn of(error: CallError) -> PluginError {
     match error {
         CallError::Refused(error) => refused(error),

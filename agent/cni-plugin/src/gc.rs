@@ -13,7 +13,8 @@ use super::{delegated, errors, log};
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let Some(valid) = &configuration.standard.valid_attachments else {
-        // Without the list, it is unknown which attachments are in use, so none can be deleted.
+        // The runtime did not list the attachments that are still in use, so none can safely be
+        // deleted.
         log("GC without `cni.dev/valid-attachments` does nothing");
         return Ok(());
     };

@@ -53,7 +53,8 @@ pub fn is_called_by(program: Option<&OsStr>) -> bool {
 /// The plugin's `main`. Handles one call on the standard streams.
 #[must_use]
 pub fn run() -> ExitCode {
-    // A non-Unicode value gets replacement characters, which fail validation.
+    // Invalid Unicode in a variable becomes replacement characters, which the later validation
+    // rejects.
     let variable = |name: &str| {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()).unwrap_or_default()
     };
@@ -74,7 +75,8 @@ pub fn run() -> ExitCode {
 
 /// Writes a line to standard error, for the runtime's log.
 fn log(text: &str) {
-    // The runtime relies only on the exit code and standard output.
+    // A failed write is ignored, because the runtime relies only on the exit code and standard
+    // output.
     let _ = writeln!(io::stderr(), "{NAME}: {text}");
 }
 
@@ -120,7 +122,8 @@ impl Plugin for WeftCni {
     }
 }
 
-/// Returns the delegated plugin's error object, or builds one if it returned none.
+/// Returns the CNI error that the third-party IPAM plugin reported, or an internal error if that
+/// plugin reported none.
 fn delegated(plugin: &str, error: &cni::Error) -> PluginError {
     error.plugin_error().cloned().unwrap_or_else(|| {
         PluginError::new(Code::INTERNAL, format!("ipam plugin `{plugin}`: {error}"))

@@ -18,17 +18,18 @@ use weft_api::control::ControlError;
 
 use crate::socket::CallError;
 
-/// The last component of each of podman's default plugin directories.
+/// The directory name that all of podman's default plugin directories end in.
 const DIRECTORY: &str = "netavark";
 /// The version of netavark's plugin API.
 const API_VERSION: &str = "1.0.0";
 /// Maximum size of the input in bytes.
 const STDIN_MAX: u64 = 1 << 20;
-/// The real user id of rootless podman, whose plugins run as root in a user namespace.
+/// The environment variable that holds the real user id under rootless podman. Plugins run as root
+/// in a user namespace there, so their own user id does not show rootless mode.
 const ROOTLESS_UID: &str = "_CONTAINERS_ROOTLESS_UID";
 
-/// Returns whether `program` (`argv[0]`) selects the plugin. The file name is the driver's name,
-/// `weft`, so only the directory distinguishes the plugin from the command line.
+/// Returns whether `program` (`argv[0]`) selects the netavark plugin. The plugin and the command
+/// line tool are both named `weft`, so only the parent directory distinguishes them.
 pub fn is_called_by(program: Option<&OsStr>) -> bool {
     let directory = program.and_then(|path| Path::new(path).parent()?.file_name());
     directory.is_some_and(|name| name == DIRECTORY)

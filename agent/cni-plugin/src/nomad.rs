@@ -12,7 +12,8 @@ pub(super) struct Allocation {
 }
 
 impl Allocation {
-    /// Stores one of the `NOMAD_...` arguments, and ignores those that names do not need.
+    /// Stores one of the `NOMAD_...` arguments. Ignores arguments that are not needed to build DNS
+    /// names.
     pub(super) fn set(&mut self, key: &str, value: &str) {
         let field = match key {
             "NOMAD_JOB_ID" => &mut self.job,

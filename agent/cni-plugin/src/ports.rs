@@ -22,7 +22,8 @@ struct Entry {
     host_ip: String,
 }
 
-/// Returns the ports to publish. Without `publishPorts`, they are left to a chained `portmap`.
+/// Returns the ports that Weft must publish. Returns none unless the configuration sets
+/// `publishPorts`, because a chained `portmap` plugin publishes them otherwise.
 pub(super) fn read(conf: &Configuration) -> Result<Vec<PortMapping>, PluginError> {
     if field::read(&conf.members, "publishPorts")? != Some(true) {
         return Ok(Vec::new());

@@ -26,7 +26,7 @@ pub(super) struct Requested {
     pub(super) network: NetworkCreate,
     /// Static addresses, at most one per family.
     pub(super) ips: Vec<IpAddr>,
-    /// Ranges for the remaining addresses, at most one per family.
+    /// Ranges to allocate from if a family has no static address, at most one per family.
     pub(super) ranges: Vec<IpNetwork>,
     /// The MAC address.
     pub(super) mac: Option<Mac>,
@@ -201,7 +201,8 @@ fn ranges(members: &Map<String, Value>, key: &str) -> Result<Vec<IpNetwork>, Plu
     found.into_iter().map(range).collect()
 }
 
-/// Converts a range to a CIDR. It must cover its whole subnet, or a longer prefix inside it.
+/// Converts a range to a CIDR block. The range must be exactly its subnet, or exactly a smaller
+/// CIDR block inside that subnet.
 fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
     let subnet = cidr(key, &range.subnet)?;
     let end = |text: &Option<String>| -> Result<Option<IpAddr>, PluginError> {
@@ -255,7 +256,8 @@ fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns whether the network has no egress. Weft's gateway always masquerades.
+/// Returns whether the network is internal (`isGateway: false`). Rejects an `ipMasq` value that
+/// differs from `isGateway`, because Weft's gateway always masquerades.
 fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
     let is_gateway = field::read(members, "isGateway")?.unwrap_or(true);
     match (is_gateway, field::read(members, "ipMasq")?) {

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use serde_json::{Map, Value};
 use weft_api::control::AttachmentResource;
 
-/// The first version whose interfaces have an MTU.
+/// The first CNI version whose results include each interface's MTU.
 const WITH_MTU: &str = "1.1.0";
 
 /// The outcome of a successful ADD.
@@ -53,9 +53,9 @@ pub(super) fn reply(
 
 /// Describes the container's interface and its addresses.
 ///
-/// No host interface is listed, because none belongs to this container alone. The reference
-/// `bandwidth` plugin would throttle a shared interface whose index equals that of the veth peer,
-/// which is in another namespace.
+/// No host interface is listed, because the veth peer is not in the host's namespace, and the
+/// interfaces that are there are shared between containers. The reference `bandwidth` plugin would
+/// throttle such a shared interface if its index happened to equal the veth peer's index.
 fn own(
     args: &CmdArgs,
     AddResult { attached, dns }: &AddResult,
@@ -99,8 +99,9 @@ fn default_destination(gateway: IpAddr) -> IpNetwork {
     network.expect(length)
 }
 
-/// Appends `own` to the previous result and shifts its interface indices. The DNS settings of `own`
-/// take precedence unless they are empty.
+/// Appends this plugin's result, `own`, to the previous plugin's result. Interface indices in `own`
+/// are shifted past the previous interfaces. The DNS settings of `own` take precedence unless they
+/// are empty.
 fn join(
     mut before: Map<String, Value>,
     own: Map<String, Value>,

@@ -20,14 +20,14 @@ use weft_agent_client::client::{attachment_target, segment};
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 
-/// How long to wait for an agent that is not listening and has not announced a restart. The agent
-/// may be starting.
+/// How long to wait for an agent that is not listening and has not written its restart marker file.
+/// Such an agent may be just starting.
 const STARTUP_GRACE: Duration = Duration::from_millis(900);
 /// Interval between retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(30);
 /// Timeout for ADD and GC. The agent's own operation timeout is shorter.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(130);
-/// Timeout for DEL, after which the deletion is spooled.
+/// Timeout for DEL. After a timeout, the deletion is queued on disk for the agent.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for reading an attachment.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +71,8 @@ impl Agent {
     pub(super) fn add(&self, request: &NamedAttachmentAdd) -> CallResult<AttachmentResource> {
         if !request.names.is_empty() {
             match self.across_restart(|| self.post("/attachments/named", request)) {
-                // An agent of release 0.1.0 does not support names.
+                // An agent of release 0.1.0 lacks this route, so fall back to attaching without DNS
+                // names.
                 Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {}
                 ended => return ended,
             }
@@ -97,8 +98,8 @@ impl Agent {
         self.across_restart(|| self.post("/attachments/network", request)).map_err(if_outdated)
     }
 
-    /// Runs `call`, and retries it while the agent is restarting. If the agent is down and has not
-    /// announced a restart, retries only briefly.
+    /// Runs `call`, and retries it while a marker file shows that the agent is restarting. If the
+    /// agent is down without that marker, retries only briefly.
     fn across_restart<T>(&self, call: impl Fn() -> CallResult<T>) -> CallResult<T> {
         let began = Instant::now();
         let mut lost = None;
@@ -109,17 +110,20 @@ impl Agent {
                 Err(error) => error,
             };
             let next = began.elapsed() + RETRY_INTERVAL;
-            // Wait for up to twice `EXPECTED_FOR`: once for the shutdown, and once for the start.
+            // Wait for up to twice `EXPECTED_FOR`: one period for the old agent to stop, and one
+            // for the new agent to start.
             let is_restarting =
                 (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
             match error {
                 CallError::Absent(_) if is_restarting || next < STARTUP_GRACE => {}
-                // A stopping agent closes connections that it has not read yet.
+                // Retry a lost response, because a stopping agent closes connections without
+                // reading their requests.
                 CallError::Lost(_) if is_restarting || next < STARTUP_GRACE && lost.is_none() => {
                     lost = Some(error);
                 }
                 CallError::Refused(no) if is_restarting && no.kind == ErrorKind::Unavailable => {}
-                // The conflict may come from the earlier call whose response was lost.
+                // If an earlier attempt lost its response, that attempt may have succeeded and
+                // caused this conflict. Report the lost response in that case.
                 CallError::Refused(ref no) if no.kind == ErrorKind::Conflict => {
                     return Err(lost.unwrap_or(error));
                 }
@@ -143,8 +147,8 @@ impl Agent {
         self.call("DELETE", attachment_target(attachment).as_str(), &[], DELETE_TIMEOUT).map(drop)
     }
 
-    /// Deletes unused attachments. Does not retry, because the list of valid ones would become
-    /// stale.
+    /// Deletes unused attachments. Does not retry, because the request's list of attachments in use
+    /// could be outdated by then.
     pub(super) fn gc(&self, request: &AttachmentGc) -> CallResult<AttachmentsGone> {
         self.post("/attachments/gc", request)
     }
@@ -173,7 +177,8 @@ impl Agent {
         let mut stream = self.connect(deadline)?;
         let request = exchange::request(method, target, body);
         let lost = |error: io::Error| CallError::Lost(self.explain(&error));
-        // The agent may reject a request before it has read all of it.
+        // Read the response even if the write fails, because the agent may reject a request before
+        // it has read the whole request.
         let sent = stream.write_all(&request);
         let answer = exchange::receive(&mut stream, deadline);
         match (answer, sent) {
@@ -210,7 +215,8 @@ impl Agent {
     }
 }
 
-/// Adds a hint to the error of an agent of release 0.2.0 or earlier, which lacks the route.
+/// Adds an upgrade hint to a "not found" error. An agent of release 0.2.0 or earlier returns this
+/// error because it lacks the requested API route.
 fn if_outdated(error: CallError) -> CallError {
     match error {
         CallError::Refused(error) if error.kind == ErrorKind::NotFound && error.hint.is_none() => {

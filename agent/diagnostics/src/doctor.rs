@@ -54,8 +54,8 @@ fn short(time: Duration) -> String {
     }
 }
 
-/// Evaluates the test of a kernel feature. Missing nftables or IPv6 tunnels only cause a warning,
-/// because networks that need neither still work.
+/// Builds the check for a kernel feature from the result of trying the feature. Missing nftables or
+/// IPv6 tunnels only cause a warning, because networks that need neither still work.
 pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
     let name = format!("kernel {feature}");
     let Err(error) = tried else { return Check::ok(name, "works") };
@@ -85,8 +85,10 @@ pub fn obstacle(chain: &str, open: bool) -> Check {
     )
 }
 
-/// Checks that pinned namespaces outlive the agent. In a private mount namespace they are destroyed
-/// when the agent exits, which stops all traffic.
+/// Checks that the network namespaces that the agent pins with bind mounts outlive the agent.
+///
+/// If the agent has a private mount namespace, the bind mounts disappear when the agent exits. That
+/// destroys the network namespaces and stops all traffic.
 pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
     if own.is_some() && own == first {
         return Check::ok("mounts", "namespaces are pinned on the host and outlive the agent");
@@ -136,9 +138,11 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
     checks
 }
 
-/// Reports kernel state that differed from the plan and was repaired. `repairs` counts them by kind
-/// since the start, such as `fdb_missing`. `last` is the time since the last repair of a missing or
-/// wrong object. Orphaned objects are harmless leftovers from an earlier run.
+/// Reports kernel state that differed from the desired state and was repaired.
+///
+/// `repairs` counts the repairs since the agent started, by kind, such as `fdb_missing`. `last` is
+/// the time since the last repair of a missing or wrong object. It ignores removals of orphaned
+/// objects, which are harmless leftovers from an earlier run.
 pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
     let counted: Vec<String> =
         repairs.iter().map(|(kind, times)| format!("{} {times}", in_words(kind))).collect();
@@ -161,7 +165,7 @@ pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check
     )
 }
 
-/// Spells out a counter's name, such as `wayout_stray`.
+/// Converts a repair counter's name to words: `wayout_stray` becomes `egress orphaned`.
 fn in_words(counter: &str) -> String {
     counter.replace("wayout", "egress").replace("stray", "orphaned").replace('_', " ")
 }
@@ -186,8 +190,8 @@ pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
     Check::warn("disk", detail, "free some disk space; the agent exits if it cannot save its state")
 }
 
-/// Checks that changed MAC addresses are announced to local endpoints. A lost announcement only
-/// delays the update of their neighbour tables.
+/// Checks that the agent could send the ARP and neighbour announcements for changed MAC addresses.
+/// A lost announcement only delays the update of local containers' neighbour tables.
 pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
     let late = "containers may use an old MAC address for up to a minute";
     match last {
@@ -209,7 +213,8 @@ pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
 
 /// Bits of the capability sets in `/proc/PID/status` (`capability.h`).
 const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
-/// The bit of CAP_NET_RAW, which only announcements need.
+/// The bit of `CAP_NET_RAW`. The agent needs this capability to send ARP and neighbour
+/// announcements, and to capture packets for `weft trace`.
 const NET_RAW: u32 = 13;
 
 /// Checks the capabilities listed in the contents of `/proc/self/status`.
@@ -248,11 +253,12 @@ pub fn privileges(status: &str) -> Check {
 pub enum PortHolder {
     /// The port is unused.
     Free,
-    /// This agent, or one of its devices.
+    /// This agent, or one of its network devices, uses the port.
     Us,
-    /// Third-party VXLAN devices, such as Docker's overlay. Weft's devices can share the port.
+    /// Third-party VXLAN devices, such as those of Docker's overlay driver, use the port. Weft's
+    /// devices can share it.
     Kernel,
-    /// Another process. Holds the error from binding the port.
+    /// Another process uses the port. Holds the error from trying to bind it.
     Another(String),
 }
 
@@ -305,7 +311,8 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     Check::ok("mtu", detail)
 }
 
-/// How late a timer may fire before failure detection suffers: half a probe interval.
+/// How late a timer may fire before the detection of failed peers becomes unreliable: half the
+/// interval between gossip probes.
 const LATENESS_MAX: Duration = Duration::from_millis(500);
 
 /// Checks that timers fire on time and that the process has not stalled. Clock skew is irrelevant,
@@ -334,7 +341,8 @@ pub fn peers(members: &[MemberResource]) -> Vec<Check> {
     peer_checks(members, &[])
 }
 
-/// Like [`peers`], with the hosts that are known to be in another cluster.
+/// Like [`peers`], but also uses `foreign`, the hosts known to be in another cluster, to explain
+/// failed peers.
 pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<Check> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
     let alive = others.iter().filter(|member| member.state == MemberState::Alive).count();
@@ -369,10 +377,11 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
     checks
 }
 
-/// Packet loss causes a warning only if at least `PROBES_MIN` probes were sent, at least
-/// `PROBES_MISSED_MIN` got no reply, and the loss is at least one in `MISSED_SHARE`.
+/// Minimum number of sent gossip probes before packet loss causes a warning.
 const PROBES_MIN: u32 = 8;
+/// Minimum number of unanswered gossip probes before packet loss causes a warning.
 const PROBES_MISSED_MIN: u32 = 3;
+/// Packet loss causes a warning only if at least one in this many gossip probes is unanswered.
 const MISSED_SHARE: u32 = 8;
 
 /// Checks the underlay for packet loss, from the numbers of recently sent and missed gossip probes.
@@ -398,7 +407,8 @@ fn reach_hint(address: SocketAddr) -> String {
     )
 }
 
-/// Reports networks that lost a name or subnet conflict when a partition healed.
+/// Reports frozen networks. If the two sides of a network partition create networks with the same
+/// name or subnet, one of the networks is frozen when the sides reconnect.
 pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
     networks
         .iter()
@@ -414,8 +424,8 @@ pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
         .collect()
 }
 
-/// Reports subnets that overlap host routes, given as (node name, destination). Default routes and
-/// their equivalents overlap everything, so they are ignored.
+/// Reports subnets that overlap host routes, given as (node name, destination). Default routes, and
+/// routes that act as one, overlap every subnet, so they are ignored.
 pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) -> Vec<Check> {
     let mut checks = Vec::new();
     for network in networks {

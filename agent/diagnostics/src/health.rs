@@ -1,4 +1,5 @@
-//! The health of services and address pools, and the events for its changes. No I/O.
+//! Evaluates the health of services and address pools, and creates events when it changes. This
+//! module does no I/O.
 
 pub mod pools;
 pub mod services;

@@ -1,4 +1,4 @@
-//! The rules of `weft doctor` and `weft trace`, and the probes that they send.
+//! The evaluation logic of `weft doctor` and `weft trace`, and the probes that these commands send.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 

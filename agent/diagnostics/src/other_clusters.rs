@@ -1,4 +1,5 @@
-//! Hosts whose handshake recently showed another cluster id. Unauthenticated: for diagnostics only.
+//! Tracks hosts that recently failed a gossip handshake because they belong to another cluster.
+//! This information is unauthenticated, so use it only for diagnostics.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,9 +16,9 @@ const RETENTION: Duration = Duration::from_secs(30);
 /// A host in another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForeignHost {
-    /// Its address on the underlay.
+    /// The host's IP address.
     pub address: IpAddr,
-    /// Known only if that host opened the connection.
+    /// The other cluster's id. It is known only if the other host opened the connection.
     pub(crate) cluster: Option<ClusterId>,
 }
 

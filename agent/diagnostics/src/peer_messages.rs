@@ -32,7 +32,7 @@ pub enum PeerMessage {
         #[serde(rename = "question")]
         request: PathRequest,
     },
-    /// The request has arrived, and the response will follow.
+    /// Confirms that a request has arrived. The response follows later.
     #[serde(rename = "heard")]
     Ack {
         /// Matches a response to its request.
@@ -65,7 +65,8 @@ pub enum PeerMessage {
         #[serde(rename = "number")]
         request_id: u64,
     },
-    /// A request that release 0.2.0 ignores. The response is a `Result` with a control API error.
+    /// A remote call of one of the types in `Call`. The response is a `Result` with a control API
+    /// error. Agents of release 0.2.0 ignore this message.
     #[serde(rename = "call")]
     Call {
         /// Matches a response to its request.
@@ -73,7 +74,7 @@ pub enum PeerMessage {
         /// The request.
         call: Call,
     },
-    /// Requests chunks of a response that has more than [`WINDOW`] of them.
+    /// Requests specific chunks of a long response, which has more than [`WINDOW`] chunks.
     #[serde(rename = "resend")]
     Resend {
         /// Matches a response to its request.
@@ -90,7 +91,8 @@ pub enum PeerMessage {
         /// The event.
         event: Event,
     },
-    /// A part of a response. Chunks are small, so that they pass a path with a broken MTU.
+    /// A part of a response. Chunks are small, so that they arrive even if the path drops large
+    /// packets because of an MTU problem.
     #[serde(rename = "told")]
     ResponseChunk {
         /// Matches a response to its request.
@@ -112,11 +114,11 @@ pub enum PeerMessage {
 pub struct PathRequest {
     /// The source endpoint.
     pub endpoint: EndpointId,
-    /// The other end, or `None` if it is external.
+    /// The destination endpoint, or `None` if the destination is outside the cluster.
     pub far: Option<FarEnd>,
     /// The addresses to probe, at most one per family.
     pub to: Vec<IpAddr>,
-    /// The other end's DNS name, to be resolved from the source container.
+    /// The destination's DNS name, to be resolved from the source container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Use longer timeouts, because the first attempt timed out for no known reason.
@@ -192,9 +194,10 @@ pub struct Received {
 
 /// Characters per response chunk.
 const CHUNK_LEN: usize = 600;
-/// The number of chunks that are sent at once. Release 0.2.0 accepts no longer response.
+/// The number of response chunks that are sent at once. Agents of release 0.2.0 reject a response
+/// with more chunks than this.
 pub const WINDOW: usize = 64;
-/// Maximum number of chunks in a response: about 20,000 containers.
+/// Maximum number of chunks in a response. This is enough to list about 20,000 containers.
 pub const CHUNKS_MAX: usize = 16_384;
 
 /// Serialises a response and splits it into chunks.
@@ -224,7 +227,8 @@ impl Reassembler {
         parts: usize,
         text: String,
     ) -> Option<T> {
-        // Discard the chunks of an earlier, different response.
+        // If the chunk count or this chunk's text has changed, the stored chunks belong to an
+        // earlier response. Discard them.
         let is_new = self.texts.get(&part).is_some_and(|before| *before != text);
         if parts != self.parts || is_new {
             *self = Self { parts, texts: BTreeMap::new() };
@@ -236,7 +240,8 @@ impl Reassembler {
         (self.texts.len() == parts).then(|| serde_json::from_str(&whole()).ok())?
     }
 
-    /// Returns the positions of the next chunks to request, for a response longer than a window.
+    /// Returns the positions of up to `WINDOW` missing chunks to request next. Returns `None` for a
+    /// response that is short enough to be sent at once, or too long to accept.
     pub fn missing(&self) -> Option<Vec<usize>> {
         let missing = (0..self.parts).filter(|index| !self.texts.contains_key(index));
         (WINDOW + 1..=CHUNKS_MAX).contains(&self.parts).then(|| missing.take(WINDOW).collect())

@@ -1,8 +1,8 @@
 //! Sends concurrent pings from other network namespaces, without the `ping` program.
 //!
-//! A raw socket stays in the namespace where it was opened. Each source therefore enters its
-//! namespace once to open its sockets. One task per source then sends and receives, so no thread
-//! blocks on a reply.
+//! A raw socket stays in the namespace where it was opened, so each namespace is entered only once,
+//! to open its sockets (a `Source`). One async task per `Source` then sends and receives, so no
+//! thread blocks on a reply.
 
 mod packet;
 
@@ -27,7 +27,7 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum size of a sent or received packet, in bytes.
 const PACKET_MAX: usize = 65_535;
 
-/// Why a source could not be opened.
+/// Why the ping sockets of a namespace could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum PingError {
     /// The namespace could not be entered.
@@ -43,7 +43,7 @@ pub enum PingError {
     },
 }
 
-/// The families a source can ping.
+/// The IP address families for which ping sockets are opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Families {
     /// IPv4 only.
@@ -142,7 +142,7 @@ impl Source {
     }
 
     /// Pings each address until it replies or the timeout expires. Returns the replies in the order
-    /// of `probes`. A source can run only one round at a time.
+    /// of `probes`. Do not run two calls concurrently on one `Source`.
     pub async fn round(&self, probes: &[Probe], pace: PingTiming) -> Vec<Option<Answer>> {
         let begin = Instant::now();
         let deadline = begin + pace.give_up;
@@ -165,7 +165,8 @@ impl Source {
             let arrived = self.arrived(next.min(deadline)).await;
             let at = Instant::now();
             for echo in arrived {
-                // Ignore replies from earlier rounds, and forged ones.
+                // Ignore replies whose send time lies outside this call: they answer an earlier
+                // call, or are forged.
                 let sent = self.start + echo.sent;
                 let open = answers.get_mut(echo.index as usize);
                 if let Some(open @ None) = open.filter(|_| sent >= begin && sent <= at) {
@@ -238,7 +239,7 @@ impl Source {
         let _ = timeout(SEND_TIMEOUT, sending).await;
     }
 
-    /// Waits until echo replies arrive for this source, or until `wake`.
+    /// Waits until replies to these sockets' pings arrive, or until the time `wake`.
     async fn arrived(&self, wake: Instant) -> Vec<Echo> {
         let v6 = async {
             match &self.v6 {
@@ -285,7 +286,8 @@ async fn read(socket: &UdpSocket, family: Family, identifier: u16) -> Vec<Echo> 
         match socket.try_recv(&mut buffer) {
             Ok(length) => echoes.extend(packet::reply(family, &buffer[..length], identifier)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return echoes,
-            // An ICMP error for an earlier packet. The read has cleared it.
+            // The error is an ICMP error for an earlier packet. Reading it has cleared it from the
+            // socket, so continue.
             Err(_) => {}
         }
     }

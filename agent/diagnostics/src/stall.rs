@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The timer's interval.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Shorter delays are normal on a busy machine.
+/// Minimum timer delay that counts as a stall. Shorter delays are normal on a busy machine.
 const STALL_MIN: Duration = Duration::from_secs(2);
 
 /// A period in which this process did not run.

@@ -1,8 +1,9 @@
-//! `weft trace`: evaluates the hosts' observations of a packet's path.
+//! `weft trace`: evaluates the hosts' observations of a packet's path. This module does no I/O.
 //!
-//! This module does no I/O. For a path, each host evaluates its own part ([`side`]), and the
-//! requesting node combines both parts ([`report`]). For a connection, the client's node evaluates
-//! the [`name`], locates the fault of each attempt ([`locate`]), and writes the [`summary`].
+//! To trace a network path, each host evaluates its own part of the path ([`side`]), and the
+//! requesting node combines both parts ([`report`]). To trace a TCP or UDP connection, the client's
+//! node checks DNS resolution ([`name`]), finds where each connection attempt failed ([`locate`]),
+//! and combines the results ([`summary`]).
 
 pub mod locate;
 pub mod name;
@@ -31,7 +32,7 @@ pub struct Side {
     pub host_answers: Option<bool>,
     /// All tunnel probes timed out without an error.
     pub is_silent: bool,
-    /// This host's WireGuard port, if it received nothing from the other host.
+    /// This host's WireGuard port. Set only if no WireGuard packet arrived from the other host.
     #[serde(default)]
     pub deaf_at: Option<u16>,
     /// Partial packet loss, if any.
@@ -73,7 +74,7 @@ impl Ping {
     }
 }
 
-/// Builds the hops of one host.
+/// Builds trace hops (the individual checks along a path) that are attributed to one host.
 #[derive(Debug, Clone, Copy)]
 struct Hops<'a> {
     host: &'a str,

@@ -29,7 +29,8 @@ pub use path::{Fault, Path, Peer};
 
 /// Interval between checks that the probe device is up.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Retry interval for creating the device. A killed agent's device lingers for some milliseconds.
+/// Retry interval for creating the VXLAN device that receives probes. Creation can fail at first,
+/// because the device of a killed agent remains for some milliseconds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the members' addresses are cached.
 const MEMBERS_TTL: Duration = Duration::from_secs(1);
@@ -63,8 +64,8 @@ impl Tunnels {
         self.broken.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replies to probes, and routes replies to local requesters, until `stop`. `members` returns
-    /// the nodes that may send probes, with their addresses.
+    /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
+    /// `members` returns the nodes that may send probes, with their addresses.
     pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
     where
         F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
@@ -118,7 +119,8 @@ impl Tunnels {
         loop {
             let length = match end.frames.recv(&mut buffer).await {
                 Ok(length) => length,
-                // The device was down briefly. Its deletion is detected separately.
+                // A read error means that the probe device was down, so retry. `wait_until_down`
+                // detects a device that stays down or was deleted.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read probes");
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -143,12 +145,13 @@ impl Tunnels {
     fn answered(&self, number: u64, at: Instant) {
         let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
         if let Some(pending) = pending {
-            // The requester may have timed out.
+            // The send fails if the task that sent the probe has stopped waiting, which is
+            // harmless.
             let _ = pending.send(at);
         }
     }
 
-    /// Registers a request until the returned guard is dropped.
+    /// Registers a probe as waiting for its reply, until the returned guard is dropped.
     fn expect(&self, number: u64) -> (oneshot::Receiver<Instant>, PendingGuard<'_>) {
         let (sender, receiver) = oneshot::channel();
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(number, sender);

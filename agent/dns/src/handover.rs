@@ -1,5 +1,7 @@
-//! Handover between resolvers. The new one fetches the old one's records and serves the same
-//! sandboxes before it lets the old one exit, so no query is lost.
+//! Handover from a running DNS resolver process to its replacement.
+//!
+//! The new resolver fetches the old resolver's records and starts serving the same containers. Only
+//! then does it let the old resolver exit, so no query is lost.
 
 use std::fs::File;
 use std::io;
@@ -16,15 +18,19 @@ use super::Shared;
 
 /// How long the new resolver waits for the old one's records.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Setup time limit. Its sum with `SNAPSHOT_TIMEOUT` must be below `HANDOVER_TIMEOUT`.
+/// How long the new resolver may take to start serving all sandboxes. This timeout plus
+/// `SNAPSHOT_TIMEOUT` must be below `HANDOVER_TIMEOUT`.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long the old resolver waits for the new one.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The byte that lets the old resolver exit.
+/// The byte that the new resolver sends to let the old resolver exit.
 const END: u8 = b'\n';
 
-/// A handover in progress. It holds a lock that makes other new resolvers wait. If this process is
-/// killed before it finishes, the waiting resolvers can still connect to the old resolver.
+/// The new resolver's side of a handover in progress.
+///
+/// It holds a file lock that makes any other new resolvers wait. The old resolver's socket is
+/// replaced only at the end, so if this process is killed earlier, the waiting resolvers can still
+/// connect to the old resolver.
 pub(super) struct Takeover {
     predecessor: Option<UnixStream>,
     begun: Instant,
@@ -49,7 +55,7 @@ pub(super) async fn take_over(
 }
 
 impl Takeover {
-    /// Returns whether the wait for the remaining sandboxes has timed out.
+    /// Returns whether the new resolver has used up its time to start serving all sandboxes.
     pub(super) fn is_timed_out(&self) -> bool {
         self.begun.elapsed() > SETUP_TIMEOUT
     }
@@ -81,7 +87,8 @@ async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Option<UnixStream> {
                     return true;
                 }
                 Ok(update) => drop(shared.write().apply(update)),
-                // Ignore unknown updates from another release.
+                // Ignore an update that cannot be parsed. The old resolver may be from another Weft
+                // release.
                 Err(_) => {}
             }
         }
@@ -105,7 +112,7 @@ impl HandoverListener {
         Ok(Self(listener))
     }
 
-    /// Waits until a successor has taken over.
+    /// Waits until a new resolver process has taken over from this one.
     pub(super) async fn wait_for_successor(&self, shared: &Shared) {
         loop {
             match self.0.accept().await {
@@ -114,14 +121,16 @@ impl HandoverListener {
                         return;
                     }
                 }
-                // Out of file descriptors, most likely.
+                // `accept` most likely failed because the process is out of file descriptors. Retry
+                // later.
                 Err(_) => sleep(SNAPSHOT_TIMEOUT).await,
             }
         }
     }
 }
 
-/// Sends all records. Returns whether this resolver may exit.
+/// Sends all DNS records to the new resolver. Returns whether the new resolver confirmed that this
+/// resolver may exit.
 async fn hand_over(mut stream: UnixStream, shared: &Shared) -> bool {
     let updates: Vec<Update> = shared.read().snapshot().chain([Update::SyncEnd]).collect();
     let lines = updates.iter().filter_map(|update| serde_json::to_string(update).ok());

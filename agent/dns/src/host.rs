@@ -23,7 +23,7 @@ pub(super) async fn listen(
     loop {
         let bound = sockets::listen_at(at);
         let error = bound.as_ref().err().map(ToString::to_string);
-        // The receiver is gone only when the process exits.
+        // A send error is ignored, because the channel closes only when the process exits.
         let _ = event_sender
             .send(SandboxEvent::Settled(Report { sandbox: at.to_string(), error, services: None }))
             .await;

@@ -1,9 +1,10 @@
 //! The resolver: a process beside the agent that answers DNS queries in containers, and writes
 //! their load balancing rules (`services`).
 //!
-//! The agent starts it and sends it records as lines of JSON on standard input. It outlives the
-//! agent and keeps serving the last records. The next agent starts a new resolver, which takes over
-//! (`handover`). Without sandboxes it exits.
+//! The agent starts the resolver and sends it records as lines of JSON on standard input. If the
+//! agent exits, the resolver keeps serving the last records. The next agent starts a new resolver,
+//! which takes over (`handover`). A resolver without an agent exits once none of its sandboxes
+//! (container network namespaces) exists.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
@@ -56,7 +57,7 @@ const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 /// How often a resolver without an agent checks whether it is still needed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The status of one sandbox.
+/// The resolver's status in one sandbox (a container's network namespace), as sent to the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The path of the sandbox's namespace.
@@ -78,7 +79,8 @@ pub fn command(socket: &Path) -> Command {
     command
 }
 
-/// Removes the files left by earlier resolvers of `socket`. None of them may be running.
+/// Removes the `resolv.conf` files that earlier resolvers with this handover socket wrote. Call
+/// this only if none of those resolvers is still running.
 pub fn sweep(socket: &Path) {
     resolv_conf::sweep(socket, &BTreeSet::new());
 }
@@ -88,7 +90,8 @@ pub fn namespace(sandbox: &str) -> Option<Namespace> {
     namespaces::open(sandbox)
 }
 
-/// Resolves a name with the engine's DNS server in a sandbox. An unknown name has no addresses.
+/// Resolves a name with Docker's embedded DNS server in a container's network namespace. An unknown
+/// name gives an empty list.
 pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
     let odd = || io::Error::other(format!("cannot resolve `{name}` with the engine's DNS server"));
     let query = weft_names::ask(0, name).ok_or_else(odd)?;
@@ -97,7 +100,8 @@ pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
     weft_names::addresses(&sockets::ask(&namespace, &query).await?).ok_or_else(odd)
 }
 
-/// Whether the engine's DNS server in a sandbox accepts connections, and so the engine runs.
+/// Returns whether Docker's embedded DNS server accepts connections in a container's network
+/// namespace, which shows that the Docker Engine is running.
 pub async fn engine_listens(sandbox: String) -> bool {
     let Some(namespace) = namespaces::open(&sandbox) else { return false };
     sockets::connect(&Arc::new(namespace)).await.is_ok()
@@ -122,7 +126,7 @@ pub fn run() -> ExitCode {
     let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve(&socket))) else {
         return ExitCode::SUCCESS;
     };
-    // The agent logs the error.
+    // Send the error to the agent, which writes it to its log.
     let report = Report {
         sandbox: socket.display().to_string(),
         error: Some(error.to_string()),
@@ -143,23 +147,28 @@ fn raise_files_max() {
 #[derive(Debug, Default)]
 struct Shared {
     directory: RwLock<Directory>,
-    /// The paths of each namespace, by inode, with the number of tasks that serve each path. A
-    /// namespace can have several paths, because a container can be attached under another path
-    /// than its engine uses. A path's new task may start before the previous task exits.
+    /// For each namespace (by inode), its paths and the number of tasks that serve each path.
+    ///
+    /// A namespace can have several paths, because a container can be attached under a different
+    /// path than Docker uses. A path can have several tasks, because a new task may start before
+    /// the previous task exits.
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
-    /// Signals a change to a sandbox, its view, or the backends of a virtual address.
+    /// Signals a change to a sandbox, to a sandbox's networks, or to the backends of a service's
+    /// virtual address.
     updated: watch::Sender<()>,
 }
 
 impl Shared {
-    /// Locks the directory for reading. Hold the guard briefly, and never across an await.
+    /// Locks the DNS records and sandbox list for reading. Hold the guard briefly, and never across
+    /// an await.
     fn read(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the directory for writing, under the same rule.
+    /// Locks the DNS records and sandbox list for writing. Hold the guard briefly, and never across
+    /// an await.
     fn write(&self) -> RwLockWriteGuard<'_, Directory> {
         self.directory.write().unwrap_or_else(PoisonError::into_inner)
     }
@@ -178,8 +187,8 @@ impl Shared {
         moved
     }
 
-    /// Returns the backends of each virtual address in a namespace, and whether the list is
-    /// complete.
+    /// Returns the backends of each service address that a namespace can reach. The flag is false
+    /// while the resolver has not received all records, so that backends may be missing.
     fn behind(&self, namespace: u64) -> (ServiceBackends, bool) {
         let (places, directory) = (self.places(), self.read());
         let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
@@ -190,14 +199,15 @@ impl Shared {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the view of a namespace. `None` if the namespace is not served.
+    /// Calls `read` with the DNS records and the namespace's `View`, which lists the networks that
+    /// its queries search. Returns `None` if the namespace is not served.
     fn view<T>(&self, namespace: u64, read: impl FnOnce(&Directory, &View) -> T) -> Option<T> {
         let (places, directory) = (self.places(), self.read());
         let view = directory.view(places.get(&namespace)?.keys().map(String::as_str))?;
         Some(read(&directory, &view))
     }
 
-    /// A seed for the order of one answer's records.
+    /// Returns a new random seed for shuffling the records of one DNS answer.
     fn shuffle_seed(&self) -> u64 {
         self.hasher.hash_one(self.asked.fetch_add(1, Ordering::Relaxed))
     }
@@ -207,7 +217,8 @@ impl Shared {
         self.read().answer_host(query, transport, self.shuffle_seed())
     }
 
-    /// The upstream servers for sandboxes without an engine.
+    /// Returns the upstream DNS servers for containers that do not have Docker's embedded DNS
+    /// server.
     fn servers(&self) -> Vec<SocketAddr> {
         let configured = self.read().host().servers.clone();
         if configured.is_empty() {
@@ -236,7 +247,7 @@ impl Agent {
     async fn next(&mut self) -> Option<Update> {
         loop {
             let line = self.updates.next_line().await.ok().flatten()?;
-            // Ignore unknown updates from another release.
+            // Ignore an update that cannot be parsed. The agent may be from another Weft release.
             if let Ok(update) = serde_json::from_str(&line) {
                 return Some(update);
             }

@@ -1,4 +1,5 @@
-//! The host's DNS servers, found as a Docker Engine finds them. A new subnet must not contain one.
+//! Finds the host's DNS servers in the same way as a Docker Engine. A new subnet must not contain
+//! the address of one of these servers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -14,7 +15,8 @@ const STUB: &str = "127.0.0.53";
 /// The host's root directory, as seen from the host and from the managed plugin.
 const ROOTS: [&str; 2] = ["/", "/host"];
 
-/// Returns the non-loopback name servers, which a local engine keeps out of its subnets.
+/// Returns the host's non-loopback name servers. Docker avoids these addresses when it chooses
+/// subnets for its local networks.
 pub fn read() -> Vec<IpAddr> {
     read_below(&ROOTS.map(Path::new))
 }

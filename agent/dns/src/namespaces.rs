@@ -4,7 +4,8 @@ use weft_overlay::netlink::Namespace;
 
 /// Where Docker keeps the namespaces, below /run or /var/run.
 const DOCKER_NAMESPACES: &str = "/run/docker/netns/";
-/// Where an agent that runs in a container may have the host's root directory.
+/// Path prefixes under which to look for the host's files: none on the host itself, and `/host` for
+/// an agent that runs in a container.
 const HOST_ROOTS: [&str; 2] = ["", "/host"];
 
 /// Returns whether a namespace is the host's own.
@@ -12,7 +13,8 @@ pub(super) fn is_host_namespace(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
 }
 
-/// Opens a sandbox's namespace. An agent in a container may see it at another path than the engine.
+/// Opens a sandbox's network namespace, given its path on the host. An agent that runs in a
+/// container may find the namespace under a different path.
 pub(super) fn open(path: &str) -> Option<Namespace> {
     Namespace::open(path).ok().or_else(|| {
         let (_, name) = path.split_once(DOCKER_NAMESPACES)?;

@@ -1,4 +1,5 @@
-//! Routes a sandbox's query to this resolver, the engine, or the host's name servers.
+//! Decides who answers a container's DNS query: this resolver, Docker's embedded DNS server, or the
+//! host's name servers.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +12,10 @@ use weft_overlay::netlink::Namespace;
 use super::sockets::{self, SocketPool};
 use super::{Shared, upstream};
 
-/// How long queries wait for the engine to report a container's networks. With `PROBE_TIMEOUT`
-/// it is below the 5 s after which glibc and musl time out.
+/// How long DNS queries wait for the Docker Engine to report a container's networks. This time plus
+/// `PROBE_TIMEOUT` is below the 5 s after which glibc and musl time out.
 const HOLD_MAX: Duration = Duration::from_secs(3);
-/// How long the engine's DNS server may take for the name of a local container.
+/// How long Docker's embedded DNS server may take to resolve the name of a local container.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Resolves the queries of one namespace.
@@ -23,10 +24,11 @@ pub(super) struct Queries {
     namespace: Arc<Namespace>,
     /// Sockets to the engine's DNS server, if the namespace has one.
     engine: Option<SocketPool>,
-    /// Whether the view includes the engine's networks. False for a container attached only
-    /// manually.
+    /// Whether Docker attached the container to its Weft network, so that the resolver also knows
+    /// the container's other Docker networks. False for a container attached only manually.
     is_engine_endpoint: bool,
-    /// Shared by all queries, so that an engine that never reports delays a container only once.
+    /// The deadline until which queries wait for Docker to report the container's networks. All
+    /// queries share it, so that a report that never arrives delays the container only once.
     hold_until: Mutex<Option<Instant>>,
 }
 
@@ -41,12 +43,14 @@ impl Queries {
         Self { shared, namespace, engine, is_engine_endpoint, hold_until: Mutex::default() }
     }
 
-    /// Answers a query that needs no waiting.
+    /// Answers a query from the resolver's own records. Returns `None` if the query must be
+    /// forwarded, or must wait for Docker to report the container's networks.
     pub(super) fn answer_now(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         if self.is_pending() { None } else { self.answer(query, transport) }
     }
 
-    /// Answers any query. `None` if it is malformed, or if the engine's server is down.
+    /// Answers a query, waiting or forwarding it if needed. Returns `None` if the query is
+    /// malformed, or if Docker's embedded DNS server is down.
     pub(super) async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let is_engines = !self.wait_for_inspection().await && self.engine_precedes(query).await;
         if !is_engines && let Some(answer) = self.answer(query, transport) {
@@ -54,13 +58,15 @@ impl Queries {
         }
         let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
         match &self.engine {
-            // An internal network must not resolve outside names. Older Docker Engines would
-            // forward the query to a name server on the host's loopback interface.
+            // A container with only internal networks must not resolve outside names. Deny the
+            // query here, because older Docker Engines would forward it to a name server on the
+            // host's loopback interface.
             Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
             Some(engine) => self.forward_to_engine(engine, query, transport).await,
             None => {
-                // If its Weft networks are all internal, send the query from the sandbox itself.
-                // Another CNI plugin may have given the sandbox a route to a name server.
+                // If the container's Weft networks are all internal, send the query from the
+                // container's namespace instead of the host's. The query then succeeds only if
+                // another CNI plugin has given the container a route to a name server.
                 let from = is_internal.then_some(&self.namespace);
                 upstream::forward(&self.shared.servers(), from, query, transport).await
             }
@@ -86,7 +92,8 @@ impl Queries {
         is_pending
     }
 
-    /// Returns false on timeout.
+    /// Waits until the Docker Engine has reported the container's networks. Returns false on
+    /// timeout.
     async fn wait_for_inspection(&self) -> bool {
         let mut changes = self.shared.updated.subscribe();
         while self.is_pending() {
@@ -98,9 +105,12 @@ impl Queries {
         true
     }
 
-    /// Whether the engine's DNS server finds the name in a network that is searched before the Weft
-    /// network that has the name. This uses DNS because a starting engine serves DNS to its
-    /// restarted containers long before it serves its API.
+    /// Returns whether Docker's own answer to the query takes precedence over Weft's.
+    ///
+    /// It does if Docker's embedded DNS server finds the name in a network that the container
+    /// searches before the Weft network with that name. The check uses DNS instead of Docker's API,
+    /// because a starting engine serves DNS to its restarted containers long before it serves its
+    /// API.
     async fn engine_precedes(&self, query: &[u8]) -> bool {
         let probe = async {
             let inode = self.namespace.inode();

@@ -21,8 +21,8 @@ pub(super) struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Writes the file, unless the user has one. Write errors are ignored, because queries sent
-    /// directly to the resolver's address still work.
+    /// Writes the namespace's `resolv.conf`, unless the user has created that file. Write errors
+    /// are ignored, because queries sent directly to the resolver's address still work.
     pub(super) fn write(netns: &str, socket: &Path) -> Option<Self> {
         Self::write_below(Path::new(NAMESPACES), Path::new("/etc"), netns, socket)
     }
@@ -45,8 +45,8 @@ impl ResolvConf {
         fs::create_dir_all(path.parent()?).ok()?;
         match File::create_new(&path) {
             Ok(mut file) => file.write_all(text.as_bytes()).ok()?,
-            // Adopt an earlier resolver's file. Replace it atomically, because programs read it
-            // constantly.
+            // The file exists. Take it over only if an earlier resolver wrote it. Replace it
+            // atomically, because programs may read it at any time.
             Err(_) => {
                 let there = fs::read_to_string(&path).ok()?;
                 if !there.starts_with(&head) {
@@ -63,7 +63,7 @@ impl ResolvConf {
 }
 
 impl ResolvConf {
-    /// Keeps the file for the next resolver.
+    /// Leaves the file on disk for the next resolver process, instead of removing it on drop.
     pub(super) fn leave(self) {
         std::mem::forget(self);
     }
@@ -77,7 +77,8 @@ impl Drop for ResolvConf {
     }
 }
 
-/// Removes the files left by earlier resolvers of `socket`, except in the `served` namespaces.
+/// Removes the `resolv.conf` files that earlier resolvers with this handover socket wrote, except
+/// those of the `served` namespaces.
 pub(super) fn sweep(socket: &Path, served: &BTreeSet<&str>) {
     for directory in fs::read_dir(NAMESPACES).into_iter().flatten().flatten() {
         let Ok(netns) = directory.file_name().into_string() else { continue };

@@ -1,4 +1,4 @@
-//! Serves DNS and load balancing in one sandbox.
+//! Serves DNS and load balancing in one sandbox (a container's network namespace).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,10 +22,11 @@ use super::{Report, Shared};
 
 /// The interface that the server's address is on.
 const LOOPBACK: &str = "lo";
-/// Minimum and maximum polling interval for a sandbox that does not exist yet.
+/// Shortest interval between checks for a network namespace that does not exist yet.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Longest interval between checks of whether a network namespace exists.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Delay before a failed sandbox is retried.
+/// Delay before the setup of DNS in a sandbox is retried after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The settings of a sandbox to serve.
@@ -35,7 +36,7 @@ pub(super) struct SandboxConfig {
     pub(super) path: String,
     /// Distinguishes the sandbox from an earlier one at the same path.
     pub(super) id: String,
-    /// The upstream for all other names.
+    /// Where queries are forwarded if Weft has no record for the name.
     pub(super) behind: Upstream,
     /// The namespace's `ip netns` name, if it needs a `resolv.conf` from Weft.
     pub(super) netns: Option<String>,
@@ -46,7 +47,7 @@ pub(super) struct SandboxConfig {
 /// A change in a sandbox's status.
 #[derive(Debug)]
 pub(super) enum SandboxEvent {
-    /// The sandbox is served, or its setup failed for now.
+    /// The resolver serves the sandbox, or its setup failed and will be retried.
     Settled(Report),
     /// The namespace was deleted, and its path may soon be reused.
     Gone(String),
@@ -85,11 +86,12 @@ async fn report(
     services: Option<String>,
 ) {
     let report = Report { sandbox: place.path.clone(), error, services };
-    // The receiver is gone only when the process exits.
+    // A send error is ignored, because the channel closes only when the process exits.
     drop(events.send(SandboxEvent::Settled(report)).await);
 }
 
-/// Waits until the namespace exists. Engines before 28 create it after the join call.
+/// Waits until the namespace exists. Docker Engines before version 28 create it only after they
+/// have called the network driver's `Join`.
 async fn wait_for_namespace(path: &str, begun: Instant) -> Namespace {
     loop {
         if let Some(namespace) = open(path) {
@@ -116,7 +118,8 @@ async fn serve(
             Some(DnsListener::begin(place, namespace, shared).await)
         }
     };
-    // Virtual addresses work even if the kernel refuses to redirect queries.
+    // Write the load balancing rules before returning any DNS setup error, so that service
+    // addresses work even if the kernel refuses to redirect DNS queries.
     let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
     let mut answering = answering.transpose()?;
     report(events, place, None, services_fault).await;
@@ -135,7 +138,7 @@ async fn serve(
                     answering.lookups.renew().await?;
                 }
             }
-            // After a handover, the successor manages the virtual addresses.
+            // Stop updating the load balancing rules once a new resolver process has taken over.
             trigger = balancer.next_trigger(), if !has_ended => {
                 if let Some(fault) = balancer.follow(trigger).await {
                     report(events, place, None, fault).await;
@@ -188,7 +191,8 @@ impl DnsListener {
     }
 }
 
-/// Registers a sandbox path for its namespace until dropped.
+/// Records in `Shared::places` that a task serves a namespace under this path. Dropping the value
+/// removes the record.
 struct Registration {
     shared: Arc<Shared>,
     namespace: u64,
@@ -200,7 +204,8 @@ impl Registration {
         let mut places = shared.places();
         *places.entry(namespace).or_default().entry(path.to_owned()).or_default() += 1;
         drop(places);
-        // Another sandbox may share the namespace.
+        // Notify the other tasks, because one of them may serve the same namespace under another
+        // path.
         shared.updated.send_replace(());
         Self { shared, namespace, path: path.to_owned() }
     }

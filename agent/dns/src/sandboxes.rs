@@ -1,4 +1,5 @@
-//! Runs one task per sandbox.
+//! Runs one task per sandbox (a container's network namespace) that serves DNS and load balancing
+//! there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,24 +14,25 @@ use weft_names::Update;
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
 use super::{Report, Shared, host, namespaces, resolv_conf, services};
 
-/// Events that may wait for the main task. Their senders wait when the queue is full.
+/// Capacity of the queue of events from the sandbox tasks to the main task. Senders wait when the
+/// queue is full.
 const EVENTS_QUEUED_MAX: usize = 256;
 
 /// The served sandboxes. Their tasks are aborted on drop.
 pub(super) struct Sandboxes {
     shared: Arc<Shared>,
     socket: PathBuf,
-    /// Keyed by namespace path.
+    /// The settings and the task of each sandbox, keyed by namespace path.
     all: BTreeMap<String, (SandboxConfig, JoinSet<()>)>,
     event_sender: mpsc::Sender<SandboxEvent>,
     events: mpsc::Receiver<SandboxEvent>,
-    /// Sandboxes that have sent their first report.
+    /// The paths of the sandboxes whose first setup attempt has finished, successfully or not.
     settled: BTreeSet<String>,
     /// The listener for the host's own programs.
     listener: Option<(SocketAddr, JoinSet<()>)>,
-    /// Tasks that remove the load balancing rules of sandboxes that left.
+    /// Tasks that remove the load balancing rules of sandboxes that are no longer served.
     cleanups: JoinSet<()>,
-    /// Cancelled when a successor takes over.
+    /// Cancelled when a new resolver process takes over.
     ends: CancellationToken,
 }
 
@@ -50,7 +52,8 @@ impl Sandboxes {
         }
     }
 
-    /// Starts and stops tasks to match the directory's sandboxes.
+    /// Starts a task for each sandbox that the agent has listed, and stops the tasks of sandboxes
+    /// that are no longer listed.
     pub(super) fn follow(&mut self) {
         let shared = self.shared.clone();
         let directory = shared.read();
@@ -92,13 +95,14 @@ impl Sandboxes {
         }
     }
 
-    /// Removes the files left by earlier resolvers.
+    /// Removes the `resolv.conf` files that earlier resolvers wrote for namespaces that are no
+    /// longer served.
     pub(super) fn sweep(&self) {
         let served = self.all.values().filter_map(|(place, _)| place.netns.as_deref()).collect();
         resolv_conf::sweep(&self.socket, &served);
     }
 
-    /// Waits for the next report.
+    /// Waits for the next status report from a sandbox's task.
     pub(super) async fn report(&mut self) -> Report {
         loop {
             // `self` holds a sender, so the channel never closes.

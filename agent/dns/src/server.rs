@@ -1,4 +1,5 @@
-//! Serves DNS on one UDP and one TCP socket, and forwards queries for other names.
+//! Serves DNS on one UDP and one TCP socket, and forwards queries for names that Weft does not
+//! know.
 
 use std::io;
 use std::net::SocketAddr;
@@ -89,7 +90,7 @@ impl Server {
     /// Forwards a query. If there is no response, the client retries.
     async fn forward(self: Arc<Self>, query: Vec<u8>, from: SocketAddr) {
         if let Some(answer) = self.resolve(&query, Transport::Udp).await {
-            // The client may be gone.
+            // A send error is ignored, because the client may have closed its socket.
             let _ = self.udp.send_to(&answer, from).await;
         }
     }
@@ -101,7 +102,8 @@ impl Server {
                 Some(_) = clients.join_next() => {}
                 accepted = listener.accept(), if clients.len() < CLIENTS_MAX => {
                     let Ok((client, _)) = accepted else {
-                        // Out of file descriptors, most likely.
+                        // `accept` most likely failed because the process is out of file
+                        // descriptors. Retry later.
                         sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     };

@@ -1,4 +1,5 @@
-//! Maintains the load balancing rules of one sandbox. The rules stay when the resolver exits.
+//! Maintains the nftables rules that load balance service addresses in one container's network
+//! namespace. The rules stay when the resolver exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use super::{Shared, namespaces};
 
 /// How long backend changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// Time for a change to reach all sandboxes.
+/// Time allowed for a backend change to reach all containers. Connections that are stuck on a
+/// removed backend are redirected after this delay.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 /// Interval between checks that the rules still exist, since a container may flush them. Failed
 /// updates are retried at the same interval.
@@ -23,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) enum Trigger {
     /// The backends of an address may have changed.
     BackendsChanged,
-    /// Connections may be waiting for a backend that is gone.
+    /// Connections may be stuck on a backend that was removed, and need to select a new backend.
     PendingConnections,
     /// The periodic check is due.
     Check,
@@ -35,12 +37,13 @@ pub(super) struct Balancer {
     namespace: Arc<Namespace>,
     updated: watch::Receiver<()>,
     services: Option<Services>,
-    /// The namespace has no rules from an earlier resolver.
+    /// The namespace is known to contain no load balancing rules from an earlier resolver process.
     is_clear: bool,
     /// The error of the last update, if it failed.
     fault: Option<String>,
     check_at: Instant,
-    /// The first check after this time also renews conntrack entries.
+    /// The first periodic check after this time also renews the conntrack entries of open TCP
+    /// connections, so that they do not expire.
     renew_at: Instant,
 }
 
@@ -72,12 +75,13 @@ impl Balancer {
             }
         }
         self.updated.mark_changed();
-        // More changes usually follow.
+        // Wait briefly, so that changes that arrive together cause only one update of the rules.
         sleep(BATCH_DELAY).await;
         Trigger::BackendsChanged
     }
 
-    /// Handles a trigger. Returns the new error status if it has changed.
+    /// Updates or checks the rules, as `trigger` requires. Returns `None` if the error status is
+    /// unchanged, `Some(None)` after a recovery, and otherwise the new error.
     pub(super) async fn follow(&mut self, trigger: Trigger) -> Option<Option<String>> {
         let done = match trigger {
             Trigger::BackendsChanged => self.write_rules().await,
@@ -86,7 +90,7 @@ impl Balancer {
         };
         let fault = done.err().map(|error| error.to_string());
         if fault.is_some() {
-            // The netlink socket may be unusable now.
+            // The error may have left the netlink socket unusable, so open a new socket next time.
             self.services = None;
             self.is_clear = false;
         }
@@ -149,7 +153,8 @@ pub(super) async fn clear(shared: Arc<Shared>, path: String) {
     else {
         return;
     };
-    // The previous task is about to exit. Another sandbox's task may remain.
+    // Wait for the detached sandbox's task to exit. If the namespace is still served after the
+    // wait, another sandbox uses it, so keep the rules.
     let mut polls = 0;
     while shared.places().contains_key(&namespace.inode()) {
         polls += 1;
@@ -162,7 +167,7 @@ pub(super) async fn clear(shared: Arc<Shared>, path: String) {
         let mut services = Services::open(&namespace).await?;
         services.remove().await
     };
-    // If the namespace is being deleted, its rules go with it.
+    // An error is ignored: the namespace may be being deleted, which also removes its rules.
     let _ = clear.await;
 }
 

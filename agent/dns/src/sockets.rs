@@ -1,4 +1,5 @@
-//! Sockets inside a sandbox, for receiving its queries and forwarding them to the engine.
+//! Sockets inside a container's network namespace, for receiving its DNS queries and forwarding
+//! them to Docker's embedded DNS server.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,9 +20,11 @@ pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 pub(super) const DNS: u16 = 53;
 /// The TCP listen backlog.
 const BACKLOG: i32 = 32;
-/// Sockets created per batch. Entering a namespace costs more than creating a socket.
+/// The number of sockets created each time a namespace is entered. Sockets are created in batches
+/// because entering a namespace costs more than creating a socket.
 const BATCH_SIZE: usize = 8;
-/// How long the engine's server may take to accept a connection, or to answer the agent.
+/// How long Docker's embedded DNS server may take to accept a connection, or to answer a query that
+/// the agent itself sends.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a closure in a sandbox's namespace.
@@ -34,7 +37,8 @@ pub(super) async fn inside<T: Send + 'static>(
     done.await.map_err(io::Error::other)?.map_err(io::Error::other)?
 }
 
-/// Binds a free port on the engine's address. The loopback interface may not be up yet.
+/// Binds a socket to a free port on 127.0.0.11. Uses `IP_FREEBIND`, because the loopback interface
+/// may not be up yet.
 fn bound(kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.set_freebind_v4(true)?;
@@ -54,7 +58,8 @@ pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket,
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }
 
-/// Opens the host's listening sockets. The previous resolver may still be bound to the address.
+/// Opens the sockets that serve DNS to the host's programs. Uses `SO_REUSEPORT`, because the
+/// previous resolver process may still be bound to the address.
 pub(super) fn listen_at(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let open = |kind| {
         let socket = Socket::new(Domain::for_address(at), kind, None)?;

@@ -1,4 +1,5 @@
-//! Forwards queries to the host's name servers, for sandboxes without an engine.
+//! Forwards DNS queries to the host's name servers, for containers that do not have Docker's
+//! embedded DNS server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,11 +16,12 @@ use weft_overlay::netlink::Namespace;
 
 use super::sockets;
 
-/// How long each server may take, as in Docker.
+/// How long each upstream DNS server may take to respond. Docker uses the same timeout.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
-/// When the next server is queried as well. Three are tried within a client's 5 s timeout.
+/// How long to wait for a response before also querying the next server. This lets three servers be
+/// tried within a client's 5 s timeout.
 const NEXT_SERVER_AFTER: Duration = Duration::from_millis(1500);
-/// SERVFAIL and REFUSED, after which the next server is queried.
+/// The DNS response codes SERVFAIL and REFUSED, after which the next server is queried.
 const RETRIED_CODES: [u8; 2] = [2, 5];
 
 /// Queries the servers in order, from the namespace `from` or else from the host. Returns SERVFAIL
@@ -30,7 +32,8 @@ pub(super) async fn forward(
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    // In a sandbox, a loopback address is not the host's server, and may be this resolver.
+    // When querying from a container's namespace, skip loopback servers. There, a loopback address
+    // does not reach the host's server, and may reach this resolver itself.
     let mut servers = servers.iter().filter(|one| from.is_none() || !one.ip().is_loopback());
     let mut running = FuturesUnordered::new();
     let mut failure = None;

@@ -107,7 +107,8 @@ impl Lab {
         for (index, name) in self.plan.networks.iter().enumerate() {
             let ipv6 = self.plan.size.inside == Inside::Dual;
             let request = NetworkCreate { ipv6, ..NetworkCreate::named(name) };
-            // Spread creation over the hosts, to test that a network from any host works on all.
+            // Create the networks on different hosts, to test that a network created on any host
+            // works on all hosts.
             self.host(index % self.hosts.len()).client.create_network(&request).await?;
             step.tick();
         }

@@ -25,8 +25,9 @@ const FIRST_PINGS: usize = 20;
 /// Ping timing for measuring the time to the first reply. The interval is short for accuracy.
 const EAGER: PingTiming =
     PingTiming { every: Duration::from_millis(2), give_up: Duration::from_secs(10) };
-/// Timing of the continuous ping to an endpoint whose agent is killed.
+/// Interval between the continuous pings to an endpoint whose agent is killed.
 const STREAM_EVERY: Duration = Duration::from_millis(10);
+/// How long to wait for the last replies after the continuous ping stops.
 const STREAM_GRACE: Duration = Duration::from_millis(500);
 /// Timeout for the first attach after an agent restarts.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -216,8 +217,8 @@ impl TestRun {
         let resource = loop {
             match self.request(&plan).await {
                 Ok(resource) => break resource,
-                // The agent serves its API before it has synced with its peers, but allocates only
-                // afterwards.
+                // Retry, because a restarted agent serves its API at once, but allocates addresses
+                // only after it has synced with its peers.
                 Err(_) if begin.elapsed() < RECOVERY_TIMEOUT => sleep(RETRY_EVERY).await,
                 Err(failure) => return Err(failure),
             }
@@ -228,7 +229,7 @@ impl TestRun {
         Ok(answered.map(|at| at - begin))
     }
 
-    /// Checks that a restarted agent's endpoints are still joined.
+    /// Checks that the endpoints of a restarted agent are still attached to their namespaces.
     async fn expect_adopted(&mut self, victim: usize) -> Result<(), Failure> {
         let client = &self.lab.host(victim).client;
         let found = client.endpoints(None, &ListFilter::default()).await?;

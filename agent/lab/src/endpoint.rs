@@ -17,7 +17,7 @@ use super::topology::explain;
 const IFNAME: &str = "eth0";
 /// The ICMP identifier of an endpoint's pings.
 const PINGS: u16 = 1;
-/// The ICMP identifier of a concurrent continuous ping.
+/// The ICMP identifier of a continuous ping, which can run alongside an endpoint's other pings.
 pub(super) const STREAM: u16 = 2;
 
 /// An attached endpoint.

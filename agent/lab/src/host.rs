@@ -121,7 +121,8 @@ fn prepare(plan: &HostPlan, weft: &Path) -> io::Result<Command> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // Use a separate process group, so that Ctrl-C reaches only the lab.
+        // Use a separate process group, so that Ctrl-C reaches only the `weft lab` process and not
+        // its agents.
         .process_group(0);
     Ok(command)
 }

@@ -66,7 +66,8 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     if cleared.is_ok() {
         step.done("nothing left");
     }
-    // Return the run's failure, and only print the teardown's.
+    // If both the run and the teardown failed, return the run's error and only print the teardown's
+    // error.
     match (outcome, cleared) {
         (Ok(report), cleared) => cleared.map(|()| report),
         (Err(failure), Ok(())) => Err(failure),
@@ -146,7 +147,8 @@ fn begin(name: &Name, size: &Size) -> Result<Plan, Failure> {
             .with_hint("set TMPDIR to create the lab in another directory"));
         }
     }
-    // The mount table lists canonical paths.
+    // Use the canonical path, because teardown compares it with the mount table, which lists
+    // canonical paths.
     let directory = directory.canonicalize().unwrap_or(directory);
     plan::mark(&directory)?;
     Ok(Plan::new(&directory, size))

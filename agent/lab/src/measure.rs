@@ -17,7 +17,7 @@ const EXPECT_REPLY: PingTiming =
 /// several requests and slow replies.
 const EXPECT_NO_REPLY: PingTiming =
     PingTiming { every: Duration::from_millis(300), give_up: Duration::from_millis(1000) };
-/// For round trips.
+/// Ping timing for measuring round-trip times.
 const QUICK: PingTiming =
     PingTiming { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
 const ROUND_TRIPS: usize = 50;
@@ -25,12 +25,12 @@ const ROUND_TRIPS: usize = 50;
 /// One ordered pair of endpoints, by index.
 pub(super) type Pair = (usize, usize);
 
-/// Returns the pairs within a network.
+/// Returns the ordered pairs of endpoints that are in the same network.
 pub(super) fn pairs_inside(endpoints: &[Endpoint]) -> Vec<Pair> {
     pairs(endpoints, |one, other| one.plan.network == other.plan.network)
 }
 
-/// Returns the pairs across networks.
+/// Returns the ordered pairs of endpoints that are in different networks.
 pub(super) fn pairs_across(endpoints: &[Endpoint]) -> Vec<Pair> {
     pairs(endpoints, |one, other| one.plan.network != other.plan.network)
 }

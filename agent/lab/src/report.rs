@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The measurements of a lab run. `ok` determines the exit code.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// All checks passed, before and after the restart: every pair was reachable, no traffic
-    /// crossed networks, and no address was duplicated.
+    /// All checks passed, both before and after an agent was killed and restarted: every pair of
+    /// endpoints in a network was reachable, no traffic crossed networks, and no address was
+    /// duplicated.
     pub ok: bool,
     /// Hosts.
     pub nodes: usize,
@@ -19,13 +20,15 @@ pub struct Report {
     pub endpoints: usize,
     /// Ordered pairs of endpoints in one network.
     pub expected_pairs: usize,
-    /// Expected pairs that replied to every kind of ping, before and after the restart.
+    /// The number of pairs in `expected_pairs` that replied to both small and full-size pings,
+    /// before and after an agent was restarted.
     pub reachable_pairs: usize,
     /// Ordered pairs of endpoints in different networks that replied to any ping.
     pub leaked_pairs: usize,
     /// Addresses (IP or MAC) that more than one endpoint has.
     pub duplicate_addresses: usize,
-    /// From the attach on one host to the first answered ping from another.
+    /// Time from attaching an endpoint on one host until it first replies to a ping from another
+    /// host.
     pub first_ping_ms: Quantiles,
     /// Time from `kill -9` of an agent, through its restart, until a newly attached endpoint there
     /// replies to a ping from another host.
@@ -34,7 +37,7 @@ pub struct Report {
     pub round_trip_ms: Quantiles,
     /// The longest time without an answer from an endpoint whose agent was killed.
     pub kill_gap_ms: Option<f64>,
-    /// Lost pings to that endpoint.
+    /// The number of lost pings to the endpoint whose agent was killed.
     pub kill_lost: u64,
     /// Whether IPv6 was measured, too.
     pub ipv6: bool,

@@ -1,7 +1,8 @@
 //! Removes a lab's processes, mounts and files, given only its directory.
 //!
-//! No saved state is needed: every namespace is pinned below the directory, and every process runs
-//! in one of them. Teardown therefore also works after the lab's own process was killed.
+//! No saved state is needed: every network namespace is bind-mounted below the directory, and every
+//! process runs in one of those namespaces. Teardown therefore also works after the lab's own
+//! process was killed.
 
 use std::collections::BTreeSet;
 use std::fs;

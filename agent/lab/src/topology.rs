@@ -1,6 +1,8 @@
-//! The underlay: a bridge in its own namespace, and one namespace per host attached to it.
+//! The simulated network between a lab's hosts: a bridge, and one namespace per host attached to
+//! it.
 //!
-//! Docker's rules drop bridged frames in the machine's own namespace, so the lab does not use it.
+//! The bridge has its own namespace, because Docker's firewall rules drop bridged frames in the
+//! machine's main namespace.
 
 use nix::errno::Errno;
 use weft_agent_client::failure::Failure;

@@ -205,7 +205,8 @@ pub struct DoctorArgs {
     pub output: Output,
 }
 
-// The nodes that `weft doctor` checks. A doc comment would replace the command's help.
+// Selects the nodes that `weft doctor` checks. This is not a doc comment, because clap would use a
+// doc comment as the command's help text.
 #[derive(Debug, Default, Args)]
 pub(crate) struct DoctorScope {
     /// Check this node instead of the local one: its name, ID or ID prefix

@@ -7,7 +7,8 @@ use clap::{Arg, ArgAction, Args, Subcommand};
 use crate::cli::value::cni_name;
 use crate::cli::{Connection, Output};
 
-/// The flag `--nomad`. [`CniInstallArgs`] is public and exhaustive, so it has no field for it.
+/// The id of the flag `--nomad`. The flag is not a field of [`CniInstallArgs`], because adding a
+/// field to that public struct would be a breaking change.
 pub(super) const NOMAD: &str = "nomad";
 /// The default of Nomad's `cni_config_dir`.
 const NOMAD_CONF_DIR: &str = "/opt/cni/config";
@@ -20,7 +21,8 @@ pub(super) fn with_nomad(install: clap::Command) -> clap::Command {
         .mut_arg("conf_dir", |conf_dir| conf_dir.default_value_if(NOMAD, "true", NOMAD_CONF_DIR))
 }
 
-// The flags of `weft cni install` for Kubernetes. A doc comment would replace the command's help.
+// The flags of `weft cni install` for Kubernetes. This is not a doc comment, because clap would use
+// a doc comment as the command's help text.
 #[derive(Debug, Args)]
 pub(crate) struct KubernetesArgs {
     /// Make the network this node's pod network: create it, and expose it to the host

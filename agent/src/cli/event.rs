@@ -33,8 +33,8 @@ pub struct EventsArgs {
     pub network: Option<String>,
 }
 
-/// Parses the arguments. A time of day in `--until` is the first such time after `--since`, even if
-/// that is still ahead.
+/// Parses the arguments of `weft events`. If `--until` is a time of day that would lie before
+/// `--since`, it refers to the next day, even if that time is in the future.
 pub(super) fn parse(matches: &ArgMatches) -> Result<EventsArgs, clap::Error> {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     let mut args = EventsArgs::from_arg_matches(matches)?;

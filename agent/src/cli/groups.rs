@@ -15,8 +15,9 @@ pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Other", &["version", "completions", "man"]),
 ];
 
-/// The column at which summaries start, and the terminal width that they fit into.
+/// The column at which each command's summary starts in the help text.
 const INDENT: usize = 15;
+/// The terminal width at which the summaries are wrapped.
 const COLUMNS: usize = 80;
 
 pub(super) fn with_grouped_help(command: Command) -> Command {
@@ -34,7 +35,7 @@ pub(super) fn with_grouped_help(command: Command) -> Command {
     command.help_template(template)
 }
 
-/// clap does not wrap the text of a template.
+/// Wraps a command's summary, because clap does not wrap text in a help template.
 fn wrap(summary: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in summary.split(' ') {

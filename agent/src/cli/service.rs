@@ -67,7 +67,8 @@ pub struct ServiceCreateArgs {
     pub port: Option<u16>,
 }
 
-// The further flags of `weft service create`. A doc comment would replace the command's help.
+// Additional flags of `weft service create`. This is not a doc comment, because clap would use a
+// doc comment as the command's help text.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ServiceOptions {
     /// Fixed virtual IP address; can be given once for IPv4 and once for IPv6

@@ -46,8 +46,8 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Parses a duration before now, or a local time or an RFC 3339 time, into milliseconds since the
-/// Unix epoch.
+/// Parses a point in time into milliseconds since the Unix epoch. Accepts a duration (meaning that
+/// long ago), a local time, or an RFC 3339 time.
 pub(crate) fn moment(text: &str) -> Result<u64, String> {
     moment_before(&Zoned::now(), text)
         .and_then(|at| u64::try_from(at.timestamp().as_millisecond()).ok())
@@ -56,7 +56,8 @@ pub(crate) fn moment(text: &str) -> Result<u64, String> {
         })
 }
 
-/// A time without a date refers to its most recent occurrence.
+/// Parses a point in time relative to `now`. A time of day without a date refers to its most recent
+/// occurrence.
 fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
     // Text with a colon is not parsed as a duration, because `10:27:00` is a time of day.
     if let Some(ago) = text.parse::<Span>().ok().filter(|_| !text.contains(':')) {
@@ -68,13 +69,15 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
         return Some(at.to_zoned(now.time_zone().clone()));
     }
     if let Ok(at) = today_at() {
-        // The text has a UTC offset, where the date may differ from the local date. Try tomorrow,
-        // today and yesterday, and take the latest time that is not in the future.
+        // The text is a time of day with a UTC offset, and the date at that offset may differ from
+        // the local date. Try tomorrow, today and yesterday, and take the latest time that is not
+        // in the future.
         let days = [24, 0, -24].map(|hours| at.checked_add(Span::new().hours(hours)).ok());
         let latest = days.into_iter().flatten().find(|at| *at <= now.timestamp())?;
         return Some(latest.to_zoned(now.time_zone().clone()));
     }
-    // Try this first: text with a date also parses as `Time`, which would drop the date.
+    // Try `DateTime` before `Time`, because text with a date also parses as `Time`, which would
+    // drop the date.
     if let Ok(at) = text.parse::<DateTime>() {
         return at.to_zoned(now.time_zone().clone()).ok();
     }

@@ -57,7 +57,8 @@ where
     served
 }
 
-/// Returns each probably misspelled environment variable with the correct name.
+/// Finds environment variables that look like misspelled Weft settings, and returns each with the
+/// correct name.
 fn mistyped() -> impl Iterator<Item = (String, String)> {
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     Layer::mistyped(variables).into_iter()

@@ -1,5 +1,5 @@
-//! `weft bugreport`. It never reads the state file or a token file, and it also [redacts](redact)
-//! what it does read.
+//! `weft bugreport`. The command never reads the state file or a token file, and it
+//! [redacts](redact) secrets from everything that it does read.
 
 mod redact;
 
@@ -24,9 +24,11 @@ use crate::cli::BugreportArgs;
 use crate::commands::progress::with_progress;
 use crate::commands::{doctor, output};
 
-/// Limits for each part of the report.
+/// Timeout for collecting each file of the report.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of bytes kept from each command's output.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+/// How far back the report's events go, in seconds.
 const EVENTS_FOR_S: u64 = 24 * 3600;
 /// The commands that describe the host. None of them prints a key.
 const COMMANDS: [(&str, &[&str]); 9] = [

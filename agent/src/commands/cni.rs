@@ -25,7 +25,8 @@ pub(crate) fn install_for_nomad(args: &CniInstallArgs) -> Result<(), Failure> {
     install::exec(args, Runtime::Nomad)
 }
 
-/// Creates and exposes the pod network, and then installs the plugin, which makes the node Ready.
+/// Creates the pod network, makes it reachable from the host, and then installs the CNI plugin. The
+/// plugin comes last, because installing it makes Kubernetes mark the node as Ready.
 pub(crate) async fn install_for_kubernetes(
     args: &CniInstallArgs,
     subnets: &[IpNetwork],

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of node names beside a finding.
 const NODES_SHOWN_MAX: usize = 4;
 
-/// Runs the doctor's checks, and fails if one of them does.
+/// Runs the `weft doctor` checks, and returns an error if any check fails.
 pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let report = if scope.cluster || scope.node.is_some() {
@@ -60,7 +60,7 @@ pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> 
     }
 }
 
-/// Adds the nodes that report a finding to its text.
+/// Appends the names of the nodes that reported a finding to the finding's text.
 fn with_nodes(Finding { check, nodes }: Finding) -> Check {
     let shown = match nodes.len() {
         count if count <= NODES_SHOWN_MAX => nodes.join(", "),

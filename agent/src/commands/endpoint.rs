@@ -99,8 +99,8 @@ pub(crate) fn namespace(args: &SandboxArgs) -> Result<String, Failure> {
         .ok_or_else(|| Failure::usage("no namespace was specified: use --netns or --pid"))
 }
 
-/// Returns the absolute path of the given namespace, if any. A relative path starts at the working
-/// directory, and a bare name refers to `ip netns`.
+/// Returns the absolute path of the given network namespace, if any. A relative path starts at the
+/// working directory, and a bare name refers to a namespace created with `ip netns`.
 pub(crate) fn path_of(netns: Option<&Path>, pid: Option<u32>) -> Result<Option<String>, Failure> {
     let path = match (netns, pid) {
         (Some(name), _) if is_bare(name) => Path::new(NETNS_DIR).join(name),
@@ -218,8 +218,8 @@ mod tests {
         };
         assert_eq!(namespace(&args(Some("/run/netns/a"), None)).unwrap(), "/run/netns/a");
         assert_eq!(namespace(&args(None, Some(7))).unwrap(), "/proc/7/ns/net");
-        // A file of that name in the working directory is ignored, because any user may have
-        // created it.
+        // A bare name refers to `/run/netns` even if the working directory has a file of that name,
+        // because any user may have created that file.
         assert_eq!(namespace(&args(Some("Cargo.toml"), None)).unwrap(), "/run/netns/Cargo.toml");
         let relative = namespace(&args(Some("./a"), None)).unwrap();
         assert!(relative.ends_with("/a") && !relative.starts_with(NETNS_DIR), "{relative}");

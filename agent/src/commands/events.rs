@@ -16,7 +16,7 @@ const SHORT_ID: usize = 8;
 
 /// Prints past events and, with `--follow`, new ones.
 pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
-    // Times are shown in seconds, so include the whole of the last second.
+    // Event times are shown in whole seconds, so make `--until` include all of its last second.
     let until_ms = args.until.map(|until| if until % 1000 == 0 { until + 999 } else { until });
     if until_ms.is_some_and(|until| until < args.since) {
         return Err(Failure::usage("`--until` is before `--since`")
@@ -24,7 +24,8 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
     }
     let mut query = EventQuery { since_ms: args.since, until_ms, network: args.network };
     let client = Client::new(args.connection.socket);
-    // Not an error: a removed network has past events, and a future network will have new ones.
+    // An unknown network name is not an error: a removed network has past events, and a network
+    // that is created later will have new events.
     if let Some(name) = &query.network
         && let Ok(all) = client.networks(&Default::default()).await
         && all.iter().all(|network| network.name != *name)

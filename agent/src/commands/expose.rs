@@ -7,7 +7,8 @@ use weft_agent_client::failure::Failure;
 use crate::cli::{ExposeArgs, UnexposeArgs};
 use crate::commands::{output, progress};
 
-/// Exposes a network, or lists the exposed ones.
+/// Makes a network reachable from this host's programs, or lists the networks that are exposed in
+/// this way.
 pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let Some(network) = args.network else {
@@ -28,7 +29,7 @@ fn row(exposure: &ExposureResource) -> Vec<String> {
     vec![exposure.network.clone(), exposure.node.clone(), kubernetes.to_owned()]
 }
 
-/// Ends a network's exposure.
+/// Makes an exposed network unreachable from this host's programs again.
 pub(crate) async fn undo(args: UnexposeArgs) -> Result<(), Failure> {
     Access(&Client::new(args.connection.socket)).unexpose(&args.network).await?;
     output::say(&format!("`{}` is no longer exposed to this host", args.network));

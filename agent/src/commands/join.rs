@@ -36,7 +36,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     output::line(&cluster.id.to_string())?;
     output::say(&format!("`{}` joined the cluster; `weft members` lists its nodes", cluster.name));
-    // The join has succeeded even if the list cannot be read.
+    // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();
     for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {
         output::say(&format!("warning: {warning}"));

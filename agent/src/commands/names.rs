@@ -79,7 +79,8 @@ impl Kind {
         let listed =
             runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.list(&client)).await });
         let Ok(Ok(names)) = listed else { return Vec::new() };
-        // Names come from other nodes, and bash inserts them without quoting.
+        // Offer only names without shell metacharacters. Other nodes choose the names, and bash
+        // inserts completions without quoting them.
         let is_plain = |name: &str| {
             name.chars().all(|letter| letter.is_alphanumeric() || "._-/:".contains(letter))
         };

@@ -92,8 +92,8 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns of a new network that this host cannot use, or whose name differs from another only in
-/// case.
+/// Prints a warning if this host cannot use the new network, or if the network's name differs from
+/// another network's name only in case.
 async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     let name = &network.name;
     if network.driver == Definition::ENCRYPTED_OVERLAY
@@ -235,7 +235,8 @@ fn pools(network: &NetworkResource) -> String {
     joined(network.subnets.iter().map(|subnet| subnet.pool))
 }
 
-/// Returns the VNIs; the two subnets of a dual stack share one.
+/// Formats the network's VXLAN ids (VNIs). An IPv4 and an IPv6 subnet that form a dual stack share
+/// one VNI.
 fn vnis(network: &NetworkResource) -> String {
     let mut vnis: Vec<_> = network.subnets.iter().map(|subnet| subnet.vni).collect();
     vnis.dedup();

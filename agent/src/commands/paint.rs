@@ -1,4 +1,5 @@
-//! Terminal colours. They are always added, and `output` strips them for non-terminals.
+//! Terminal colours. These functions always add colour codes, and the `output` module strips the
+//! codes if the output is not a terminal.
 
 use anstyle::{AnsiColor, Style};
 

@@ -48,7 +48,7 @@ impl Summary {
     }
 }
 
-/// Sends packets one at a time. If none gets a reply, has the agent diagnose the cause.
+/// Sends pings one at a time. If no ping gets a reply, asks the agent to diagnose the cause.
 pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let mut request = PingRequest { size: args.size, explain: false };

@@ -41,7 +41,8 @@ pub(crate) async fn create(
     (publication.ports, publication.from) = (options.publish, options.from);
     (publication.sticky, publication.prefer_local) = (options.sticky, options.prefer_local);
     let published = Some(publication).filter(|publication| !publication.ports.is_empty());
-    // Use the older API route if no option needs the newer one, which older agents lack.
+    // Use the basic API route unless a fixed address or published port is requested, because older
+    // agents lack the route that supports those options.
     let made = if published.is_none() && options.ip.is_empty() {
         client.create_service(&service).await?
     } else {

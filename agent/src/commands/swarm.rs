@@ -12,7 +12,7 @@ use crate::commands::{join, output};
 const READY: &str = "ready: use `driver: weft:latest` for the networks of your stacks; the Swarm \
                      takes up to 20 s to notice the plugin";
 
-/// Runs a command, and shows its steps as it takes them.
+/// Runs a `weft swarm` subcommand, and prints each step as it starts.
 pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
     match command {
         SwarmCommand::Setup(args) => {

@@ -1,4 +1,4 @@
-//! `weft table`.
+//! `weft table`: access to a network's replicated key-value tables.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -121,7 +121,8 @@ fn row(entry: &EntryResource) -> Vec<String> {
     vec![entry.key.clone(), show(Some(&entry.value), &entry.decoded), owner]
 }
 
-/// Formats a value as its driver decoded it, or else as text or hexadecimal.
+/// Formats a table value, using the fields that the network driver decoded from it. Without such
+/// fields, shows the value as text or hexadecimal.
 fn show(value: Option<&TableValue>, decoded: &BTreeMap<String, String>) -> String {
     if !decoded.is_empty() {
         let each: Vec<String> =

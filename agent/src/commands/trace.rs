@@ -61,12 +61,13 @@ fn print(trace: &Trace) -> Result<(), Failure> {
     output::table(&["HOST", "HOP", "STATE", "SEEN"], trace.report.hops.iter().map(hop_row))
 }
 
-/// Requests the trace from the agent. If the agent is unavailable, traces in this process from its
-/// stored state.
+/// Requests the trace from the agent. If the agent is unavailable, runs the trace in this process,
+/// using the agent's state file.
 async fn follow(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
     let asked = timeout(TRACE_TIMEOUT, Views(client).trace(request));
-    // A stalled agent still accepts connections, so if a status request times out, also trace in
-    // this process. If the agent is only slow, its trace may still finish first.
+    // A stalled agent still accepts connections, so detect a stall with a status request. If that
+    // request times out, also run the trace in this process. If the agent is only slow, its own
+    // trace may still finish first.
     let beside = async {
         timeout(STALL_TIMEOUT, client.status()).await.err()?;
         let report = trace_offline(&alone(client).await.ok()?, request).await.ok()?;

@@ -8,7 +8,7 @@ use crate::cli::TrafficArgs;
 use crate::commands::output;
 use crate::commands::progress::with_progress;
 
-/// Maximum number of hosts to list as not reporting.
+/// Maximum number of host names in the message about hosts that did not report their traffic.
 const NAMED_MAX: usize = 12;
 
 /// Shows the rate of container traffic between each pair of hosts.

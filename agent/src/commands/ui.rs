@@ -18,10 +18,10 @@ use crate::cli::UiArgs;
 use crate::commands::output;
 use crate::ui;
 
-/// Each browser connection may open a second connection to the agent. The limit keeps their total
-/// below the usual maximum of 1,024 file descriptors.
+/// Limits the number of browser connections. Each may also open a connection to the agent, and the
+/// total must stay below the usual limit of 1,024 file descriptors.
 const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::ZERO };
-/// Idle connections are closed after this time, so that they cannot occupy every slot.
+/// Idle connections are closed after this time, so that they cannot use up the connection limit.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the web UI until interrupted.

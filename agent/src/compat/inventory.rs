@@ -61,13 +61,13 @@ pub struct Endpoint {
     pub address_ipv6: Option<IpNetwork>,
     /// MAC address.
     pub mac: Option<Mac>,
-    /// The logical (Lamport) time and the node of the address allocation.
+    /// When (in logical Lamport time) and by which node the address was allocated.
     pub stamp: Stamp,
     /// Driver options.
     pub options: BTreeMap<String, String>,
     /// The sandbox (network namespace) that the endpoint is joined to.
     pub sandbox: Option<Sandbox>,
-    /// Its sandbox vanished.
+    /// The endpoint's sandbox (network namespace) no longer exists.
     pub stale: bool,
     /// Set if a container engine created the endpoint. The engine moves the interface itself.
     #[serde(default)]
@@ -97,7 +97,7 @@ pub struct Sandbox {
     pub mtu: Option<u32>,
     /// Routes other than the default routes.
     pub routes: Vec<StaticRoute>,
-    /// The table entries that exist while the endpoint is joined.
+    /// The entries that the endpoint has in the network's replicated tables while it is joined.
     pub entries: Vec<(String, String)>,
     /// The host kernel's boot id when the endpoint joined; `None` if it could not be read.
     #[serde(default)]
@@ -133,7 +133,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns its control API representation.
+    /// Returns the endpoint as the control API represents it.
     pub fn resource(&self) -> EndpointResource {
         convert::<endpoints::Endpoint>(self).resource()
     }
@@ -237,7 +237,7 @@ impl Inventory {
             || self.is_held(network)
     }
 
-    /// Returns whether an engine keeps this node attached to the network.
+    /// Returns whether a container engine's use of the network keeps this node attached to it.
     pub fn is_held(&self, network: NetworkId) -> bool {
         let keeps = |hold: &Hold| match hold.attached_for {
             AttachedFor::TheNetwork => hold.network == network,
@@ -251,17 +251,17 @@ impl Inventory {
         self.holds.insert(hold.engine_network.clone(), hold);
     }
 
-    /// Removes a hold.
+    /// Removes the record that a container engine uses a network.
     pub fn remove_hold(&mut self, engine_network: &str) -> Option<Hold> {
         self.holds.remove(engine_network)
     }
 
-    /// Returns the hold for a container engine's network id.
+    /// Returns the record that a container engine uses a network, given the engine's network id.
     pub fn hold(&self, engine_network: &str) -> Option<&Hold> {
         self.holds.get(engine_network)
     }
 
-    /// Returns the holds of all networks that container engines use.
+    /// Returns the records of all networks that container engines use.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.holds.values()
     }
@@ -278,17 +278,17 @@ impl Inventory {
         self.claims.insert((claim.network, claim.address.ip()), claim);
     }
 
-    /// Removes the claim of an address.
+    /// Removes the reservation of an address for a future endpoint.
     pub fn remove_claim(&mut self, network: NetworkId, address: IpAddr) -> Option<Claim> {
         self.claims.remove(&(network, address))
     }
 
-    /// Returns the claim of an address.
+    /// Returns the reservation of an address for a future endpoint.
     pub fn claim(&self, network: NetworkId, address: IpAddr) -> Option<&Claim> {
         self.claims.get(&(network, address))
     }
 
-    /// Returns all claims.
+    /// Returns all address reservations for future endpoints.
     pub fn claims(&self) -> impl Iterator<Item = &Claim> {
         self.claims.values()
     }
@@ -320,7 +320,7 @@ impl Inventory {
         self.created.contains(&network)
     }
 
-    /// Forgets everything: the node left its cluster.
+    /// Removes all records, and returns the endpoints. Used when the node leaves its cluster.
     pub fn clear(&mut self) -> Vec<Endpoint> {
         self.created.clear();
         self.holds.clear();

@@ -1,9 +1,10 @@
 //! The managed plugin `weft-agent`, which runs the agent on hosts where Weft's package is not
 //! installed.
 //!
-//! The agent runs as a plugin because Docker starts plugins before it restores its networks, but
-//! containers only afterwards. No network uses this plugin and its state is on the host, so the
-//! plugin can be replaced at any time.
+//! The agent must be running when Docker restores its networks at startup. Docker starts plugins
+//! before that step and containers only after it, so the agent runs as a plugin. No network uses
+//! this plugin as its driver and its state is on the host, so the plugin can be replaced at any
+//! time.
 
 use std::ffi::OsStr;
 use std::os::unix::net::UnixListener;
@@ -24,7 +25,8 @@ const PROGRAM: &str = "/bin/weft-agent-plugin";
 const NAME: &str = "weft-agent";
 const SOCKET: &str = "alive.sock";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Make the host's network namespaces available under their host paths.
+/// Symbolic links in the plugin's file system, as (path, target). They make the host's network
+/// namespaces available under the same paths as on the host.
 const LINKS: [(&str, &str); 3] = [
     ("/var/run", "/run"),
     ("/run/netns", "/host/run/netns"),
@@ -129,8 +131,8 @@ fn config(settings: &[(String, String)]) -> Value {
             {"source": "/var/lib/weft", "destination": "/var/lib/weft", "type": "bind",
              "options": ["bind"]},
         ],
-        // Without this, the engine makes all of a plugin's mounts private, and the namespaces that
-        // the agent pins would not outlive it.
+        // Without `propagatedMount`, Docker makes all of a plugin's mounts private. The network
+        // namespaces that the agent bind-mounts would then be destroyed when the plugin stops.
         "propagatedMount": "/propagated",
     })
 }

@@ -9,7 +9,8 @@ use serde_json::Value;
 use tar::{Builder, EntryType, Header};
 use weft_agent_client::failure::Failure;
 
-/// Reads this executable. A plugin has no shared libraries, so it must be linked statically.
+/// Reads this executable. It must be linked statically, because the plugin's file system has no
+/// shared libraries.
 pub(crate) fn executable() -> Result<Vec<u8>, Failure> {
     let failed = |error| Failure::failed(format!("cannot read this executable: {error}"));
     if fs::read_to_string("/proc/self/maps").map_err(failed)?.contains("/ld-") {

@@ -21,7 +21,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many tasks may fail on one node before the command gives up.
 const FAILURES_MAX: usize = 3;
-/// The settings that must not be the same on all nodes.
+/// Environment variables that are specific to one node, so `weft swarm deploy` refuses to set them
+/// for all nodes.
 const PER_NODE: [&str; 6] = [
     "WEFT_INIT",
     "WEFT_JOIN",
@@ -32,7 +33,7 @@ const PER_NODE: [&str; 6] = [
 ];
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// Returns this process's variables that configure an agent.
+/// Returns this process's `WEFT_*` environment variables that configure an agent.
 pub(crate) fn settings() -> Vec<(String, String)> {
     let is_key = |name: &str| {
         let key = name.strip_prefix("WEFT_").unwrap_or_default().to_lowercase();
@@ -145,7 +146,8 @@ fn configure(spec: &mut Value, image: &str, first_node: &str) {
         json!({"Parallelism": 1, "FailureAction": "pause", "Monitor": SECOND_NS});
     spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "any", "Delay": 2 * SECOND_NS});
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-    // After an interrupted removal, drop the join token, because its cluster may no longer exist.
+    // If the service is left over from an interrupted removal, drop its join token, because the
+    // token's cluster may no longer exist.
     if items(&container["Args"]).any(|one| one == "--remove") {
         container["Secrets"] = Value::Null;
     }
@@ -181,8 +183,8 @@ async fn task_ids(node: &LocalNode) -> Result<BTreeSet<String>, Failure> {
     Ok(tasks(node).await?.iter().map(|task| text(&task["ID"])).collect())
 }
 
-/// Waits until every available node has a current task in `state`. Failures of `earlier` tasks do
-/// not count.
+/// Waits until every available node has a task in `state` that matches the service's current
+/// specification. Failures of the tasks listed in `earlier` do not count.
 async fn await_rollout(
     node: &LocalNode,
     earlier: &BTreeSet<String>,

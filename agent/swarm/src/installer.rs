@@ -1,6 +1,7 @@
-//! `weft swarm task`: a task of the global service, which installs Weft on its own node.
+//! `weft swarm task`: a task of the global Swarm service, which installs Weft on its own node.
 //!
-//! The plugins do not depend on the task, so replacing or draining it interrupts nothing.
+//! The installed plugins run independently of the task, so replacing the task or draining its node
+//! does not interrupt networking.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -23,13 +24,15 @@ use crate::{agent_plugin, deployment, relay, token_secret};
 const DATA_DIR: &str = "/host/var/lib/weft";
 /// A file that marks the state directory as created by this installer, not by Weft's package.
 const MARKER: &str = "installed-by-swarm";
-/// Interval between attempts to join, and between checks whether the cluster key has changed.
+/// Interval between attempts to join the cluster. Once joined, the task checks at the same interval
+/// whether the cluster key, and so the join token, has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Installs Weft, and then keeps the service's token current until SIGTERM. If the service has no
 /// token yet, the Swarm node `first_node` creates the cluster.
 pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), Failure> {
-    // From here on, SIGTERM cannot interrupt the replacement of the agent.
+    // Install the SIGTERM handler first, so that the signal cannot kill this task while it is
+    // replacing the agent plugin.
     let mut terminate = signal(SignalKind::terminate()).map_err(host_error)?;
     relay::find(node).await?;
     if !is_packaged() {
@@ -50,7 +53,8 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
             if !is_ready && enter_cluster(node, token.as_ref(), is_first).await? {
                 check_relay_socket()?;
                 relay::install(node).await?;
-                // The health check, and any `weft` command in the task, uses the default socket.
+                // Link the agent's socket to the default path, which the task's health check and
+                // any other `weft` command in the task use.
                 symlink(node.agent.socket(), DEFAULT_SOCKET).map_err(host_error)?;
                 is_ready = true;
             }
@@ -68,7 +72,8 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
     }
 }
 
-/// Removes the plugins. A packaged agent stays in the cluster.
+/// Removes Weft's Docker plugins from this node. An agent that was installed from Weft's package
+/// stays in the cluster.
 pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     relay::remove(node).await?;
     let agents = agent_plugin::installed(node).await?;
@@ -148,7 +153,8 @@ async fn enter_cluster(
     Ok(true)
 }
 
-/// Publishes the agent's token if it differs from the one that this task was given.
+/// Stores the agent's current join token in the Swarm secret, if it differs from the token that
+/// this task was started with.
 async fn refresh_token(node: &mut LocalNode, given: Option<&Token>) -> Result<(), Failure> {
     let status = node.agent.status().await?;
     let is_same_cluster = given.is_none_or(|token| status.cluster == Some(token.cluster));

@@ -2,10 +2,11 @@
 //! create (ADR 37).
 //!
 //! A Swarm accepts only managed plugins, which cannot be upgraded while networks use them. So the
-//! plugin `weft:latest` is a stateless [`relay`] to an agent that runs beside it: the package's
-//! service ([`setup`]), or a second plugin that a global service installs ([`deployment`]).
+//! plugin `weft:latest` is only a stateless [`relay`] to an agent that can be upgraded separately.
+//! That agent is either the systemd service from Weft's package ([`setup`]), or a second plugin
+//! that a global Swarm service installs ([`deployment`]).
 //!
-//! Every command can be repeated, and continues where an interrupted one stopped.
+//! Every command can be repeated, and continues where an interrupted run stopped.
 //!
 //! This crate is internal.
 

@@ -1,7 +1,9 @@
-//! `weft swarm migrate`: moves a node from the full managed plugin to the packaged agent.
+//! `weft swarm migrate`: moves a node from the full plugin (a Docker managed plugin that contains
+//! the whole agent) to the agent from Weft's package.
 //!
 //! Namespaces and devices belong to the host, so traffic continues. Only the state directory and
-//! the settings move. The full plugin is removed last, once the agent runs with its state.
+//! the settings move. The full plugin is removed last, once the packaged agent runs with the copied
+//! state.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
@@ -18,20 +20,21 @@ use crate::node::LocalNode;
 use crate::plugin::Plugin;
 use crate::{archive, relay, setup, unit};
 
-/// The full plugin's state directory, as it sees it.
+/// The state directory of the agent in the managed plugin, as a path inside that plugin.
 const PLUGIN_STATE: &str = "/var/lib/weft";
 /// A file in the data directory with the id of the plugin whose state was copied. It prevents a
 /// second copy, which would overwrite the agent's newer state.
 const MARKER: &str = "migrated-from";
 
-/// Replaces the full plugin with the relay and the packaged agent.
+/// Replaces the managed plugin that contains the whole agent with the relay plugin and the agent
+/// from Weft's package.
 pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
     node.require_swarm()?;
     let installed = Plugin::find(&node.engine, SWARM_PLUGIN).await?;
     let Some(full) = installed.filter(|plugin| !relay::is_relay(plugin)) else {
         return setup::run(node, config, setup::Entry::Member).await;
     };
-    // Nothing is stopped until these checks have passed.
+    // Run the checks that can fail first, before the plugin is stopped.
     archive::executable()?;
     let settings = settings_of(&full)?;
     if defaults::is_overridden(config, &settings)? {
@@ -112,7 +115,8 @@ async fn move_state(
         .with_hint("the plugin is unchanged; remove the cause, then repeat this command as root"))
 }
 
-/// Copies the state durably, and keeps the files that it replaces under another name.
+/// Copies the plugin's state files and syncs them to disk. An existing file is first renamed to
+/// `NAME.before-migration`.
 fn copy(source: &Path, target: &Path, plugin_id: &str) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(target)?;
     for entry in fs::read_dir(source)? {

@@ -80,7 +80,8 @@ impl LocalNode {
         None
     }
 
-    /// Creates the cluster on a manager, unless another node shows that the Swarm already has one.
+    /// Creates the Weft cluster on a Swarm manager. Fails if another ready node already runs Weft's
+    /// plugin, because the Swarm then already has a cluster.
     pub(crate) async fn create_cluster(&mut self) -> Result<(), Failure> {
         let nodes = self.engine.swarm_nodes().await?;
         let mut others = nodes.iter().filter(|other| other.id != self.host.swarm.node_id);
@@ -93,7 +94,8 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Joins the cluster through the Swarm's managers, which must use this node's gossip port.
+    /// Joins the cluster through the Swarm's other managers. Assumes that their agents use the same
+    /// gossip port, `port`, as this node.
     pub(crate) async fn join(&self, token: &Token, port: u16) -> Result<(), Failure> {
         let managers = self.engine.host().await?.swarm.other_managers();
         if managers.is_empty() {

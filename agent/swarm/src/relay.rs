@@ -29,7 +29,7 @@ pub fn is_called_by(program: Option<&OsStr>) -> bool {
     program == Some(OsStr::new(PROGRAM))
 }
 
-/// Returns the agent's socket, as the relay and the installer see it.
+/// Returns the path of the agent's socket inside the relay plugin and the installer task.
 pub(crate) fn agent_socket() -> PathBuf {
     relay_socket(Path::new(&format!("{HOST_ROOT}{PLUGIN_SOCKET}")))
 }
@@ -49,7 +49,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Returns the installed relay. Fails if another plugin has its name.
+/// Returns the relay plugin, if it is installed. Fails if a different plugin has the relay's name.
 pub(crate) async fn find(node: &LocalNode) -> Result<Option<Plugin>, Failure> {
     match Plugin::find(&node.engine, SWARM_PLUGIN).await? {
         Some(plugin) if !is_relay(&plugin) => Err(Failure::failed(format!(
@@ -90,7 +90,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     Ok(plugin.remove(&node.engine).await?)
 }
 
-/// A manager lists all of the Swarm's networks, and a worker those of its own tasks.
+/// Fails if a Docker network uses the relay plugin. On a manager this covers all of the Swarm's
+/// networks, but on a worker only the networks of that worker's tasks.
 pub(crate) async fn check_unused(node: &LocalNode) -> Result<(), Failure> {
     let networks: Value = node.engine.read("/networks").await?;
     let is_used = |network: &&Value| {

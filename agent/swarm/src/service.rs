@@ -6,7 +6,7 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::failure::Failure;
 
 pub(crate) const NAME: &str = "weft";
-/// The label of the service and its secrets.
+/// The label that marks the installer's Swarm service and its secrets as Weft's.
 pub(crate) const LABEL: &str = "weft.installer";
 
 /// The installer's Swarm service, as it was when it was read from the engine.
@@ -14,14 +14,15 @@ pub(crate) const LABEL: &str = "weft.installer";
 pub(crate) struct Service {
     pub(crate) id: String,
     pub(crate) spec: Value,
-    /// Whether a failed task has stopped the last update.
+    /// Whether Swarm has paused the service's last update because a task failed.
     pub(crate) is_paused: bool,
     /// The service's version number. The engine refuses an update that names an outdated version.
     version: u64,
 }
 
 impl Service {
-    /// Fails if another service has the name.
+    /// Reads the installer's Swarm service, if it exists. Fails if a service named `weft` exists
+    /// but does not belong to Weft.
     pub(crate) async fn find(engine: &Engine) -> Result<Option<Self>, Failure> {
         let services: Value = engine.read("/services").await?;
         let Some(found) = items(&services).find(|one| one["Spec"]["Name"] == NAME) else {
@@ -63,8 +64,8 @@ pub(crate) fn fingerprint(task: &Value) -> Vec<Value> {
     lists.chain([&container["Image"]]).cloned().collect()
 }
 
-/// Returns the manager whose task creates the cluster and publishes its token: the leader, unless
-/// it runs no tasks.
+/// Returns the manager whose installer task creates the cluster and publishes the join token. This
+/// is the Swarm leader if it can run tasks, and otherwise the available manager with the lowest id.
 pub(crate) fn coordinator(nodes: &[SwarmNode]) -> Option<&SwarmNode> {
     let able = nodes.iter().filter(|node| node.is_manager && node.is_ready && node.is_active);
     able.min_by_key(|node| (!node.is_leader, &node.id))

@@ -15,10 +15,10 @@ use crate::{relay, unit};
 
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a node that is in no cluster enters one.
+/// How a node that is not yet in a Weft cluster becomes a member.
 #[derive(Debug)]
 pub enum Entry {
-    /// It creates the cluster.
+    /// The node creates the cluster.
     Init,
     /// The node joins the cluster through the Swarm's managers.
     Join(Token),
@@ -33,7 +33,8 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
     let mut status = start_agent(node, config).await?;
     if status.cluster.is_none() {
         match entry {
-            // Other nodes find the cluster through the managers.
+            // Only a manager may create the cluster, because other nodes join through the managers'
+            // addresses.
             Entry::Init => node.require_manager()?,
             Entry::Join(_) => {}
             Entry::Member => return Err(no_cluster()),
@@ -73,7 +74,8 @@ pub(crate) async fn start_agent(
     let mut settings = Layer { docker_socket: Some(PLUGIN_SOCKET.into()), ..Layer::default() };
     match running {
         Some(status) if UnixStream::connect(&socket).is_ok() => return Ok(status),
-        // The agent cannot start on a host with several candidate addresses.
+        // The agent is not running, and cannot choose its own address on this host, for example
+        // because there are several candidates. Give it the node's Swarm address.
         None if SystemHost.default_address().is_err() => {
             settings.advertise = node.host.swarm.address()
         }
@@ -92,7 +94,8 @@ pub(crate) async fn start_agent(
     Ok(status)
 }
 
-/// Stores settings in the defaults file. Returns whether it changed.
+/// Stores settings in the agent's defaults file, `weft.defaults.toml`. Returns whether the file
+/// changed.
 pub(crate) fn configure(
     node: &mut LocalNode,
     config: &Path,

@@ -12,12 +12,14 @@ use crate::service::{LABEL, Service, coordinator};
 
 /// The secret's path in a task.
 pub(crate) const FILE: &str = "/run/secrets/weft-token";
-/// A secret cannot be changed, so its name ends with this many digits of the token's digest.
+/// The number of hex digits of the token's digest in the secret's name. Swarm secrets cannot be
+/// changed, so each new token needs a secret with a new name.
 const DIGEST_LENGTH: usize = 12;
 
-/// Stores this join token in a secret of the installer service. Any manager may store the first
-/// token, but only the coordinator may replace it. Otherwise managers could overwrite each other's
-/// tokens during a key rotation.
+/// Stores this join token in a secret of the installer service.
+///
+/// Any manager may store the first token, but only the manager that `coordinator` selects may
+/// replace it. Otherwise managers could overwrite each other's tokens during a key rotation.
 pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Failure> {
     let own = node.engine.host().await?.swarm;
     if !own.is_manager {
@@ -43,9 +45,9 @@ pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Fai
     };
     let file = json!({"Name": "weft-token", "UID": "0", "GID": "0", "Mode": 0o400});
     service.container()["Secrets"] = json!([{"SecretID": id, "SecretName": name, "File": file}]);
-    // For the first token, update all tasks at once (parallelism 0), so that all nodes join. For
-    // later tokens, update one at a time, so that a paused upgrade does not reach all nodes at
-    // once.
+    // Changing the secret makes Swarm replace the tasks. For the first token, replace all tasks at
+    // once (parallelism 0), so that all nodes join. For later tokens, replace one task at a time,
+    // because the update also resumes any paused upgrade, which must not reach all nodes at once.
     service.spec["UpdateConfig"]["Parallelism"] = u8::from(!current.is_empty()).into();
     service.update(&node.engine).await?;
     Ok(remove_except(&node.engine, Some(&id)).await?)

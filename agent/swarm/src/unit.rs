@@ -9,7 +9,8 @@ use weft_api::control::StatusResource;
 
 use crate::node::LocalNode;
 
-/// Long enough for an operator to restart the agent on a host without systemd.
+/// How long to wait for the agent to restart. This is long enough for an operator to restart the
+/// agent by hand on a host without systemd.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Restarts the agent with systemd, or asks the operator to. Waits for the new agent.
@@ -27,7 +28,7 @@ pub(crate) async fn restart(node: &mut LocalNode) -> Result<StatusResource, Fail
     })
 }
 
-/// Applies a verb to the agent's unit. Returns `false` on a host without systemd.
+/// Runs `systemctl VERB` on the agent's unit. Returns `false` on a host without systemd.
 pub(crate) async fn systemctl(verb: &str) -> Result<bool, Failure> {
     if !Path::new("/run/systemd/system").is_dir() {
         return Ok(false);

@@ -17,7 +17,8 @@ use weft_overlay::{Host, Planner, names};
 
 pub(crate) const NETWORK: NetworkId = NetworkId::from_bytes([0xda; 16]);
 
-/// A test host that outlives its agents. Dropping it removes all of its state.
+/// A test host whose kernel state persists across runs of the overlay task. Dropping the value
+/// removes all of that state.
 pub(crate) struct Fixture {
     pub(crate) host: Namespace,
     run_dir: tempfile::TempDir,
@@ -130,7 +131,7 @@ impl Fixture {
 }
 
 impl Run {
-    /// Joins an endpoint with these labels set to true.
+    /// Joins endpoint number `n` to a sandbox, with each option in `labels` set to true.
     pub(crate) async fn join(
         &self,
         n: u8,

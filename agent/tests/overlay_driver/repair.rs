@@ -1,4 +1,4 @@
-//! Kernel notifications trigger repairs: the periodic scan never runs in these tests.
+//! Tests that kernel notifications trigger repairs. The periodic scan never runs in these tests.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use super::bed::{Fixture, NETWORK, eid};
 use super::published::{connect_to_port, path_of, publish, tcp};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// Lets the scans caused by one repair finish, so that they do not repair the next change.
+/// How long to wait after a repair for the scans that it triggered to finish. Otherwise such a scan
+/// could repair the test's next change and hide a missing notification.
 const QUIET: Duration = Duration::from_millis(600);
 
 fn sh(namespace: &Namespace, script: &str) {

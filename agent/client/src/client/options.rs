@@ -12,7 +12,7 @@ pub enum Detail {
 /// How to handle the deletion of a network that still exists in this host's Docker Engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldByEngine {
-    /// Refuse the deletion. The engine must delete its network first.
+    /// Refuse the deletion. The network must first be removed from the Docker Engine.
     Refuse,
     /// Drop Weft's record that the engine uses the network, because the engine has lost track of
     /// the network.

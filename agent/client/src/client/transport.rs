@@ -23,7 +23,7 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// How long a call waits for its response. Longer than any operation of the agent may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// A path and its query.
+/// The path and query string of a request URL.
 #[derive(Debug)]
 pub struct Target(String);
 
@@ -96,7 +96,8 @@ pub(crate) async fn connect(
     let stream = UnixStream::connect(socket).await.map_err(ExchangeError::Socket)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(ExchangeError::Broken)?;
-    // The task exits when the body is read or dropped. The response reports any connection error.
+    // This task drives the connection, and exits when the response body is read or dropped. Its
+    // result is ignored, because a connection error also reaches the caller through the response.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -1,4 +1,4 @@
-//! The client side of a watch: one JSON event per line.
+//! Reads a watch: a streaming response from the agent with one JSON event per line.
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use weft_api::control::{TableEvent, WatchLine};
 use crate::client::ClientError;
 use crate::client::lines::Lines;
 
-/// The events of a watch. Dropping it ends the watch.
+/// The events that the agent streams to a client. Dropping this value closes the stream.
 #[derive(Debug)]
 pub struct WatchStream<T = TableEvent> {
     socket: PathBuf,

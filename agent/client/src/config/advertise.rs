@@ -9,7 +9,7 @@ pub enum AdvertiseError {
     /// No default route.
     #[error("cannot choose an address to advertise: this host has no default route")]
     NoRoute,
-    /// No address on the interface.
+    /// The default route's interface has no usable address.
     #[error("the default route's interface `{0}` has no address that other nodes could reach")]
     NoAddress(String),
     /// More than one interface, or more than one address.

@@ -1,5 +1,5 @@
-//! The defaults file, which the package and `weft swarm` write. Every key of the configuration file
-//! overrides it, so neither of them has to edit the operator's file.
+//! The defaults file, in which Weft's package and `weft swarm` store settings without editing the
+//! operator's configuration file. The operator's file overrides the defaults file.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ pub fn path(config: &Path) -> PathBuf {
     config.with_extension("defaults.toml")
 }
 
-/// Returns whether the configuration file gives one of these settings another value.
+/// Returns whether the configuration file sets any key of `settings` to a different value.
 pub fn is_overridden(config: &Path, settings: &Layer) -> Result<bool, ConfigError> {
     let own = read_optional(config)?.unwrap_or_default();
     Ok(own.clone().over(settings.clone()) != settings.clone().over(own))

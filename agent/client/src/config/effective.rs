@@ -40,7 +40,8 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
     Ok((config, settings))
 }
 
-/// Returns the effective values as a layer. Keys without a default keep their value from `given`.
+/// Converts the validated configuration back to a `Layer` of settings. Keys without a default keep
+/// their value from `given`.
 fn effective_layer(config: &Config, given: Layer) -> Layer {
     let pools = &config.pools;
     let docker = config.docker.as_ref();

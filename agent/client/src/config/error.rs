@@ -105,7 +105,7 @@ pub enum ConfigError {
     /// A property of the host cannot be read.
     #[error("cannot determine {what}: {source}")]
     Host {
-        /// The property.
+        /// The name of the host property that could not be read.
         what: &'static str,
         /// The operating system's error.
         source: io::Error,

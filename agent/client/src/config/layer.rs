@@ -110,7 +110,7 @@ layer! {
     docker_socket: PathBuf = path, "a path";
     /// The Docker Engine's API socket.
     docker_engine: PathBuf = path, "a path";
-    /// The scope of the engine's networks.
+    /// The scope, local or global, of the networks that the Docker Engine creates.
     docker_scope: Scope = scope, "local or global";
     /// The plugin's name in the engine.
     docker_name: String = parse, "a name such as weft or weft:latest";
@@ -118,7 +118,7 @@ layer! {
     docker_unused_seconds: u64 = parse, "a number of seconds";
     /// The address at which the resolver serves container names to the host's processes.
     names_listen: SocketAddr = parse, "an address with a port, such as 127.0.0.1:5354";
-    /// Upstream DNS servers for containers without an engine.
+    /// Upstream DNS servers for containers that do not have Docker's embedded DNS server.
     name_servers: Vec<IpAddr> = addresses, "IP addresses separated by commas";
     /// Pool of the default IPv4 subnets.
     default4: Ipv4Network = network, "an IPv4 network such as 10.64.0.0/12";
@@ -132,11 +132,11 @@ layer! {
     vni_first: u32 = parse, "a VNI";
     /// Last VNI.
     vni_last: u32 = parse, "a VNI";
-    /// The reuse delay of a released address, in seconds.
+    /// How long a released IP address waits before it is allocated again, in seconds.
     rest_seconds: u64 = parse, "a number of seconds";
 }
 
-/// Other accepted names of keys, each with its key.
+/// Alternative names of configuration keys, as (alias, key).
 const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
 
 /// Lists each accepted name with the key that it sets.
@@ -180,8 +180,8 @@ impl Layer {
         Ok(layer)
     }
 
-    /// Returns each probably misspelled variable with the correct name. Ignores `WEFT_PORT_*`,
-    /// which Kubernetes sets for a service called `weft`.
+    /// Finds environment variables that look like misspelled Weft settings, and returns each with
+    /// the correct name. Ignores `WEFT_PORT_*`, which Kubernetes sets for a service called `weft`.
     pub fn mistyped(variables: impl Iterator<Item = String>) -> Vec<(String, String)> {
         let meant = |variable: &String| {
             let key = variable.strip_prefix("WEFT_")?.to_lowercase();

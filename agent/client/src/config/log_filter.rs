@@ -28,7 +28,8 @@ const SUGGESTIONS: [(&str, &str); 5] = [
 /// Validates the filter and converts it to the syntax of `tracing`.
 pub(super) fn checked(filter: &str) -> Result<String, ConfigError> {
     let refused = |reason| ConfigError::Log { filter: filter.to_owned(), reason };
-    // Check whether the filter sets a default level, because that level must not be overridden.
+    // A bare crate name gets the default level `error` added below, unless the filter already sets
+    // a default level.
     let has_level = filter.split(',').any(|word| !word.trim().is_empty() && level(word).is_ok());
     let directives = filter.split(',').map(str::trim).map(|directive| {
         if directive.contains('[') {
@@ -50,8 +51,8 @@ fn is_module(word: &str) -> bool {
     word.starts_with("weft") || word.contains("::") || word.contains('_')
 }
 
-/// Returns whether a word is a crate name, which is assumed if the word resembles no log level. A
-/// filter with such a word still logs the errors of all other crates.
+/// Returns whether a word in the log filter is taken as a crate name: it is alphabetic and
+/// resembles no log level. A filter with such a word still logs the errors of all other crates.
 fn is_crate_name(word: &str) -> bool {
     let lower = word.to_ascii_lowercase();
     let is_crate = word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_alphabetic());

@@ -106,7 +106,8 @@ fn checked_vni(key: &'static str, value: u32) -> Result<Vni, ConfigError> {
 mod tests {
     use super::*;
 
-    /// The default ranges of clouds, container engines, Kubernetes and VPNs (ADR 21).
+    /// Address ranges that clouds, container engines, Kubernetes and VPNs use by default. Weft's
+    /// default pool must not overlap them (ADR 21).
     const TAKEN: [&str; 26] = [
         "10.128.0.0/9",
         "172.16.0.0/12",

@@ -21,7 +21,7 @@ pub(super) enum RawValue {
     Plain(String),
     /// A list of strings.
     List(Vec<String>),
-    /// A type that no key accepts.
+    /// A value of a type that no configuration key accepts.
     Other(&'static str),
 }
 
@@ -45,7 +45,8 @@ impl RawValue {
     }
 }
 
-/// Why a value is invalid. `None` if the key's description of valid values is enough.
+/// Why a value is invalid. `None` if the error only needs to show the key's description of valid
+/// values.
 pub(super) type InvalidReason = Option<String>;
 
 /// Parses a scalar value.

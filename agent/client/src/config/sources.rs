@@ -10,7 +10,7 @@ use super::{DEFAULT_FILE, defaults};
 use crate::config::{Config, ConfigError, Host, Layer};
 use crate::text::{self, ReadError};
 
-/// The source of a value, in order of precedence.
+/// Where a setting's value comes from. The variants are ordered from highest to lowest precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {

@@ -1,4 +1,5 @@
-//! Reads the engine's view of its Swarm. Only [`Engine::host`] works on a worker.
+//! Reads Swarm information from the Docker Engine's API. On a worker node, only [`Engine::host`]
+//! works; the other requests need a manager.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -134,7 +135,8 @@ impl Engine {
         Ok(networks.iter().map(network).collect())
     }
 
-    /// Reads one of the Swarm's networks, even before it is allocated.
+    /// Reads one of the Swarm's networks, even if the Swarm leader has not yet allocated the
+    /// network.
     pub async fn swarm_network(&self, id: &str) -> Result<SwarmNetwork, EngineError> {
         Ok(network(&self.read(&format!("/networks/{}?scope=swarm", segment(id))).await?))
     }
@@ -165,12 +167,14 @@ fn network(network: &Value) -> SwarmNetwork {
     }
 }
 
-/// Returns a string of an engine's response. The engine omits empty strings.
+/// Returns a string field of a Docker Engine response. A missing field gives an empty string,
+/// because the engine omits empty strings.
 pub fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// Returns a list of an engine's response. The engine omits empty lists, or sends `null`.
+/// Iterates over a list field of a Docker Engine response. A missing or `null` field counts as an
+/// empty list.
 pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }

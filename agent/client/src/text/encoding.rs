@@ -20,7 +20,7 @@ pub struct Decoded {
     pub form: Form,
 }
 
-/// Why bytes cannot be decoded as text. Both cases are errors in the file.
+/// Why a file's bytes cannot be decoded as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
     /// A legacy encoding, which cannot be identified from the file.
@@ -96,7 +96,8 @@ fn utf8(bytes: &[u8]) -> Result<String, EncodingError> {
     let start = before.iter().rposition(|byte| !is_part(byte)).map_or(0, |at| at + 1);
     let end = after.iter().skip(1).position(|byte| !is_part(byte)).map_or(after.len(), |at| at + 1);
     let word = before[start..].iter().chain(&after[..end]).take(WORD_MAX);
-    // Bytes that Latin-1 does not define are Windows characters, usually typographic quotes.
+    // Latin-1 has no printable characters for bytes 0x80 to 0x9f, which Windows uses for
+    // typographic quotes and the like. Show them as the replacement character.
     let shown =
         |byte: &u8| if (0x80..0xa0).contains(byte) { '\u{fffd}' } else { char::from(*byte) };
     Err(EncodingError::Old { line, word: word.map(shown).collect() })
@@ -117,7 +118,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError
     Ok(text)
 }
 
-/// Returns the number of the line in which `before` ends, starting at 1.
+/// Returns the line number, starting at 1, of the position that follows the bytes in `before`.
 fn lines(before: &[u8]) -> usize {
     before.iter().filter(|byte| **byte == b'\n').count() + 1
 }

@@ -55,7 +55,8 @@ pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failu
         }
     };
     let text = text::decode(&bytes).map_err(|error| {
-        // The decoding error quotes a word from the file, which may be secret.
+        // Do not show the decoding error, because it quotes a word from the file, which may be
+        // secret.
         Failure::failed(format!(
             "no valid token in {name}: line {} is not UTF-8 or UTF-16 text",
             error.line()

@@ -1,4 +1,5 @@
-//! Events with a severity, as the journal stores them and as peers exchange them.
+//! Cluster events with a severity, in the format that the agent stores in its event log and sends
+//! to peers.
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::{EventKind, EventQuery, EventResource};
@@ -48,7 +49,7 @@ pub enum Topic {
     Other,
 }
 
-/// The categories that release 0.2.0 has.
+/// The event categories that release 0.2.0 also has, each paired with its `EventKind`.
 const RELEASED: [(Topic, EventKind); 7] = [
     (Topic::Agent, EventKind::Agent),
     (Topic::Member, EventKind::Member),
@@ -59,7 +60,7 @@ const RELEASED: [(Topic, EventKind); 7] = [
     (Topic::Gap, EventKind::Gap),
 ];
 
-/// An event of one host. [`EventResource`] documents the released fields.
+/// An event on one host. [`EventResource`] documents the fields that release 0.2.0 also has.
 #[expect(missing_docs, reason = "documented on the released type")]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Stored")]
@@ -98,7 +99,8 @@ impl From<Stored> for Event {
 }
 
 impl Event {
-    /// Whether the query selects this event. Repair, conflict and tunnel events match any network.
+    /// Returns whether this event matches the query's time range and network. Repair, conflict and
+    /// tunnel events match every network.
     pub fn matches(&self, query: &EventQuery) -> bool {
         let is_of_all = matches!(self.kind, Topic::Repair | Topic::Conflict | Topic::Tunnel);
         (query.since_ms..=query.until_ms.unwrap_or(u64::MAX)).contains(&self.at_ms)

@@ -1,4 +1,4 @@
-//! The doctor's checks of several nodes.
+//! The results of `weft doctor` checks, collected from several nodes.
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::Check;

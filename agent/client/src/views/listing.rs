@@ -18,14 +18,14 @@ pub struct Listing<T> {
 pub struct UnknownNetwork {
     /// The network's name.
     pub network: String,
-    /// A sentence for the user.
+    /// Why the containers could not be listed, as a sentence for the user.
     pub reason: String,
 }
 
 /// A container on any host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerView {
-    /// The released fields.
+    /// The container's fields that older releases also return.
     #[serde(flatten)]
     pub container: ContainerResource,
     /// False if the container's node has failed. The container may still be running.
@@ -46,7 +46,7 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
-    /// Returns `1/3 healthy`, or `unknown`.
+    /// Formats the number of healthy backends, such as `1/3 healthy`, or `unknown`.
     pub fn health(&self) -> String {
         let healthy = self.service.containers.len();
         self.unhealthy.as_ref().map_or("unknown".to_owned(), |unhealthy| {

@@ -122,9 +122,10 @@ pub enum Outcome {
     NoRoute,
     /// Packets were lost.
     Dropped,
-    /// The kernel received the request, but the server's process did not take it.
+    /// The server's kernel received the connection or datagram, but the server's process did not
+    /// accept or read it.
     NotAccepted,
-    /// Another machine than the destination answered.
+    /// A machine other than the intended destination replied.
     Misdirected,
 }
 

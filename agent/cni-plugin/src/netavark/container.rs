@@ -16,7 +16,7 @@ use super::call_error;
 use super::network::Network;
 use crate::{RESOLVER, del};
 
-/// The end of the agent's error for a host port that it cannot reserve.
+/// The last words of the agent's error message for a host port that is already in use.
 const PORT_IN_USE: &str = "of this host is in use";
 
 /// One container on one network.
@@ -113,7 +113,8 @@ impl Container {
     }
 }
 
-/// By default podman reserves published ports itself, which conflicts with the agent's reservation.
+/// Adds a hint to a port-in-use error. By default podman itself reserves each published port, so
+/// the agent cannot reserve the same port.
 fn with_reservation_hint(error: ControlError) -> ControlError {
     if !error.error.contains(PORT_IN_USE) {
         return error;

@@ -23,7 +23,7 @@ const SOCKET: &str = "socket";
 const DNS: &str = "dns";
 /// podman's name for the MTU option.
 const MTU: &str = "mtu";
-/// The IPAM driver with which podman leaves the addresses to the plugin.
+/// The name of the IPAM driver that makes podman leave address allocation to this plugin.
 const NO_IPAM: &str = "none";
 
 /// A network as podman stores it. Absent lists and maps may be `null`.
@@ -55,7 +55,7 @@ struct LeaseRange {
     end_ip: Option<IpAddr>,
 }
 
-/// Finds or creates the cluster's network, and returns the definition for podman to store.
+/// Finds or creates the Weft network, and returns the network definition for podman to store.
 pub(super) fn create(mut definition: Value) -> Result<Value, ControlError> {
     let network: Network = decode(&definition)?;
     network.refuse_unsupported()?;
@@ -159,7 +159,7 @@ impl Network {
 
 impl LeaseRange {
     /// Converts the range to a CIDR block. The range may start at the block's second address,
-    /// because podman omits the first.
+    /// because podman leaves out the network address when it converts `--ip-range` to a range.
     fn block(&self, subnet: IpNetwork) -> Result<IpNetwork, ControlError> {
         let start = self.start_ip.unwrap_or_else(|| subnet.network());
         let end = self.end_ip.unwrap_or_else(|| subnet.broadcast());

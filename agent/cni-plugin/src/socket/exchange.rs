@@ -7,7 +7,7 @@ use socket2::Socket;
 
 /// Maximum size of the status line and headers, in bytes.
 const HEAD_MAX: usize = 16 << 10;
-/// Far more headers than the agent sends.
+/// Maximum number of response headers. The agent sends far fewer.
 const HEADERS_MAX: usize = 32;
 /// Maximum size of a response body, in bytes.
 const BODY_MAX: usize = 8 << 20;
@@ -99,12 +99,13 @@ pub(super) fn parse(bytes: &[u8], end: End) -> Result<Option<Response>, &'static
     }
 }
 
-/// Returns `None` if the body ends with the connection.
+/// Returns the length of the response body, or `None` if the body continues until the connection
+/// closes.
 fn body_length(
     headers: &[httparse::Header<'_>],
     status: u16,
 ) -> Result<Option<usize>, &'static str> {
-    // These have no body (RFC 9110, sections 15.3.5 and 15.4.5).
+    // Responses with status 204 or 304 have no body (RFC 9110, sections 15.3.5 and 15.4.5).
     let mut length = (status == 204 || status == 304).then_some(0);
     for header in headers {
         if header.name.eq_ignore_ascii_case("content-length") {

@@ -1,4 +1,4 @@
-//! Any input produces a result or an error object.
+//! Tests that the plugin returns a CNI result or a CNI error for any input, however malformed.
 
 use cni::invoke::blocking::RawExec;
 use cni::skel::{Process, dispatch};

@@ -132,7 +132,7 @@ pub(super) struct Call {
     pub(super) conf: Value,
 }
 
-/// Panics if a plugin is executed.
+/// A plugin executor that panics, for tests in which no other plugin may be called.
 struct NoExec;
 
 impl Exec for NoExec {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_api::NetworkId;
 use weft_api::control::{Check, ContainerResource};
 
-/// The cluster network behind each of an engine's network names.
+/// Maps the name of each network in a Docker Engine to the id of the Weft network that it uses.
 pub type NetworksByName = BTreeMap<String, NetworkId>;
 
 /// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
@@ -65,8 +65,8 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     repeated.chain(shared).collect()
 }
 
-/// Reports the networks of this engine that have the same name as a different network of a peer's
-/// engine.
+/// Reports Docker networks that have the same name on this host and on a peer, but use different
+/// Weft networks, so that their containers cannot reach each other.
 pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> Vec<Check> {
     let checks = own.iter().filter_map(|(name, id)| {
         let others =

@@ -27,7 +27,8 @@ pub fn remedy(error: &str, release: &str) -> String {
     )
 }
 
-/// Evaluates the test of whether this host can join encrypted networks.
+/// Reports whether this host can join encrypted networks, given the test result `tried`. A failed
+/// test is a problem only if an encrypted network exists.
 pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkResource]) -> Check {
     let name = "encryption";
     let encrypted = networks.iter().filter(|network| is_encrypted(network));

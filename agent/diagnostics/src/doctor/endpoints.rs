@@ -26,7 +26,7 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
         .collect()
 }
 
-/// Checks that DNS is served in each endpoint's sandbox.
+/// Checks that Weft's DNS resolver serves each container's network namespace.
 pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>) -> Check {
     let name = "lookups";
     let hint = "the agent retries automatically; connections by IP address are not affected";
@@ -47,7 +47,8 @@ pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>
     }
 }
 
-/// Reports sandboxes that cannot reach services. `faults` maps their paths to the errors.
+/// Reports network namespaces in which load balancing to services does not work. `faults` maps each
+/// namespace's path to its error.
 pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     let (path, error) = faults.first_key_value()?;
     let detail = format!("load balancing fails in {} containers: `{path}`: {error}", faults.len());
@@ -104,7 +105,7 @@ pub fn pools(all: &[PoolUsage]) -> Vec<Check> {
     all.iter().filter_map(check).collect()
 }
 
-/// Reports addresses that were added inside an endpoint's container.
+/// Reports IP addresses that a container added to its own interface, which Weft did not allocate.
 pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     let name = || format!("endpoint {endpoint}");
     let check = |reach: Reach| {
@@ -129,7 +130,7 @@ pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     [Reach::Nobody, Reach::ThisHost, Reach::AllHosts].into_iter().filter_map(check).collect()
 }
 
-/// Describes from where an added address is reachable.
+/// Describes from where an address that a container added to its own interface is reachable.
 pub const fn reached_by(reach: Reach) -> &'static str {
     match reach {
         Reach::AllHosts => "reachable from all hosts",

@@ -1,5 +1,7 @@
-//! Checks for the local Docker Engine's networks and endpoints. The engine is not queried, so
-//! objects that it has forgotten show only as leftovers in the agent.
+//! Checks for the local Docker Engine's networks and endpoints.
+//!
+//! The checks use only the agent's records and do not query the engine. An object that the engine
+//! has lost track of is therefore visible only as a leftover record in the agent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +31,8 @@ pub struct EngineNetwork {
     pub name: Option<String>,
     /// Endpoints in containers.
     pub in_containers: usize,
-    /// Endpoints without a container, which the engine may be about to join or delete.
+    /// The number of endpoints without a container. The engine may be about to attach or delete
+    /// them.
     pub apart: usize,
     /// Names of endpoints whose interface is gone.
     pub gone: Vec<String>,
@@ -82,7 +85,8 @@ pub fn stopped() -> Check {
     Check::warn("docker names", "the engine is stopped", "run `systemctl start docker`")
 }
 
-/// Counts the engines' networks and endpoints, and reports apparent orphans.
+/// Counts the Docker Engine's networks and endpoints. Also reports networks that were deleted in
+/// the cluster or are local to the engine, and endpoints whose interface is gone.
 pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
     if networks.is_empty() {
         return Vec::new();
@@ -205,7 +209,8 @@ mod tests {
         let all = networks(&EngineNetworks::from([(engine.to_owned(), alone)]));
         assert_eq!(all[1].check, "docker network docker-24b65d5d04ed");
         assert!(all[1].detail.contains("local to this engine"), "{all:?}");
-        // A Swarm network exists on all of the Swarm's nodes.
+        // A Swarm network is not reported as local to this engine, because it spans all of the
+        // Swarm's nodes.
         let engine = "ur8tmux5x1o7sl8c5ckjx1a5d";
         let swarms = named("docker-ur8tmux5x1o7");
         assert_eq!(networks(&EngineNetworks::from([(engine.to_owned(), swarms)])).len(), 1);

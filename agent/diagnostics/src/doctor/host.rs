@@ -24,7 +24,8 @@ pub fn firewalld(networks: &[NetworkResource]) -> Check {
     )
 }
 
-/// Reports that the host forwards all packets that Docker's rules do not match.
+/// Warns that the iptables `FORWARD` policy is `ACCEPT`, so other hosts may reach unpublished ports
+/// of Docker's containers.
 pub fn open_forwarding() -> Check {
     Check::warn(
         format!("firewall {}", "ip filter FORWARD"),

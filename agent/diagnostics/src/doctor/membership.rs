@@ -19,7 +19,8 @@ pub fn lost_address(address: IpAddr) -> Check {
     )
 }
 
-/// Returns the live node that has a failed node's name and address, as after a lost disk.
+/// Returns the live node that has the same name and address as the failed node `old`. This happens
+/// when a host loses its state and joins again as a new node.
 fn replacement<'a>(
     old: &MemberResource,
     members: &'a [MemberResource],
@@ -31,7 +32,8 @@ fn replacement<'a>(
     })
 }
 
-/// Explains why a peer is failed, as far as the member list and recent handshakes show it.
+/// Explains why a peer is marked as failed, using the member list and recent handshakes with other
+/// clusters.
 pub(super) fn failed_peer(
     peer: &MemberResource,
     members: &[MemberResource],
@@ -59,8 +61,11 @@ pub(super) fn failed_peer(
     Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address))
 }
 
-/// Reports other clusters that connect to this node. A cluster also keeps contacting hosts that it
-/// has removed, so this is a warning only if this node has no peers.
+/// Reports other clusters that connect to this node.
+///
+/// Such connections can be harmless, because a cluster keeps contacting its former hosts. They
+/// cause a warning only if this node has no peers, which suggests that it created a second cluster
+/// by mistake.
 pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Check> {
     let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
     for host in foreign {
@@ -98,7 +103,7 @@ pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Check> {
     by_name.into_iter().filter(|(_, nodes)| nodes.len() > 1).map(describe).collect()
 }
 
-/// Reports an eviction that must be resumed.
+/// Reports a `weft evict` that did not finish. No node can join until the command is repeated.
 pub fn unfinished_eviction(evicted: &BTreeSet<NodeId>) -> Check {
     let ids: Vec<String> = evicted.iter().map(|node| node.short()).collect();
     Check::warn(

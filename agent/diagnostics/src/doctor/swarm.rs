@@ -29,7 +29,7 @@ impl fmt::Display for Refused {
     }
 }
 
-/// A call of the Swarm leader that Weft refused.
+/// An allocation request from the Swarm leader that Weft refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The requested object.
@@ -38,8 +38,9 @@ pub struct Refusal {
     pub error: ControlError,
 }
 
-/// Reports the refusals that still apply, and the networks that wait for an unknown reason.
-/// `networks` is `None` if they cannot be listed, as on a worker.
+/// Reports refused Swarm allocations that still matter, and Swarm networks that remain unallocated
+/// for an unknown reason. `networks` is `None` if the Swarm's networks cannot be listed, as on a
+/// worker.
 pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> Vec<Check> {
     let name = "swarm allocation";
     let unallocated = networks.into_iter().flatten().filter(|network| network.driver.is_empty());
@@ -97,8 +98,8 @@ pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
     checks.collect()
 }
 
-/// Reports Weft networks whose subnet overlaps that of another driver's network. Neither IPAM
-/// driver knows the other's subnets.
+/// Reports Weft networks whose subnet overlaps a network of another driver. This can happen because
+/// Weft's IPAM driver and the other IPAM driver do not know each other's subnets.
 pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
     let (own, others): (Vec<_>, Vec<_>) =
         networks.iter().partition(|network| network.driver == SWARM_PLUGIN);

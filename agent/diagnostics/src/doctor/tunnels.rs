@@ -35,7 +35,7 @@ pub struct PeerProbe {
 pub enum Outcome {
     /// The tunnel was probed.
     Path(Path),
-    /// The peer's release does not respond to probes.
+    /// The peer runs an older Weft release, which does not respond to tunnel probes.
     Older,
     /// The peer uses this VXLAN port, which differs from the local one.
     OtherPort(u16),
@@ -143,7 +143,8 @@ fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, St
         (CheckStatus::Fail, "larger packets are lost")
     };
     let uplink = uplink.as_deref().unwrap_or("UPLINK");
-    // The encapsulation overhead does not depend on the packet size.
+    // Compute by how many bytes the uplink's MTU must be lowered. The tunnel overhead is constant,
+    // so this equals the number of bytes by which a container's packet is too large.
     let less = (*size as usize).saturating_sub(passes);
     let hint = format!(
         "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new \

@@ -1,5 +1,5 @@
-//! Estimates how many addresses of a subnet are left. Nodes do not replicate their usage, so this
-//! counts the addresses that the network's tables show.
+//! Estimates how many addresses of a subnet are left. Nodes do not share their allocation counts,
+//! so the estimate counts the addresses in the network's replicated tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

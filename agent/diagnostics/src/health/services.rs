@@ -14,8 +14,10 @@ pub fn swarm_service(container: &ContainerResource) -> Option<&str> {
     container.names.iter().find_map(|name| name.strip_prefix(TASKS))
 }
 
-/// Returns a network's own services, then its Swarm services. `containers` is `None` if they are
-/// unknown. A Swarm service is known only while some task serves its virtual address.
+/// Returns a network's Weft services, followed by its Swarm services.
+///
+/// `containers` is `None` if the network's containers are unknown. A Swarm service is listed only
+/// while at least one of its tasks is a backend of its virtual IP.
 pub fn of_network(
     network: &Definition,
     own: Vec<Service>,

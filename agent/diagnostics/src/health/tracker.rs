@@ -31,7 +31,7 @@ pub struct Subject {
     endpoint: Option<EndpointId>,
 }
 
-/// An object's current health.
+/// The current health of one service, backend or address pool.
 #[derive(Debug, Clone)]
 pub struct Condition {
     subject: Subject,
@@ -93,17 +93,18 @@ struct History {
     is_reported: bool,
 }
 
-/// The history of each object that currently exists.
+/// The health history of each existing service, backend and address pool.
 #[derive(Debug, Default)]
 pub struct Tracker(BTreeMap<Subject, History>);
 
 impl Tracker {
-    /// Whether a problem waits for its grace period to end.
+    /// Returns whether any problem is still unreported because its grace period has not ended.
     pub fn is_waiting(&self) -> bool {
         self.0.values().any(|history| history.failing_since.is_some() && !history.is_reported)
     }
 
-    /// Takes the conditions of all objects, and returns the events.
+    /// Records the current health of all services, backends and pools. Returns an event for each
+    /// problem that has outlasted its grace period, and for each recovery from a reported problem.
     pub fn update(
         &mut self,
         conditions: Vec<Condition>,

@@ -12,9 +12,11 @@ use crate::trace::name::Expected;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// The time since which the receiver answers tunnel probes, if it does: `Option<u64>`.
+    /// Requests the start time of the receiver's agent in milliseconds, or `None` if that agent
+    /// cannot answer tunnel probes: `Option<u64>`.
     ProbeStatus,
-    /// The cluster network behind each network name of the receiver's Docker Engine.
+    /// Requests the id of the Weft network that each network of the receiver's Docker Engine uses,
+    /// by Docker network name.
     EngineNetworks,
     /// The containers of a network that the receiver is attached to: `Vec<ContainerResource>`.
     Containers(NetworkId),
@@ -24,11 +26,13 @@ pub enum Call {
     Resolve(EndpointId, Expected),
     /// Traces a connection from an endpoint's container, or from the receiver's host: `Trace`.
     Connect(Option<EndpointId>, Destination),
-    /// Starts observing connections: `()`.
+    /// Starts capturing the packets of a trace's connections on the receiver's host: `()`.
     Watch(WatchRequest),
-    /// Ends the watch with this id: [`Observations`].
+    /// Ends the capture that `Watch` started with this id, and returns its results:
+    /// [`Observations`].
     Collect(u64),
-    /// Fails unless the receiver has the return path and can open these ports: `()`.
+    /// Checks that the receiver can open these ports, and supports the eBPF programs that route
+    /// replies back through the host that forwarded a request: `()`.
     CheckAccess(Vec<weft_api::access::PortMapping>),
 }
 
@@ -48,19 +52,19 @@ pub enum DoctorDepth {
 pub struct WatchRequest {
     /// Identifies the watch in [`Call::Collect`].
     pub id: u64,
-    /// The connections.
+    /// The connections to observe.
     pub flows: Flows,
-    /// The role of the host's own namespace.
+    /// Whether the host's own namespace only carries the packets, or contains the server.
     pub host: Role,
-    /// The containers, by one of their endpoints.
+    /// The containers to observe, each identified by one of its endpoints, with its role.
     pub endpoints: Vec<(EndpointId, Role)>,
 }
 
 /// One host's observations. A namespace that could not be observed is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observations {
-    /// In the host's namespace.
+    /// The observation in the host's own namespace.
     pub host: Option<Observation>,
-    /// In the containers.
+    /// The observation in each container, identified by its endpoint.
     pub endpoints: Vec<(EndpointId, Observation)>,
 }

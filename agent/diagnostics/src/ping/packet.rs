@@ -25,7 +25,7 @@ pub(super) enum Family {
 pub(super) struct Echo {
     /// The probe's index.
     pub(super) index: u32,
-    /// The send time, relative to the opening of the source. Encoded in nanoseconds.
+    /// The send time, relative to when the ping sockets were opened. Encoded in nanoseconds.
     pub(super) sent: Duration,
 }
 
@@ -43,7 +43,8 @@ impl Echo {
     }
 }
 
-/// A whole IPv4 packet. The kernel fills in source, identification and header checksum (raw(7)).
+/// Builds an echo request as a whole IPv4 packet. The kernel fills in the source address, the
+/// identification and the header checksum (raw(7)).
 pub(super) fn request_v4(to: Ipv4Addr, size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
     let size = size.min(u16::MAX.into());
     let payload = echo.payload(size.saturating_sub(Ipv4Header::MIN_LEN + Icmpv4Header::MIN_LEN));
@@ -56,8 +57,8 @@ pub(super) fn request_v4(to: Ipv4Addr, size: usize, identifier: u16, echo: Echo)
     [&ip.to_bytes()[..], &icmp.to_bytes(), &payload].concat()
 }
 
-/// An ICMPv6 message. The kernel adds the IPv6 header and the checksum, which covers that header
-/// (RFC 3542, section 3.1).
+/// Builds an ICMPv6 echo request. The kernel adds the IPv6 header and the ICMPv6 checksum, which
+/// also covers that header (RFC 3542, section 3.1).
 pub(super) fn request_v6(size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
     let payload = echo.payload(size.saturating_sub(Ipv6Header::LEN + Icmpv6Header::MIN_LEN));
     let icmp = Icmpv6Header::new(Icmpv6Type::EchoRequest(echo.header(identifier)));
@@ -65,7 +66,7 @@ pub(super) fn request_v6(size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
 }
 
 /// Parses a packet from a raw socket, which includes the IP header only for IPv4. Returns `None`
-/// unless it is a valid reply to this source.
+/// unless the packet is a valid echo reply with this `identifier`.
 pub(super) fn reply(family: Family, octets: &[u8], identifier: u16) -> Option<Echo> {
     let (header, data) = match family {
         Family::V4 => {

@@ -8,7 +8,8 @@ use super::*;
 
 const QUICK: PingTiming =
     PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(5) };
-/// For pings that get no reply, so tests wait for the full timeout. Long enough for a busy host.
+/// Timing for pings that should get no reply. Tests wait for the full timeout, so it is short, but
+/// still long enough for a busy host.
 const SHORT: PingTiming =
     PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(1) };
 

@@ -18,19 +18,21 @@ use weft_overlay::netlink::namespace::run_in;
 
 /// The maximum number of connections in one capture.
 pub const FLOWS_MAX: usize = 64;
-/// ETH_P_ALL and PACKET_OUTGOING (packet(7)).
+/// `ETH_P_ALL`: capture packets of every protocol (packet(7)).
 const ALL_PROTOCOLS: u16 = 3;
+/// `PACKET_OUTGOING`: the type of a packet that leaves through a link (packet(7)).
 const OUTGOING: u8 = 4;
-/// Enough for the headers of an ICMPv6 error inside VXLAN over IPv6.
+/// Bytes captured per packet: enough for the headers of an ICMPv6 error inside VXLAN over IPv6.
 const SNAP_BYTES: u32 = 192;
-/// The socket is read only at the end, so its buffer holds the whole capture.
+/// Size of the socket's receive buffer. It must hold the whole capture, because the socket is read
+/// only when the capture ends.
 const BUFFER_BYTES: usize = 4 << 20;
 const PACKETS_MAX: usize = 16_384;
 const VXLAN_HEADER_BYTES: usize = 8;
 const TCP_SYN: u8 = 0x02;
 const TCP_RESET: u8 = 0x04;
 
-/// The connections of one trace, which their source ports identify.
+/// The connections of one trace. Each is identified by its source port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flows {
     /// The server's port.
@@ -42,21 +44,21 @@ pub struct Flows {
 /// The packets of one connection that were seen in one namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Sighting {
-    /// A packet of the client arrived.
+    /// A packet from the client entered the namespace.
     pub request_in: bool,
-    /// A packet of the client other than a TCP SYN arrived.
+    /// A packet from the client, other than a TCP SYN, entered the namespace.
     pub past_syn_in: bool,
-    /// The source of the first packet of the client that left, after any SNAT.
+    /// The source address of the client's first packet as it left the namespace, after any SNAT.
     pub request_from: Option<IpAddr>,
-    /// The destination of the first packet of the client that left, after any DNAT.
+    /// The destination of the client's first packet as it left the namespace, after any DNAT.
     pub request_out: Option<SocketAddr>,
-    /// A packet for the client arrived.
+    /// A packet addressed to the client entered the namespace.
     pub reply_in: bool,
-    /// A packet for the client left, other than a rejection.
+    /// A packet addressed to the client left the namespace, other than a TCP reset or ICMP error.
     pub reply_out: bool,
-    /// The source of the last such packet.
+    /// The source of the last packet that set `reply_out`.
     pub reply_from: Option<SocketAddr>,
-    /// A TCP reset or an ICMP error for the client left.
+    /// A TCP reset or an ICMP error addressed to the client left the namespace.
     pub rejection_out: bool,
 }
 
@@ -68,7 +70,7 @@ enum Packet {
         to: SocketAddr,
         is_syn: bool,
     },
-    /// With its source.
+    /// A packet to the client, with its source address and port.
     Reply(SocketAddr),
     Rejection,
 }
@@ -133,8 +135,10 @@ fn filter(ports: &[u16]) -> Vec<SockFilter> {
     const JUMP_IF_EQUAL: u16 = 0x15;
     const JUMP: u16 = 0x05;
     const RETURN: u16 = 0x06;
-    // No tunnel, or VXLAN over IPv4 or IPv6; then the ports after an IPv4 or IPv6 header, and the
-    // source port that an ICMP or ICMPv6 error quotes.
+    // Compute every offset at which a port can be. The first list is the length of the
+    // encapsulation: none, VXLAN over IPv4, or VXLAN over IPv6. The second list is the position in
+    // the inner packet: the two ports after an IPv4 header, the two after an IPv6 header, and the
+    // source port quoted in an ICMP or ICMPv6 error.
     let offsets = [0, 50, 70].map(|tunnel| [20, 22, 40, 42, 48, 88].map(|at| tunnel + at));
     let mut offsets = offsets.concat();
     // Test the lowest offsets first, because BPF rejects a packet as soon as it reads past the end.
@@ -157,7 +161,7 @@ fn decode(bytes: &[u8], flows: &Flows, vxlan_port: Option<u16>) -> Option<(u16, 
     let (ip, _) = LaxIpSlice::from_slice(bytes).ok()?;
     let (protocol, payload) = (ip.payload_ip_number(), ip.payload().payload);
     let is_error = match (protocol, *payload.first()?) {
-        // Destination unreachable, and time exceeded.
+        // ICMP type 3 is "destination unreachable", and type 11 is "time exceeded".
         (IpNumber::ICMP, kind) => matches!(kind, 3 | 11),
         (IpNumber::IPV6_ICMP, kind) => matches!(kind, 1 | 3),
         _ => false,

@@ -13,9 +13,10 @@ use weft_agent_client::views::Protocol;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Long enough for the first retransmission of a SYN, after one second.
+/// Timeout for the TCP handshake. It allows for the first retransmission of the SYN, which happens
+/// after one second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
-/// A handshake that takes longer than this needed that retransmission.
+/// A TCP handshake that takes longer than this needed a retransmitted SYN.
 pub const RETRANSMITTED_AFTER: Duration = Duration::from_millis(950);
 /// How long the server's process has to react to the connection.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,7 +131,8 @@ async fn connect(
     })
 }
 
-/// Sends datagrams that hold one newline. Simple servers take an empty one for the end of input.
+/// Sends UDP datagrams that hold one newline, and waits for a reply. The datagrams are not empty,
+/// because simple servers treat an empty datagram as the end of input.
 async fn send_datagrams(
     socket: Socket,
     to: SocketAddr,

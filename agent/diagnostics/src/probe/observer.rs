@@ -29,8 +29,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Whether the socket is bound to this address. `[::]` also receives IPv4, unless the server
-    /// turned that off, which `/proc` does not show.
+    /// Returns whether the socket receives traffic for this address. A socket on `[::]` is assumed
+    /// to receive IPv4 too, because `/proc` does not show whether the server set `IPV6_V6ONLY`.
     pub fn covers(&self, address: SocketAddr) -> bool {
         let own = self.address.ip();
         let is_wildcard = own.is_unspecified() && (own.is_ipv6() || address.is_ipv4());
@@ -42,8 +42,8 @@ impl Listener {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
-    /// The socket did not receive the client's packets after the first, or may have missed some
-    /// datagrams.
+    /// The server's socket missed some of the client's traffic: TCP packets after the SYN, or
+    /// possibly some UDP datagrams.
     Incomplete,
     /// The kernel has queued the connection or the datagram for the process.
     Queued,
@@ -58,19 +58,20 @@ pub enum Progress {
 pub struct Observation {
     /// The packets that were seen, by source port.
     pub sightings: BTreeMap<u16, Sighting>,
-    /// The server's side, by source port. A connection without a socket has no entry.
+    /// How far the server got with each connection, by source port. A connection without a socket
+    /// on the server has no entry.
     pub progress: BTreeMap<u16, Progress>,
     /// The listeners of the traced protocol.
     pub listeners: Vec<Listener>,
 }
 
-/// A namespace's part in a connection.
+/// Whether a namespace only carries a traced connection's packets, or contains the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Only its packets are observed.
+    /// Only the packets in the namespace are observed.
     Transit,
-    /// Its sockets are inspected too.
+    /// The packets are observed, and the namespace's sockets are inspected too.
     Server,
 }
 
@@ -111,7 +112,9 @@ impl Observer {
         let progress = match flows.port.protocol {
             Protocol::Tcp => all.iter().filter_map(|entry| connection(entry, &flows)).collect(),
             Protocol::Udp => {
-                // The kernel counts datagrams only per namespace, so other traffic can hide a drop.
+                // The kernel counts the datagrams that were read per namespace, not per socket.
+                // Unrelated UDP traffic can therefore make a dropped probe look as if it had been
+                // read.
                 let read = sockets::datagrams_read(&namespace).saturating_sub(datagrams_read);
                 let is_unanswered =
                     |one: &&Sighting| one.request_in && !one.reply_out && !one.rejection_out;
@@ -132,7 +135,8 @@ impl Observer {
 
 fn connection(entry: &Entry, flows: &Flows) -> Option<(u16, Progress)> {
     let progress = match (entry.state, entry.inode) {
-        // The client has sent its FIN, so a socket in one of these states has missed a packet.
+        // The client has already sent its FIN. A server socket in one of these states has not
+        // received that FIN, so a packet was lost.
         (SYN_RECEIVED | ESTABLISHED, _) => Progress::Incomplete,
         (CLOSE_WAIT, 0) => Progress::Queued,
         (CLOSE_WAIT, _) => Progress::Taken,

@@ -35,8 +35,10 @@ fn list(namespace: &Namespace) -> impl Iterator<Item = Process> {
     processes.filter(|process| inode(process.0.join("ns/net")) == Some(namespace.inode()))
 }
 
-/// Finds the process whose files the application sees: the oldest one that has its own mounts.
-/// Others are a pod's `pause` container, or an operator's `nsenter`.
+/// Finds the container's application process, in order to read its files.
+///
+/// Prefers the oldest process that is not in the host's mount namespace. This avoids an operator's
+/// `nsenter` shell. A pod's `pause` process is the last choice.
 pub fn application(namespace: &Namespace) -> Option<Process> {
     let hosts_mounts = inode("/proc/1/ns/mnt");
     list(namespace).min_by_key(|process| {
@@ -45,7 +47,7 @@ pub fn application(namespace: &Namespace) -> Option<Process> {
     })
 }
 
-/// Returns the name of a process that has each of these sockets, by inode.
+/// Maps each of these socket inodes to the name of a process that has the socket open.
 pub(super) fn owners(namespace: &Namespace, sockets: &[u64]) -> BTreeMap<u64, String> {
     let mut owners = BTreeMap::new();
     let descriptors = list(namespace).flat_map(|process| {
@@ -76,7 +78,8 @@ impl Process {
         Some(fs::read_to_string(self.0.join("comm")).ok()?.trim_end().to_owned())
     }
 
-    /// Field 22 of `stat`. The name before it may contain spaces and parentheses.
+    /// Returns the process's start time, field 22 of `/proc/PID/stat`. The process name in an
+    /// earlier field may contain spaces and parentheses.
     fn start_time(&self) -> Option<u64> {
         let stat = fs::read_to_string(self.0.join("stat")).ok()?;
         stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()

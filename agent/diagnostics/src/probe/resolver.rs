@@ -15,13 +15,15 @@ use weft_overlay::netlink::namespace::run_in;
 
 /// The address of Weft's and Docker's DNS server in each container.
 pub const WEFT_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The limits of glibc (resolv.conf(5)).
+/// Maximum number of name servers that are used, as in glibc (resolv.conf(5)).
 const SERVERS_MAX: usize = 3;
+/// Maximum number of search domains that are used: glibc's traditional limit (resolv.conf(5)).
 const DOMAINS_MAX: usize = 6;
+/// How many times a query is sent to a server that does not respond: glibc's default.
 const ATTEMPTS: u32 = 2;
-/// The timeout of each attempt, for a name in the cluster and for an outside name.
+/// The timeout of each DNS query attempt for a name in the cluster.
 pub const LOCAL_TIMEOUT: Duration = Duration::from_millis(350);
-/// See [`LOCAL_TIMEOUT`].
+/// The timeout of each DNS query attempt for a name outside the cluster.
 pub const OUTSIDE_TIMEOUT: Duration = Duration::from_millis(1500);
 const RESPONSE_BYTES_MAX: u16 = 4096;
 /// The maximum number of addresses that are returned.
@@ -42,7 +44,7 @@ pub enum FilesOrigin {
 /// The contents of `/etc/hosts` and `/etc/resolv.conf`.
 #[derive(Debug, Clone)]
 pub struct Files {
-    /// Whose files these are.
+    /// Whether these are the container's real files, or assumed defaults.
     pub origin: FilesOrigin,
     /// The hosts file.
     pub hosts: String,
@@ -69,11 +71,12 @@ impl Files {
 /// The result of resolving a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolution {
-    /// Whose files were used.
+    /// Whether the container's real resolver files were used, or assumed defaults.
     pub origin: FilesOrigin,
     /// The name's addresses, IPv4 first.
     pub addresses: Vec<IpAddr>,
-    /// The DNS server that gave the final answer. `None` if the hosts file or no server did.
+    /// The DNS server that gave the final answer. `None` if the answer came from the hosts file, or
+    /// if no server answered.
     pub server: Option<IpAddr>,
     /// The servers that were queried first, and timed out or failed.
     pub failed_servers: Vec<IpAddr>,
@@ -171,7 +174,8 @@ pub async fn resolve(
             }
         }
     }
-    // A server that fails only for a search domain has still answered for the name.
+    // Do not list the server that gave the final answer as failed, even if it failed for the name
+    // with one of the search domains appended.
     failed_servers.retain(|failed| Some(*failed) != server);
     addresses.sort();
     addresses.dedup();
@@ -179,7 +183,8 @@ pub async fn resolve(
     Resolution { origin: files.origin, addresses, server, failed_servers }
 }
 
-/// Returns no addresses for an unknown name, and an error if the server fails or does not respond.
+/// Sends one DNS query to `server`. Returns no addresses for an unknown name, and an error if the
+/// server fails or does not respond.
 async fn query(
     namespace: &Namespace,
     server: IpAddr,

@@ -7,7 +7,8 @@ use weft_agent_client::views::Protocol;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Socket states (include/net/tcp_states.h). An unconnected UDP socket is `CLOSE`.
+/// This constant and the following ones are the kernel's socket states
+/// (`include/net/tcp_states.h`). An unconnected UDP socket is in the state `CLOSE`.
 pub(super) const ESTABLISHED: u8 = 1;
 pub(super) const SYN_RECEIVED: u8 = 3;
 const CLOSE: u8 = 7;
@@ -22,7 +23,7 @@ pub(super) struct Entry {
     pub(super) state: u8,
     /// The connections that wait to be accepted, or the bytes that wait to be read.
     pub(super) queued: u64,
-    /// 0 while no process has the socket.
+    /// The socket's inode. It is 0 while no process has the socket open, as before `accept`.
     pub(super) inode: u64,
 }
 
@@ -34,7 +35,7 @@ impl Entry {
 
 fn read(namespace: &Namespace, files: [&str; 2]) -> [String; 2] {
     let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
-    // A kernel without IPv6 lacks the second file.
+    // Treat a missing file as empty, because a kernel without IPv6 lacks the IPv6 file.
     run_in(namespace, || files.map(|file| read(file).unwrap_or_default())).unwrap_or_default()
 }
 

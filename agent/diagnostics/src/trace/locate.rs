@@ -1,5 +1,7 @@
-//! Explains one connection attempt from the last point at which its packets were seen. The trace of
-//! the path supplies the cause if it found one there. Otherwise the cause is called unknown.
+//! Explains the outcome of one connection attempt from the last place where its packets were seen.
+//!
+//! If the separate trace of the network path found a fault at that place, that fault is reported as
+//! the cause. Otherwise the cause is reported as unknown.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -16,11 +18,13 @@ pub(super) const CONNECTION: &str = "connection";
 pub(super) const SERVICE: &str = "service";
 const LISTENER: &str = "listener";
 const FIREWALL: &str = "firewall";
-/// The path's hops that are inside a container.
+/// The names of the trace hops that check something inside a container.
 const INSIDE: [&str; 6] = ["container", "interface", "address", "route", "neighbour", "way out"];
-/// The path's hops that depend only on pings, which a working container may ignore.
+/// The names of the trace hops that rely only on pings. A fault there proves little, because a
+/// working container may ignore pings.
 const BY_PING: [&str; 3] = ["packets", FIREWALL, "outside"];
-/// Docker's program that accepts connections to a published port before it connects onwards.
+/// The name of Docker's userland proxy. It accepts a connection to a published port before it
+/// connects to the container.
 const DOCKER_PROXY: &str = "docker-proxy";
 
 /// A client or a server: a container, a host, or an outside address.
@@ -28,13 +32,14 @@ const DOCKER_PROXY: &str = "docker-proxy";
 pub struct Party {
     /// The name for messages.
     pub name: String,
-    /// Its addresses in the cluster.
+    /// The client's or server's IP addresses in the cluster.
     pub addresses: Vec<IpAddr>,
-    /// The name of its node. Empty for an outside address.
+    /// The name of the node that the client or server is on. Empty for an outside address.
     pub host: String,
-    /// The packets in its own namespace. `None` if they could not be observed.
+    /// The packets seen in the client's or server's own namespace. `None` if they could not be
+    /// observed.
     pub seen: Option<Sighting>,
-    /// The packets on a container's host. `None` if they could not be observed.
+    /// For a container, the packets seen on its host. `None` if they could not be observed.
     pub on_host: Option<Sighting>,
 }
 
@@ -43,7 +48,8 @@ pub struct Party {
 pub struct Evidence {
     /// The protocol.
     pub protocol: Protocol,
-    /// The server's address. For a service, that of the backend that was chosen, if one was.
+    /// The server's address. For a service, this is the address of the chosen backend, or the
+    /// virtual address if no backend was chosen.
     pub to: SocketAddr,
     /// `to` is a service's virtual address.
     pub is_virtual: bool,
@@ -53,7 +59,8 @@ pub struct Evidence {
     pub time: Option<Duration>,
     /// The client.
     pub client: Party,
-    /// The client is a node's host, which translates its own published ports.
+    /// The client runs directly on a node's host. The host applies DNAT to its own connections to
+    /// published ports.
     pub is_from_host: bool,
     /// The next hop, if the client got no reply to ARP or neighbour discovery for it.
     pub unresolved: Option<IpAddr>,
@@ -65,9 +72,9 @@ pub struct Evidence {
     pub listeners: Vec<Listener>,
     /// The state of the server's socket.
     pub progress: Option<Progress>,
-    /// The hops of the path's trace.
+    /// The results of the separate trace of the network path between client and server.
     pub path: Vec<TraceHop>,
-    /// The path's pings got a reply.
+    /// The pings from the trace of the network path got a reply.
     pub answers_pings: bool,
 }
 
@@ -78,7 +85,8 @@ impl Evidence {
     pub fn locate(&self) -> Finding {
         let has_reply = self.time.is_some() || self.result == SocketResult::Reset;
         let found = if has_reply { self.after_reply() } else { self.without_reply() };
-        // A connection without data proves little if large or many packets are lost.
+        // The test connection carries no data, so it can succeed on a path that loses large packets
+        // or many packets. Report such a path fault even if the connection worked.
         let hidden = self.path.iter().find(|hop| self.is_path_fault(hop));
         match hidden.filter(|_| found.1.state != HopState::Fault) {
             Some(fault) => (found.0, fault.clone()),
@@ -108,19 +116,22 @@ impl Evidence {
         self.listeners.iter().find(|listener| listener.covers(self.to))
     }
 
-    /// The fault that the path's trace found inside a party.
+    /// Returns the first fault that the trace of the network path found inside this client's or
+    /// server's container.
     fn cause_inside(&self, party: &Party) -> Option<TraceHop> {
         let is_inside = |hop: &&TraceHop| hop.host == party.host && INSIDE.contains(&&*hop.hop);
         self.path.iter().filter(is_inside).find(|hop| hop.state == HopState::Fault).cloned()
     }
 
-    /// The most likely fault that the path's trace found anywhere.
+    /// Returns the most likely root cause among the faults that the trace of the network path
+    /// found.
     fn cause_on_path(&self) -> Option<TraceHop> {
         let faults = self.path.iter().filter(|hop| self.is_path_fault(hop) && hop.hop != "agent");
         faults.min_by_key(|hop| super::report::cause_rank(hop)).cloned()
     }
 
-    /// Detects that the client's own rules sent the request elsewhere.
+    /// Returns a fault if a NAT rule inside the client's container sent the request to another
+    /// address.
     fn redirected(&self) -> Option<TraceHop> {
         let sent_to = self
             .client
@@ -138,7 +149,8 @@ impl Evidence {
         (outcome, self.doubt().filter(|_| hop.state == HopState::Ok).unwrap_or(hop))
     }
 
-    /// Detects that the reply may not be from the intended server.
+    /// Returns a hop that explains why the reply may not be from the intended server, if there is
+    /// such a reason.
     fn doubt(&self) -> Option<TraceHop> {
         if let Some(hop) = self.redirected() {
             let state = if self.server.seen.is_some() { hop.state } else { HopState::Unknown };
@@ -237,7 +249,8 @@ impl Evidence {
         }
     }
 
-    /// The address to which the client's host translated an outside one, as kube-proxy does.
+    /// Returns the new destination if the client's host applied DNAT to a destination outside the
+    /// cluster, as kube-proxy does.
     fn translated(&self) -> Option<SocketAddr> {
         let sent_to = self.client.on_host?.request_out?;
         (self.server.host.is_empty() && sent_to != self.to).then_some(sent_to)
@@ -292,7 +305,8 @@ impl Evidence {
         }
     }
 
-    /// Detects a request to a container that has a source address to which no reply can return.
+    /// Returns a fault if the client sent its request from a source address that is not its own,
+    /// and the server container did not reply.
     fn wrong_source(&self) -> Option<TraceHop> {
         let Party { name, addresses, seen, .. } = &self.client;
         let is_container = !self.is_host && !self.is_from_host && !self.server.host.is_empty();
@@ -374,7 +388,8 @@ impl Evidence {
         (outcome, hop)
     }
 
-    /// The server is outside the cluster, or its agent did not respond.
+    /// Explains an attempt for which nothing could be observed at the server, because the server is
+    /// outside the cluster or its agent did not respond.
     fn unobserved(&self, outcome: Outcome, error: Option<&str>) -> Finding {
         let to = match self.translated() {
             Some(to) => format!("{to} (translated from {} on `{}`)", self.to, self.client.host),
@@ -464,7 +479,7 @@ impl Evidence {
         }
     }
 
-    /// The server's host forwarded the request for a published port to `next`.
+    /// Explains an attempt on a published port, which the server's host forwarded to `next`.
     fn forwarded(&self, next: SocketAddr, outcome: Outcome, has_replied: bool) -> Finding {
         if has_replied && outcome == Outcome::Dropped {
             return (outcome, self.reply_lost());

@@ -22,8 +22,8 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// Whether Weft's DNS server returned none of the expected addresses, which may only mean that
-    /// it has not received the record yet.
+    /// Returns whether Weft's DNS server returned none of the expected addresses. The cause may be
+    /// harmless: the DNS record may not have reached that server yet.
     pub fn may_be_pending(&self, found: &Resolution) -> bool {
         found.server == Some(WEFT_SERVER.into())
             && !self.addresses.is_empty()
@@ -38,15 +38,18 @@ fn few(addresses: &[IpAddr]) -> String {
     }
 }
 
-/// Whether the client connects to the right destination, if perhaps late.
+/// Returns whether the DNS result leads the client to the right destination, even if the lookup was
+/// slow.
 pub fn is_usable(expected: &Expected, found: &Resolution) -> bool {
-    // Weft's server also answers for the container's other networks, such as a Docker bridge.
+    // Accept unexpected addresses from Weft's DNS server, because it also returns addresses in the
+    // container's other networks, such as a Docker bridge.
     let is_trusted = expected.addresses.is_empty() || found.server == Some(WEFT_SERVER.into());
     !found.addresses.is_empty()
         && (is_trusted || found.addresses.iter().all(|one| expected.addresses.contains(one)))
 }
 
-/// The hop for a node's name that does not resolve in a container on `host`.
+/// Returns the trace hop for a destination that is a node's name, if the client container on `host`
+/// cannot resolve that name.
 pub fn of_node(host: &str, name: &str) -> TraceHop {
     let detail =
         format!("`{name}` does not resolve in the client, so the node's address was tested");

@@ -8,7 +8,8 @@ use super::{Hops, Loss, Ping, Side, listed};
 
 /// The last hop: the result of the end-to-end pings.
 const PACKETS: &str = "packets";
-/// Hops whose faults are inferred from timeouts.
+/// The name of the firewall hop. Its faults, like those of `OUTSIDE` and `ENCRYPTION`, are inferred
+/// from timeouts.
 const FIREWALL: &str = "firewall";
 const OUTSIDE: &str = "outside";
 const ENCRYPTION: &str = "encryption";
@@ -47,7 +48,7 @@ pub enum HostResult {
     NoResponse,
     /// No local agent is running to send the request.
     NoLocalAgent,
-    /// The end is external, so it has no host in the cluster.
+    /// This end of the path is outside the cluster, so there is no agent to ask.
     External,
 }
 
@@ -66,7 +67,8 @@ impl HostResult {
 }
 
 impl HostResult {
-    /// Ignores lost large pings that exceed the other container's own MTU.
+    /// Ignores lost large pings that exceed `mtu`, the destination container's own MTU. Their loss
+    /// is not a fault of the path.
     fn ignore_oversized_pings(&mut self, mtu: Option<u32>) {
         let (Self::Observed(side), Some(mtu)) = (self, mtu) else { return };
         for ping in &mut side.pings {
@@ -96,7 +98,7 @@ pub fn report(
             let place = |hop: &TraceHop| ARRIVAL.iter().position(|name| *name == hop.hop);
             its.sort_by_key(|hop| place(hop).unwrap_or(ARRIVAL.len()));
         }
-        // Two containers on one host share the bridge hop.
+        // Drop duplicate hops: two containers on one host both report the same bridge.
         its.retain(|hop| !hops.contains(hop));
         hops.extend(its);
     }
@@ -118,8 +120,8 @@ pub fn report(
             hop.hint =
                 Some(format!("no agent runs on this host, so run `weft trace` on `{there}`"));
         }
-        // If the last hop reports packet loss between the hosts, drop the earlier result for that
-        // hop.
+        // If an earlier hop has the same name as the final result, as for packet loss between the
+        // hosts, keep only the final result.
         hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
         hops.extend(last);
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
@@ -139,8 +141,10 @@ pub fn report(
     TraceReport { from, to, hops, passes, round_trip_us, fault, verdict }
 }
 
-/// Adjusts the results for a host whose agent is down. Nothing is repaired there, and the underlay
-/// is evaluated with pings.
+/// Adjusts the results for a host whose agent is down.
+///
+/// Hints say to start the agent instead of promising an automatic repair, and the path between the
+/// hosts is judged by pings instead of tunnel probes.
 pub fn unattended(host: &str, mut side: Side) -> Side {
     let hops = Hops { host };
     let start = "start the agent (`weft doctor` shows why it exited)";
@@ -165,7 +169,8 @@ pub fn unattended(host: &str, mut side: Side) -> Side {
     }
     let detail = "the agent does not respond, so this host receives no updates";
     let hint = format!("{start}; to check the other host, run `weft trace` on it");
-    // Forwarding does not need the agent, so packet loss has another cause.
+    // Report the stopped agent as the fault only if no ping was lost. The kernel forwards packets
+    // without the agent, so any packet loss has another cause.
     let is_all = side.pings.iter().all(Ping::is_well) && side.loss.is_none();
     let state = if is_all { HopState::Fault } else { HopState::Unknown };
     side.hops.push(hops.make(AGENT, state, detail.to_owned(), Some(hint)));
@@ -195,8 +200,10 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     TraceReport { from, to, hops, passes: None, round_trip_us: None, fault, verdict }
 }
 
-/// Returns whether all pings got a reply, which proves that both directions work. The far end's
-/// pings count only if the near end sent none, because a firewall may admit only replies.
+/// Returns whether all pings got a reply, which proves that both directions work.
+///
+/// Pings from the destination (`far`) count only if the source (`near`) sent none, because the
+/// source's firewall may drop incoming pings and still admit replies.
 fn passes(near: &HostResult, far: &HostResult) -> Option<bool> {
     let mut sides = [near, far].into_iter().filter_map(HostResult::side);
     let sender = sides.find(|side| !side.pings.is_empty())?;
@@ -277,8 +284,11 @@ fn part_of(
     }
 }
 
-/// Detects a blocked encrypted tunnel, whose session keys stay valid for minutes. Both containers
-/// send, no local fault stops their packets, and nothing arrives from the tunnel.
+/// Detects a WireGuard tunnel that a firewall blocks, although its session is still valid.
+///
+/// Session keys stay valid for minutes, so they do not prove that the tunnel works. The tunnel
+/// counts as blocked if both containers send pings, no local fault stops those pings, and this host
+/// receives nothing from the tunnel.
 fn blocked_encrypted_tunnel(
     hops: Hops<'_>,
     other: &TraceEnd,
@@ -366,8 +376,8 @@ fn has_explicit_error(side: &Side) -> bool {
     !side.is_silent && side.hops.iter().any(|hop| is_inter_host(hop) && is_fault(hop))
 }
 
-/// Ranks a fault, with 0 as the most likely root cause. Kernel state is certain, whereas a timeout
-/// often has another cause.
+/// Ranks a fault, with 0 as the most likely root cause. A fault seen in kernel state ranks first
+/// because it is certain. A timeout ranks lower because it is often the effect of another fault.
 pub(super) fn cause_rank(hop: &TraceHop) -> u8 {
     match hop.hop.as_str() {
         NAME => 4,

@@ -1,4 +1,5 @@
-//! Evaluates one host's part of the path: from a local container to the other host, or to egress.
+//! Evaluates one host's part of a traced path: from a local container to the other host, or to the
+//! NAT gateway for an outside destination.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,12 +20,12 @@ pub(super) const REPAIR_HINT: &str = "\
     the agent repairs this within seconds; if it returns, another program on that host is changing \
     Weft's devices, which `weft doctor` reports under `repairs`";
 
-/// What is known about MAC addresses beyond a [`HostObservation`].
+/// Information about MAC addresses that supplements a [`HostObservation`].
 #[derive(Debug, Clone, Default)]
 pub struct Macs {
-    /// The container that has each MAC in the network, with its host.
+    /// Maps each MAC address in the network to a description of its container and host.
     pub owners: BTreeMap<Mac, String>,
-    /// The interface's MAC and the endpoint's, if they differ.
+    /// The interface's actual MAC address and the address that Weft assigned, if the two differ.
     pub changed: Option<(Mac, Mac)>,
 }
 
@@ -60,7 +61,8 @@ pub struct HostObservation {
 pub struct Lookup {
     /// The queried name.
     pub name: String,
-    /// The error describes a response that lacks the other end's address.
+    /// `Ok` if the DNS response contains the destination's address. Otherwise describes the
+    /// response.
     pub outcome: Result<(), String>,
 }
 
@@ -69,14 +71,15 @@ pub struct Lookup {
 pub struct Kernel {
     /// The observed state.
     pub there: ObservedNamespace,
-    /// The operations that would repair it.
+    /// The kernel operations that would bring the observed state to the desired state.
     pub amiss: Vec<KernelOp>,
-    /// No agent is running, so there is no plan to compare with. Only missing objects are detected.
+    /// No agent is running, so the desired state is unknown. Only missing objects are detected, not
+    /// misconfigured ones.
     pub is_unattended: bool,
 }
 
 impl Kernel {
-    /// Describes an object that needs no repair.
+    /// Returns the text that the trace shows for a kernel object that needs no repair.
     const fn ok_text(&self) -> &'static str {
         if self.is_unattended { "present" } else { "correctly configured" }
     }
@@ -119,7 +122,7 @@ pub struct Interface {
 /// The location of the other end.
 #[derive(Debug, Clone)]
 pub enum PeerLocation {
-    /// On this host, with this MAC.
+    /// The other end is a container on this host, with this MAC address if it is known.
     Here(Option<Mac>),
     /// On another host of the cluster.
     Elsewhere(Box<Elsewhere>),
@@ -314,12 +317,13 @@ impl HostObservation {
             && matches!(&self.inside, ContainerState::Interface(interface) if has_none(interface))
     }
 
-    /// Checks the container's neighbour table. An unresolved entry is left to a later hop to
-    /// explain.
+    /// Checks the container's neighbour table for a wrong MAC address. An entry without a MAC
+    /// address is skipped here, because a later hop reports its cause.
     fn memory(&self, hops: Hops<'_>, interface: &Interface, macs: &Macs) -> Option<TraceHop> {
         let far_mac = match &self.far {
             PeerLocation::Here(mac) => *mac,
-            // Without the peer table, it is unknown which of two entries is correct.
+            // Without an agent, the remote endpoint's true MAC address is unknown, so the
+            // container's neighbour entry cannot be verified.
             PeerLocation::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => {
                 None
             }
@@ -459,8 +463,9 @@ impl HostObservation {
             | ContainerState::Bare => true,
         };
         let mut judged = Vec::new();
-        // An address that a container added itself (a floating IP) also looks external, but it
-        // replies from inside the network. So the fault needs a ping without a reply.
+        // A floating IP that a container added to its own interface also looks like an outside
+        // address, but it is reachable inside an internal network. So if the route leads through
+        // this network, report missing egress only if the pings got no reply.
         if self.is_internal_only() || leaves_here && outside.is_internal && !is_answered {
             let hint = "also attach the container to a network that is not internal";
             let detail = "the network is internal, so it has no egress";

@@ -9,12 +9,13 @@ use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use super::Hops;
 use super::locate::{Evidence, SERVICE};
 
-/// The owner of a tested address. A client may use any of one owner's addresses.
+/// The service, container or machine that has a tested address. A client may use any address of the
+/// same owner, such as IPv4 instead of IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// The service. `is_balanced` says that the request was sent to one of its backends.
+    /// A service, whose virtual address was tested.
     Service {
-        /// The client translated the virtual address.
+        /// The load balancing rules in the client's namespace sent the request to a backend.
         is_balanced: bool,
     },
     /// A container.
@@ -26,7 +27,7 @@ pub enum Owner {
 /// The result at one address.
 #[derive(Debug, Clone)]
 pub struct Tested {
-    /// The address and its owner's names.
+    /// The tested address, with the names of its owner and host.
     pub end: TraceEnd,
     /// The owner.
     pub owner: Owner,
@@ -104,8 +105,11 @@ impl Tested {
         matches!(self.owner, Owner::Service { .. })
     }
 
-    /// Whether the address fails only because the client, or the route to an outside host, lacks
-    /// its family. Clients then use the other family.
+    /// Returns whether a failure at this address is harmless because clients use the other IP
+    /// family.
+    ///
+    /// This holds if the client, or its route to a machine, lacks this address's family, and the
+    /// same destination is reachable in the other family.
     fn has_fallback(&self, parts: &Parts) -> bool {
         let has_family =
             |own: &IpAddr| Some(own.is_ipv4()) == self.address().map(|ip| ip.is_ipv4());
@@ -130,11 +134,11 @@ pub struct Parts {
     pub destination: Destination,
     /// The result of resolving the name, if the destination is a name.
     pub name: Option<TraceHop>,
-    /// False if the name does not lead the client to the destination.
+    /// False if DNS does not resolve the name to the destination's addresses in the client.
     pub is_name_usable: bool,
-    /// The results. A service's address has several.
+    /// The result of each test. A service's virtual address is tested several times.
     pub tested: Vec<Tested>,
-    /// The number of backends past the limit, which were not tested.
+    /// The number of backends that were not tested, because a trace tests only a limited number.
     pub skipped: usize,
 }
 
@@ -200,7 +204,8 @@ impl Parts {
         }
     }
 
-    /// Returns one result per address. Of several attempts, a failed one is shown.
+    /// Returns one result per address. If an address was tried several times, a failed attempt
+    /// takes precedence.
     fn backends(&self) -> Vec<Backend> {
         let mut all: Vec<Backend> = Vec::new();
         for one in self.tested.iter().filter_map(|one| self.backend(one)) {

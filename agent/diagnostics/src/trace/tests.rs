@@ -101,7 +101,8 @@ fn each_injected_fault_is_the_only_one_reported() {
         ("container", |seen| seen.inside = ContainerState::Nowhere),
         ("interface", |seen| seen.inside = ContainerState::Bare),
         ("interface", |seen| {
-            // The consequences are not reported as further faults.
+            // A link that is down also loses its addresses and carrier. These effects must not be
+            // reported as further faults.
             let interface = interface(seen);
             (interface.up, interface.addresses) = (false, BTreeSet::new());
             kernel(seen).there.ports.get_mut("wp1").unwrap().carrier = false;
@@ -274,7 +275,7 @@ fn valid_session_keys_do_not_hide_a_blocked_tunnel() {
     let deaf = || HostResult::Observed(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
     let report = reported(HostResult::Observed(side("h1", &keys, None)), deaf());
     assert_eq!(named(&report), Some(("h2", "encryption")));
-    // If nothing is sent, receiving nothing is not a tunnel fault.
+    // If a fault on h1 stops its packets, h2 receives nothing, but the tunnel must not be blamed.
     let report =
         reported(HostResult::Observed(side("h1", &[("port", HopState::Fault)], None)), deaf());
     assert!(report.hops.iter().any(|hop| hop.hop == "encryption" && hop.state == HopState::Ok));

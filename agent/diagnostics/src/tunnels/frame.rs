@@ -20,7 +20,8 @@ use etherparse::{EtherType, Ethernet2Header};
 use weft_api::NodeId;
 use weft_overlay::netlink::probe::VNI;
 
-/// "Local experimental" (IEEE 802, 9.2.3), which no kernel protocol handles.
+/// The Ethernet type of probes: the "local experimental" value (IEEE 802, 9.2.3), which no kernel
+/// protocol handles.
 pub(super) const ETHERTYPE: u16 = 0x88b5;
 /// Size in bytes of the headers before the inner packet.
 pub(super) const OUTER: usize = 8 + ETHERNET;

@@ -13,11 +13,12 @@ use super::Tunnels;
 use super::frame::{Fragmentation, Frame, Kind, SIZE_MIN};
 use super::socket::Sender;
 
-/// Attempts before a size counts as too large, and the interval between them. At 30% packet loss,
-/// all five fail in one case out of thirty.
+/// Number of probes that must fail before a packet size counts as too large. With 30% packet loss
+/// in each direction, all five fail by chance in one case out of thirty.
 const TRIES: u32 = 5;
+/// Interval between the probes of one packet size.
 const RETRY_INTERVAL: Duration = Duration::from_millis(120);
-/// Reply timeout. It exceeds the latency of two trips around the earth.
+/// How long to wait for a probe's reply. This exceeds the latency of two trips around the earth.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Number of sizes that the path MTU search tries concurrently.
 const SIZES: usize = 16;
@@ -100,7 +101,8 @@ impl Tunnels {
             Ok(time) => time,
             Err(fault) => return Path::Blocked(fault),
         };
-        // On a healthy path the full-size reply arrives during this delay, and cancels the search.
+        // Delay the search for the path MTU. On a healthy path, the reply to the caller's full-size
+        // probe arrives during this delay, and the caller then cancels the search.
         tokio::time::sleep(RETRY_INTERVAL * 2).await;
         let (passes, cut) = tokio::join!(
             self.largest(peer, small..size, round_trip),

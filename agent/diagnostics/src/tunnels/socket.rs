@@ -24,7 +24,8 @@ impl Sender {
         let socket = UdpSocket::bind(SocketAddr::new(local, 0))?;
         socket.set_nonblocking(true)?;
         match (local, fragmentation) {
-            // `PROBE` ignores the kernel's cached path MTU.
+            // `PROBE` sets "don't fragment" and ignores the kernel's cached path MTU, so that the
+            // real path is tested.
             (IpAddr::V4(_), Fragmentation::Forbidden) => {
                 set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
             }

@@ -1,7 +1,8 @@
-//! Follows a change of the host's address by restarting the agent in the same process.
+//! Handles a change of the host's IP address by restarting the agent in the same process.
 //!
-//! The address is part of the node's identity, its VXLAN devices, its peer records and the eBPF
-//! fast path. The agent updates all of these at startup anyway, and a restart keeps the endpoints.
+//! The address is used in the node's identity, its VXLAN devices, its peer records and the eBPF
+//! fast path. A restart is the simplest way to update them, because the agent does so at every
+//! startup, and containers keep their endpoints across a restart.
 
 use std::io;
 use std::net::IpAddr;
@@ -19,7 +20,8 @@ use tokio::net::UdpSocket;
 use weft_agent_client::config::{Config, SystemHost};
 use weft_agent_client::failure::Failure;
 
-/// Minimum time between two checks. A new address must be seen by two checks in a row.
+/// Minimum time between two checks of the host's address. A new address is used only after two
+/// checks in a row have found it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of queued notifications to discard at once.
 const DRAIN_MAX: usize = 1024;
@@ -33,7 +35,8 @@ pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>
     let (mut uplink, mut candidate) = (None, None);
     loop {
         if SystemHost::lacks_address(current) {
-            // A dual-stack host between two DHCP leases must not switch to IPv6.
+            // Accept only an address of the same IP family, so that a dual-stack host does not
+            // switch to IPv6 while it waits for a new DHCP lease.
             let found = reload().map(|config| config.local_address).filter(|new| {
                 *new != current
                     && new.is_ipv4() == current.is_ipv4()
@@ -59,7 +62,8 @@ fn interface_of(address: IpAddr) -> Option<String> {
     all.find_map(|(name, own)| (own == address).then_some(name))
 }
 
-/// Opens a netlink socket. Tokio's UDP type can receive from any datagram socket.
+/// Opens a netlink socket that receives address change notifications. It is wrapped in Tokio's
+/// `UdpSocket`, which can receive from any datagram socket.
 fn subscribe() -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
@@ -69,7 +73,8 @@ fn subscribe() -> io::Result<UdpSocket> {
 }
 
 async fn notified(socket: &UdpSocket) {
-    // An error means that notifications were lost, which calls for a check too.
+    // Ignore the result. An error means that notifications were lost, so the caller must check the
+    // address in that case too.
     let _ = socket.recv(&mut [0]).await;
     for _ in 0..DRAIN_MAX {
         if socket.try_recv(&mut [0]).is_err() {
@@ -83,7 +88,8 @@ pub(super) fn restart() -> Failure {
     // Reap child processes that have exited. Nothing else waits for a DNS resolver process that was
     // started before an earlier restart.
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
-    // Executing the real path keeps the process name. `/proc/self/exe` works if the file is gone.
+    // Prefer the executable's real path, which keeps the process name. Fall back to
+    // `/proc/self/exe`, which works even if the file was deleted.
     let path = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
     let error = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))

@@ -32,7 +32,8 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
             format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?")
         })
         .collect();
-    // Only a warning, because the configuration may be for another host.
+    // An address that this host lacks is only a warning, because the configuration may be meant for
+    // another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
         warnings.push(format!(
@@ -40,7 +41,8 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
         ));
     }
     if let StartUp::Join { token_file, .. } = config.start_up {
-        // The file may be missing or unreadable until the agent runs, but must not be invalid.
+        // A missing or unreadable token file is only a warning, because it may be provided before
+        // the agent starts. A readable file with an invalid token is an error.
         let is_readable =
             File::open(&token_file).and_then(|file| file.metadata()).is_ok_and(|it| it.is_file());
         match read_token(&TokenSource::File(token_file)) {

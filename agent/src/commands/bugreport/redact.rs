@@ -29,7 +29,7 @@ pub(super) fn text(text: &str) -> String {
     result
 }
 
-/// Replaces tokens, and each string whose field has the name of a secret.
+/// Redacts join tokens in a JSON value, and every string whose field name suggests a secret.
 pub(super) fn json(value: &mut Value) {
     match value {
         Value::String(string) => *string = text(string),

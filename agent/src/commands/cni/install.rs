@@ -61,8 +61,8 @@ struct Installed {
     done: FileAction,
 }
 
-/// Installs the plugin and its configuration. Writes nothing if either file belongs to another
-/// program.
+/// Installs the plugin and its configuration. Writes nothing if either target file already exists
+/// and belongs to another program.
 pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Failure> {
     let bin_dirs = bin_dirs(&args.bin_dir);
     let socket = &args.connection.socket;
@@ -145,7 +145,8 @@ pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Fa
     })
 }
 
-/// Returns the configuration file that runtimes use by default, if it sorts before Weft's.
+/// Returns the name of a configuration file that sorts before Weft's, if there is one. Runtimes use
+/// the first file by default.
 fn earlier(conf_dir: &Path) -> Option<String> {
     let entries = fs::read_dir(conf_dir).ok()?.flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -165,8 +166,8 @@ fn bin_dirs(given: &[PathBuf]) -> Vec<PathBuf> {
     [BIN_DIR.into()].into_iter().chain(there).collect()
 }
 
-/// Decides the action for the plugin. A package installs it as a link, which a copy must not
-/// replace: the copy would miss the package's upgrades.
+/// Decides whether to write, replace or keep the plugin binary. Weft's package installs the plugin
+/// as a link. That link is kept, because a copy would not receive the package's upgrades.
 fn planned_plugin(path: PathBuf, args: &CniInstallArgs) -> Result<Installed, Failure> {
     if !path.is_symlink() {
         return planned(path, args, is_plugin, FileAction::Replaced);
@@ -272,7 +273,8 @@ fn configuration(
         list["plugins"][0]["subnet"] = subnets.iter().map(ToString::to_string).collect();
     }
     if runtime == Runtime::Nomad {
-        // Nomad searches only its own plugin directory, which often lacks `portmap`.
+        // Let Weft publish the ports itself. Nomad searches only its own plugin directory, which
+        // often lacks `portmap`.
         let plugin = &mut list["plugins"][0];
         plugin["publishPorts"] = true.into();
         plugin["capabilities"]["portMappings"] = true.into();
@@ -426,7 +428,8 @@ mod tests {
             let list = list(&bin_dirs);
             assert_eq!((list.plugins.len(), list.cni_version.as_str()), (2, newest));
             assert_eq!(list.disable_check, newest != NEWEST);
-            // Several runtimes share the file, and each knows only its own containers.
+            // GC must be disabled. Several runtimes share this configuration and each knows only
+            // its own containers, so one runtime's GC would detach the containers of the others.
             assert!(list.disable_gc);
         }
     }

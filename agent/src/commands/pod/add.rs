@@ -59,8 +59,8 @@ async fn add(
     }
 }
 
-/// Refuses an attachment that is already cached. ADD would fail, and its rollback would delete the
-/// existing attachment.
+/// Refuses to add an attachment that is already in the CNI cache. ADD would fail, and its rollback
+/// would delete the existing attachment.
 fn check_not_attached(
     cni: &CniConfig,
     list: &NetworkConfigList,

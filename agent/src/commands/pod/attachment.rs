@@ -107,7 +107,8 @@ pub(super) struct Resolved {
 }
 
 impl Resolved {
-    /// Finds the target with its cached configuration, or else with the current configuration.
+    /// Finds the attachment, with the network configuration that was cached when it was added.
+    /// Falls back to the current configuration.
     pub(super) fn find(
         cni: &CniConfig,
         network: &PodNetworkArgs,
@@ -138,7 +139,7 @@ impl Resolved {
 }
 
 /// Returns all cached attachments. Runtimes with libcni before 1.2.0, including containerd 1.6, do
-/// not record the namespace, so it is then taken from the cached result.
+/// not record the namespace path, so the path is then taken from the cached CNI result.
 pub(super) fn all(cni: &CniConfig) -> Result<Vec<NetworkAttachment>, Failure> {
     let mut all = cni.get_cached_attachments(None).map_err(|error| refusal::of_cache(&error))?;
     for attachment in all.iter_mut().filter(|attachment| attachment.netns.is_empty()) {

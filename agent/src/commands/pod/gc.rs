@@ -90,7 +90,8 @@ async fn collect(
         if let Err(error) = cni.del_network_list(made_with, &rt).await {
             causes.push(format!("`{}`: {}", attachment.container_id, refusal::message(&error)));
             failed.insert(index);
-            // List the attachment as valid, so that its plugins keep their state for a retry.
+            // DEL failed, so list the attachment as still in use. GC then leaves its state in the
+            // plugins, and DEL can be retried.
             args.valid_attachments.push(key(attachment));
         }
     }
@@ -127,7 +128,8 @@ fn print(collection: &Collection<'_>, as_json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a cache with unreadable entries, because GC would remove their attachments.
+/// Fails if the CNI cache has an unreadable entry for this network. The entry's attachment would be
+/// missing from the list of attachments in use, so GC would remove it.
 fn check_cache_complete(
     cache_dir: &Path,
     network: &str,

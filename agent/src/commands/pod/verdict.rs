@@ -58,7 +58,8 @@ impl ErrorObject {
 pub(super) enum PluginCall {
     /// The plugins were called.
     Made,
-    /// The network disables the operation, or its CNI version lacks it.
+    /// The plugins were not called, because the configuration disables the operation or its CNI
+    /// version lacks the operation.
     Skipped,
 }
 

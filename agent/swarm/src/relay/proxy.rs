@@ -1,4 +1,4 @@
-//! Forwards plugin calls, and holds them while the agent restarts.
+//! Forwards Docker's plugin calls to the agent, and delays them while the agent restarts.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -22,9 +22,11 @@ use tokio::time::{Instant, sleep};
 use weft_agent_client::client::exchange;
 use weft_api::plugin::MEDIA_TYPE;
 
-/// How long calls wait for the agent, counted from when it first became unreachable. If a call from
-/// a new Swarm leader fails, the Swarm's network allocation stalls for minutes. But a waiting call
-/// also delays Docker's own networks, so the wait is limited.
+/// How long plugin calls wait for the agent, counted from when the agent first became unreachable.
+///
+/// Calls wait instead of failing, because a failed call from a new Swarm leader stalls the Swarm's
+/// network allocation for minutes. The wait is limited, because a waiting call also delays Docker's
+/// own networks.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +119,8 @@ impl Proxy {
         Some(response)
     }
 
-    /// Returns the time since which the agent has been absent.
+    /// Records that the agent is unreachable, and returns the time at which it first became
+    /// unreachable.
     fn note_absence(&self) -> Instant {
         let mut since = Instant::now();
         self.absent_since.send_modify(|known| since = *known.get_or_insert(since));
