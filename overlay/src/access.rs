@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use weft_api::access::Publication;
 use weft_api::{Mac, NetworkId, NodeId};
 
-/// The first bytes of every host's MAC address. `fast_path.c` has them too.
+/// The first two bytes of the MAC address from which a host sends into networks. `fast_path.c`
+/// contains the same bytes.
 const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
 /// The number of hash buckets of a sticky service. Changing it reassigns clients to backends.
 const STICKY_SLOTS: u64 = 1024;
@@ -24,7 +25,7 @@ pub fn host_mac(node: NodeId) -> Mac {
 pub struct Access {
     /// This node. It may have joined its cluster after the planner was created.
     pub node: NodeId,
-    /// The state of each such network.
+    /// The access settings of each exposed network, and of each network with a published service.
     pub networks: BTreeMap<NetworkId, NetworkAccess>,
 }
 
@@ -34,11 +35,11 @@ pub struct Access {
 pub struct NetworkAccess {
     /// The other hosts that forward traffic into the network, with their tunnel addresses.
     pub hosts: BTreeMap<NodeId, IpAddr>,
-    /// Those of `hosts` that this host's pods reach without NAT.
+    /// The members of `hosts` that Kubernetes pods on this host reach without NAT.
     pub kubernetes_nodes: BTreeSet<NodeId>,
-    /// This host's programs reach the containers.
+    /// Whether programs on this host can connect to the network's containers.
     pub is_exposed: bool,
-    /// kube-proxy on this host translates the pods' connections.
+    /// Whether kube-proxy on this host applies NAT to the connections of the network's pods.
     pub is_kubernetes: bool,
     /// The healthy backends of each virtual IP. Empty unless the network is exposed.
     pub virtual_ips: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
@@ -47,7 +48,8 @@ pub struct NetworkAccess {
 }
 
 impl NetworkAccess {
-    /// Whether this host needs the network's devices even without a container in it.
+    /// Whether this host forwards traffic into the network. If so, the host needs the network's
+    /// devices even when it runs no container in the network.
     pub fn forwards(&self) -> bool {
         self.is_exposed || !self.published.is_empty()
     }
@@ -61,7 +63,8 @@ pub struct PublishedService {
     pub publication: Publication,
     /// The backends' addresses, and whether each is on this host.
     pub backends: BTreeMap<IpAddr, bool>,
-    /// The addresses of all its containers. An unhealthy one may still have open connections.
+    /// The addresses of all the service's containers. Unhealthy containers are included, because
+    /// they may still have open connections.
     pub containers: BTreeSet<IpAddr>,
 }
 
@@ -76,13 +79,15 @@ impl PublishedService {
         if !self.publication.sticky {
             return usable;
         }
-        // Rendezvous hashing: a change moves only the clients of the backend that came or went.
+        // Rendezvous hashing: each bucket takes the backend with the highest weight. Adding or
+        // removing a backend therefore reassigns only the buckets that it gains or loses.
         let winner = |slot| usable.iter().copied().max_by_key(|ip| weight(slot, *ip));
         (0..STICKY_SLOTS).filter_map(winner).collect()
     }
 }
 
-/// The finaliser of SplitMix64. All nodes and releases must compute the same weights.
+/// Hashes a bucket number and a backend address into a weight for rendezvous hashing, using the
+/// finaliser of `SplitMix64`. All nodes and releases must compute the same weights.
 fn weight(slot: u64, backend: IpAddr) -> u64 {
     let octets = match backend {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),

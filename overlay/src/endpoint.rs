@@ -22,11 +22,12 @@ pub struct Addresses {
     pub v4: Option<IpNetwork>,
     /// IPv6; the prefix length is taken from the pool.
     pub v6: Option<IpNetwork>,
-    /// Unicast, unique in its segment.
+    /// The MAC address. It must be unicast, and unique among the endpoints that share a VNI.
     pub mac: Mac,
-    /// When and by which node the addresses were allocated.
+    /// The logical time of the address allocation, and the node that allocated the addresses.
     pub stamp: Stamp,
-    /// See [`crate::PeerRecord::replaces`].
+    /// The stamp of an earlier allocation that this one supersedes, if any. See
+    /// [`crate::PeerRecord::replaces`].
     pub replaces: Option<Stamp>,
 }
 
@@ -35,13 +36,14 @@ pub struct Addresses {
 pub enum ContainerEnd {
     /// Weft creates the interface in the sandbox, with its name, addresses and routes.
     Placed(Sandbox),
-    /// A container engine moves the link [`crate::names::handed`] from the host's namespace into
-    /// the sandbox and configures it there.
+    /// Weft creates the interface in the host's namespace, named by [`crate::names::handed`]. A
+    /// container engine then moves the interface into the sandbox and configures it there.
     Handed(HandOver),
 }
 
 impl ContainerEnd {
-    /// The namespace path and name that the interface is created with. The host's path is empty.
+    /// Returns the namespace path and the name with which the container's interface is created. The
+    /// path is empty for the host's namespace.
     pub(crate) fn interface(&self, endpoint: EndpointId) -> (PathBuf, String) {
         match self {
             Self::Placed(sandbox) => (sandbox.path.clone(), sandbox.ifname.clone()),
@@ -75,7 +77,8 @@ pub struct Sandbox {
     pub routes: Vec<Route>,
 }
 
-/// A sandbox joined to several networks has its default routes through one of them only.
+/// Whether an endpoint provides its sandbox's default routes. A sandbox that is joined to several
+/// networks gets its default routes from only one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DefaultRoute {
     /// Through the gateway, if the network has egress.
@@ -90,7 +93,7 @@ pub enum DefaultRoute {
 pub(crate) struct Endpoint {
     /// The data announced to other nodes.
     pub(crate) peer: Peer,
-    /// The container side; `None` while not joined.
+    /// How the interface gets into the container; `None` while the endpoint is not joined.
     pub(crate) far: Option<ContainerEnd>,
     /// Published host ports; empty while not joined.
     pub(crate) published: BTreeSet<PublishedPort>,
@@ -101,8 +104,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Finds the pools of the addresses. They must be in one segment, because an endpoint has one
-    /// interface.
+    /// Creates an endpoint and finds the pool of each address. The pools must be in one segment
+    /// (VNI), because an endpoint has only one interface.
     pub(crate) fn new(
         id: EndpointId,
         addresses: Addresses,
@@ -134,12 +137,12 @@ impl Endpoint {
         })
     }
 
-    /// The pools that contain its addresses.
+    /// The pools that contain the endpoint's addresses.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &Pool> {
         self.v4.iter().chain(&self.v6)
     }
 
-    /// Its addresses with their pools' prefix lengths.
+    /// The endpoint's addresses, each with the prefix length of its pool.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpNetwork> {
         self.v4_address().into_iter().chain(self.v6_address())
     }

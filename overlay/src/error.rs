@@ -7,7 +7,7 @@ use weft_api::{EndpointId, Mac, NetworkId, Vni};
 
 use crate::record::RecordError;
 
-/// A rejected call. It changes no state and emits no operation.
+/// Why the planner rejected a call. A rejected call changes no state and emits no operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// libnetwork's `ErrNoNetwork`: the network was not created on this node.
@@ -46,7 +46,8 @@ pub enum PlanError {
         /// The network that uses it.
         by: NetworkId,
     },
-    /// Another network's id begins with the same digits, so the two would share kernel names.
+    /// Another network's id begins with the same digits, so both networks would get the same
+    /// namespace and link names.
     #[error("network {0} would get the same device names as network {1}")]
     NameTaken(NetworkId, NetworkId),
     /// The network is encrypted, and this node has no keys.
@@ -55,7 +56,7 @@ pub enum PlanError {
     /// The requested MTU does not fit this host's uplink.
     #[error("mtu {asked} is too large for this host: the uplink carries at most {maximum}")]
     MtuTooLarge {
-        /// From the definition.
+        /// The MTU that the network's definition requests.
         asked: u32,
         /// The uplink's MTU minus the encapsulation overhead.
         maximum: u32,
@@ -63,9 +64,9 @@ pub enum PlanError {
     /// The MTU is below the minimum of the network's address families.
     #[error("mtu {mtu} is too small: the network's addresses need at least {minimum}")]
     MtuTooSmall {
-        /// From the definition, or derived from the uplink's MTU.
+        /// The MTU from the network's definition, or else derived from the uplink's MTU.
         mtu: u32,
-        /// 68 (RFC 791) or, with IPv6, 1280 (RFC 8200).
+        /// The minimum MTU in bytes: 68 (RFC 791) or, with IPv6, 1280 (RFC 8200).
         minimum: u32,
     },
     /// libnetwork's `ErrNoEndpoint`: the endpoint was not created on this node.
@@ -74,7 +75,7 @@ pub enum PlanError {
     /// libnetwork's `ErrEndpointExists`.
     #[error("endpoint {0} already exists")]
     EndpointExists(EndpointId),
-    /// The endpoint is joined to a sandbox: leave first.
+    /// The endpoint is joined to a sandbox, and must leave the sandbox first.
     #[error("endpoint {0} is joined to a sandbox")]
     EndpointJoined(EndpointId),
     /// The endpoint cannot leave, because it is not joined to a sandbox.
@@ -91,7 +92,7 @@ pub enum PlanError {
         /// The address.
         address: IpAddr,
     },
-    /// The IPv4 and the IPv6 address of an endpoint are in different segments.
+    /// The IPv4 and the IPv6 address of an endpoint are in subnets with different VNIs.
     #[error("pools {0} and {1} have different VNIs: one endpoint cannot be in both")]
     TwoSegments(IpNetwork, IpNetwork),
     /// An IPv6 address was given as IPv4, or the other way round.
@@ -111,7 +112,7 @@ pub enum PlanError {
     /// The MAC is multicast, zero, or the gateway's.
     #[error("mac {0} is not valid for an endpoint")]
     BadMac(Mac),
-    /// Another endpoint of this node has the MAC in that segment.
+    /// Another endpoint of this node has the same MAC on the same VNI.
     #[error("mac {mac} belongs to endpoint {by}")]
     MacTaken {
         /// The MAC.
@@ -131,7 +132,7 @@ pub enum PlanError {
         /// The host's address.
         address: IpAddr,
     },
-    /// More than [`crate::publish::PUBLISHED_MAX`].
+    /// The endpoint would publish more than [`crate::publish::PUBLISHED_MAX`] ports.
     #[error("endpoint {0} would publish too many ports ({1})")]
     TooManyPorts(EndpointId, usize),
     /// The name is not a valid Linux interface name.
@@ -147,13 +148,14 @@ pub enum PlanError {
     },
 }
 
-/// A rejected table event. It changes nothing and is counted in [`crate::Counters`].
+/// Why the planner rejected a change to the cluster's table of endpoints. The rejected event
+/// changes nothing and is counted in [`crate::Counters`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The network was not created on this node.
     #[error("network {0} does not exist")]
     NoNetwork(NetworkId),
-    /// The event belongs to another table.
+    /// The event is for a table other than the overlay driver's peer table.
     #[error("table {0} does not belong to the overlay driver")]
     OtherTable(String),
     /// The key is not an endpoint id.
@@ -170,7 +172,8 @@ pub enum Refusal {
         /// The address.
         address: IpAddr,
     },
-    /// The peer's addresses are in different segments, but it has only one interface.
+    /// The remote endpoint's addresses are in subnets with different VNIs, which its single
+    /// interface cannot serve.
     #[error("addresses of peer {0} are in subnets with different VNIs")]
     TwoSegments(EndpointId),
     /// The peer's MAC is multicast, zero, or the gateway's.

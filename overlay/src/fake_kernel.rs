@@ -1,7 +1,7 @@
 //! An in-memory kernel that executes the planner's operations in tests and in the simulator.
 //!
-//! It provides the guarantees of [`crate::op`] that the planner relies on, and rejects the same
-//! operations as Linux. One contract suite runs against it and against the real data plane.
+//! The fake kernel provides the guarantees of [`crate::op`] that the planner relies on, and rejects
+//! the same operations as Linux. The same contract tests run against the fake kernel and Linux.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use crate::wireguard::{Found, NAMESPACE, Wireguard};
 /// An error of the fake kernel. Linux fails in the same cases.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FakeError {
-    /// The operation names a namespace that is not pinned.
+    /// The operation names a network namespace that has not been created.
     #[error("namespace {0} does not exist")]
     NoNamespace(String),
     /// The operation names a bridge or a VXLAN device that is not in the namespace.
@@ -41,7 +41,7 @@ pub enum FakeError {
     /// The host port is published by another endpoint.
     #[error("port {0} is taken")]
     PortTaken(PublishedPort),
-    /// The veth pair to adopt does not exist.
+    /// The veth pair that a container engine should already be using does not exist.
     #[error("port {0} is gone")]
     HandedGone(String),
 }
@@ -168,8 +168,8 @@ impl FakeKernel {
         Observed { namespaces: self.namespaces.clone(), host_links, handed, wireguard, published }
     }
 
-    /// Simulates a container engine that moves a container end from the host into a sandbox and
-    /// sets it up. Returns whether the link was on the host.
+    /// Simulates a container engine that moves the container end of a veth pair from the host into
+    /// a sandbox and sets it up. Returns whether the link was on the host.
     pub fn take(&mut self, host_link: &str, sandbox: &Path) -> bool {
         let waits = |pair: &HandedPair| pair.host_link == host_link && pair.taken.is_none();
         let Some((key, pair)) = self.handed.iter_mut().find(|(_, pair)| waits(pair)) else {
@@ -185,7 +185,7 @@ impl FakeKernel {
         true
     }
 
-    /// Returns a sandbox's interface as it was created.
+    /// Returns the settings with which a sandbox's interface was created.
     pub fn interface(&self, sandbox: &Path, ifname: &str) -> Option<&EndpointLink> {
         self.pairs.values().find(|link| is_at(link, sandbox) && link.ifname == ifname)
     }
@@ -222,7 +222,8 @@ impl FakeKernel {
         self.namespace(namespace)?.vxlans.get_mut(name).ok_or_else(missing)
     }
 
-    /// Resolves the device of a neighbour entry: a VXLAN device, or its bridge if it floods.
+    /// Finds the VXLAN device that stores the neighbour entries of the link `name`. That link is
+    /// the VXLAN device itself or, if the device floods, its bridge.
     fn neighbour_device(
         &mut self,
         namespace: &str,
@@ -450,7 +451,7 @@ impl ObservedVxlan {
     }
 }
 
-/// Whether both need the same port on the same host address.
+/// Whether two published ports need the same protocol and port on the same host address.
 fn clash(a: &PublishedPort, b: &PublishedPort) -> bool {
     let all = |a: &PublishedPort, b: &PublishedPort| {
         a.host.is_unspecified() && a.host.is_ipv4() == b.host.is_ipv4()

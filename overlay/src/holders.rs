@@ -1,8 +1,9 @@
 //! Resolves conflicts between endpoints that claim the same address or MAC.
 //!
-//! The claim with the lowest (allocation stamp, endpoint id) wins, unless a later claim declares
-//! that it replaces that stamp. Node liveness is ignored, so the winner depends only on the set of
-//! records, and nodes with the same records agree.
+//! Each claim has a stamp: the logical time and node of its allocation. The claim with the lowest
+//! (stamp, endpoint id) wins, unless a later claim names that stamp in `replaces`. Node liveness is
+//! ignored, so the winner depends only on the endpoint records, and nodes with the same records
+//! agree.
 
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::peer_db::{Claimant, Conflict, Subject};
 /// Where the claiming endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
-    /// Joined on this node: its bridge port serves it, and no entry is programmed.
+    /// On this node. The endpoint is reached through its bridge port, so it needs no tunnel entry.
     Here,
     /// On another node.
     Peer,
@@ -48,7 +49,8 @@ pub(crate) struct Holders<T> {
 }
 
 impl<T> Holders<T> {
-    /// The winner, if it is on another node and therefore needs a kernel entry.
+    /// The winning claim, if its endpoint is on another node and therefore needs an FDB or
+    /// neighbour entry.
     pub(crate) fn remote(&self) -> Option<&Holder<T>> {
         match self.winner.origin {
             Origin::Peer => Some(&self.winner),
@@ -102,8 +104,8 @@ impl<T> Holders<T> {
         Some(Conflict { network, subject, winner: self.winner.claimant(), losers })
     }
 
-    /// Selects the winner. One always exists: only a later claim can replace a claim, so the latest
-    /// is never replaced.
+    /// Selects the winning claim. A winner always exists: a claim can only be replaced by a later
+    /// claim, so the latest claim is always eligible.
     fn elect(&mut self) {
         let replaced: Vec<(Stamp, Stamp)> =
             self.claims().filter_map(|c| c.replaces.map(|old| (old, c.stamp))).collect();
@@ -139,7 +141,8 @@ mod tests {
         }
     }
 
-    /// The winner's Lamport time after each step, as claims are added and then removed in order.
+    /// Adds the claims in order, then removes them in order. Returns the Lamport time of the
+    /// winning claim after each step.
     fn winners(claims: &[Holder<()>]) -> Vec<u64> {
         let mut map = BTreeMap::new();
         let mut seen = Vec::new();

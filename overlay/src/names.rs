@@ -1,31 +1,33 @@
 //! Names of kernel objects. They derive from ids, so leftovers of a crash can be found again.
 //!
-//! An interface name has at most 15 bytes. VXLAN devices, the host ends of egress links and
-//! handed-over links are created in the host's namespace, so their names must differ between
-//! networks. They do, because ids are random and a cluster never reuses a VNI for another network.
+//! An interface name has at most 15 bytes. VXLAN devices, the host ends of egress links and the
+//! interfaces for container engines are created in the host's namespace, so their names must differ
+//! between networks. The names are unique because ids are random and a cluster never reuses a VNI
+//! for another network.
 
 use weft_api::{EndpointId, NetworkId, Vni};
 
 const NAMESPACE: &str = "weft-";
 const DIGITS: usize = 10;
 
-/// The namespace of a network, in the run directory: `weft-` and ten digits of its id.
+/// The name of a network's namespace in the run directory: `weft-` and the first ten hex digits of
+/// the network's id.
 pub fn namespace(network: NetworkId) -> String {
     let digits = network.to_string();
     format!("{NAMESPACE}{}", &digits[..DIGITS])
 }
 
-/// The host end of a network's egress link. It has the same name as the namespace.
+/// The name of the host end of a network's egress veth pair. It equals the namespace's name.
 pub fn host_link(network: NetworkId) -> String {
     namespace(network)
 }
 
-/// The network end of a network's egress link.
+/// The name of the egress veth pair's end inside the network's namespace.
 pub fn network_link(network: NetworkId) -> String {
     network_link_beside(&namespace(network))
 }
 
-/// The network end that matches a host end.
+/// Derives the name of an egress veth pair's network end from the name of its host end.
 pub(crate) fn network_link_beside(host_link: &str) -> String {
     format!("wo{}", host_link.strip_prefix(NAMESPACE).unwrap_or(host_link))
 }
@@ -40,12 +42,12 @@ fn has_digits(digits: Option<&str>, count: usize) -> bool {
     digits.is_some_and(|digits| digits.len() == count && digits.bytes().all(is_digit))
 }
 
-/// The bridge of a segment.
+/// The name of the bridge for a VNI.
 pub fn bridge(vni: Vni) -> String {
     format!("wb{vni}")
 }
 
-/// The VXLAN device of a segment.
+/// The name of the VXLAN device for a VNI.
 pub fn vxlan(vni: Vni) -> String {
     format!("wx{vni}")
 }
@@ -58,17 +60,18 @@ pub fn port(endpoint: EndpointId) -> String {
 const PORT_DIGITS: usize = 12;
 const PORT: &str = "wp";
 
-/// The link that shapes traffic from an endpoint.
+/// The name of the `ifb` device that limits the bandwidth of traffic from an endpoint.
 pub fn shaper(endpoint: EndpointId) -> String {
     shaper_beside(&port(endpoint))
 }
 
-/// The shaper that belongs to a port.
+/// Derives the name of an endpoint's bandwidth-limiting `ifb` device from its port's name.
 pub(crate) fn shaper_beside(port: &str) -> String {
     format!("wi{}", port.strip_prefix(PORT).unwrap_or(port))
 }
 
-/// The container end of a veth pair, until a container engine moves it off the host.
+/// The name of a veth pair's container end while it is in the host's namespace, before a container
+/// engine moves it into the container.
 pub fn handed(endpoint: EndpointId) -> String {
     format!("{HANDED}{}", &endpoint.to_string()[..PORT_DIGITS])
 }

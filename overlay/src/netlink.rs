@@ -4,7 +4,8 @@
 //! the equivalent `ip`, `bridge` or `nft` command; these programs are never run.
 //!
 //! A [`Connection`] is bound to one network namespace, because its socket is opened by a thread
-//! that entered it. It has one request in flight at a time, so dumps never collide.
+//! inside that namespace. A connection has one request in flight at a time, so netlink dumps never
+//! overlap.
 
 #![expect(
     clippy::wildcard_enum_match_arm,

@@ -23,13 +23,14 @@ pub(crate) struct Network {
     pub(crate) mac: Mac,
     pub(crate) mtu: u32,
     pub(crate) segments: Vec<Segment>,
-    /// `None` if the network is internal or has no gateway.
+    /// The network's egress (NAT gateway); `None` if the network is internal or has no gateway.
     pub(crate) way: Option<Egress>,
     pub(crate) endpoints: BTreeMap<EndpointId, Endpoint>,
     pub(crate) joined: usize,
-    /// The namespace stays even without joined endpoints.
+    /// Whether to keep the network's namespace even while no endpoint is joined.
     pub(crate) kept: bool,
-    /// This host forwards traffic into the network, which also keeps the namespace.
+    /// Whether this host forwards traffic into the network. If so, the network's namespace exists
+    /// even while no endpoint is joined.
     pub(crate) forwards: bool,
     /// The other hosts that forward traffic into the network. Each also has an entry in `peers`.
     pub(crate) hosts: BTreeMap<NodeId, IpAddr>,
@@ -91,15 +92,16 @@ impl Network {
         })
     }
 
-    /// Sets the source address of unencrypted tunnels, when it differs from the advertised one.
+    /// Sets the source address of unencrypted tunnels. A host behind NAT needs this, because its
+    /// own address differs from the address that it advertises.
     pub(crate) fn send_from(&mut self, local: IpAddr) {
         for segment in self.segments.iter_mut().filter(|s| s.vxlan.origin == Origin::Host) {
             segment.vxlan.local = local;
         }
     }
 
-    /// Recomputes the MTU from the uplink, unless the definition sets one. Returns whether it
-    /// changed.
+    /// Recomputes the network's MTU from the uplink's, unless the definition sets an MTU. Returns
+    /// whether the MTU changed.
     pub(crate) fn follow(&mut self, host: &Host) -> bool {
         let maximum = mtu::largest(host, self.encrypted);
         let Ok(mtu) = mtu::of_network(self.requested_mtu, self.families, maximum) else {
@@ -115,7 +117,8 @@ impl Network {
         std::mem::replace(&mut self.mtu, mtu) != mtu
     }
 
-    /// The namespace exists exactly while an endpoint is joined, or the host needs the network.
+    /// Whether the network's namespace and devices should exist on this host: while an endpoint is
+    /// joined, the network is marked as kept, or the host forwards traffic into the network.
     pub(crate) fn is_built(&self) -> bool {
         self.joined > 0 || self.kept || self.forwards
     }
@@ -191,9 +194,9 @@ impl Network {
             .chain(way)
     }
 
-    /// The operations that undo [`Self::build`]. VXLAN devices are removed explicitly first,
-    /// because the kernel destroys an unpinned namespace asynchronously and holds the VNI until
-    /// then.
+    /// The operations that undo [`Self::build`]. VXLAN devices are removed before the namespace,
+    /// because the kernel destroys a namespace asynchronously and their VNIs would stay in use
+    /// until then.
     pub(crate) fn tear_down(&self) -> impl Iterator<Item = KernelOp> {
         let namespace = &self.namespace;
         let way = self
@@ -208,7 +211,7 @@ impl Network {
         way.chain(vxlans).chain(std::iter::once(last))
     }
 
-    /// The operations that program every known peer.
+    /// The operations that write the FDB and neighbour entries of all known peers.
     pub(crate) fn program_peers(&self) -> impl Iterator<Item = KernelOp> {
         self.segments.iter().enumerate().flat_map(move |(index, segment)| {
             let fdb = self.peers.fdb(index).map(move |entry| KernelOp::ReplaceFdb {
@@ -270,7 +273,8 @@ impl Network {
         Some(KernelOp::EnsurePublished { endpoint: id, ports: endpoint.published.clone() })
     }
 
-    /// Records that the engine has been given an endpoint's veth pair, so it is not created again.
+    /// Records that an endpoint's veth pair was passed to the container engine. Later operations
+    /// then reuse the pair and never recreate it.
     pub(crate) fn settle(&mut self, id: EndpointId) {
         if let Some(Endpoint { far: Some(ContainerEnd::Handed(hand_over)), .. }) =
             self.endpoints.get_mut(&id)
@@ -303,9 +307,11 @@ impl Network {
         }
     }
 
-    /// The sandbox's static routes, plus either a default route through the gateway or routes to
-    /// the network's other pools. Gateways connect the segments, so without one (possible in an
-    /// internal network) an endpoint reaches only its own segment.
+    /// Computes an endpoint's routes: the sandbox's static routes, plus either a default route
+    /// through the gateway or routes to the network's other pools.
+    ///
+    /// Only gateways connect segments (VNIs). So an endpoint whose pool has no gateway, which is
+    /// possible in an internal network, reaches only its own segment.
     fn routes(&self, endpoint: &Endpoint, to: &Sandbox) -> Vec<Route> {
         let default = match to.default_route {
             DefaultRoute::Gateway => !self.internal,
@@ -334,7 +340,7 @@ impl Network {
     }
 }
 
-/// Turns changed entries into operations.
+/// Turns changes to a network's FDB and neighbour entries into kernel operations.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Programmer<'a> {
     namespace: &'a str,
@@ -370,8 +376,9 @@ impl Programmer<'_> {
         }
     }
 
-    /// The ports of a segment's joined endpoints, except those that claim the address: they would
-    /// see the announcement as an address conflict.
+    /// The bridge ports that receive the announcement of `ip`: those of the segment's joined
+    /// endpoints. Endpoints that have `ip` themselves are skipped, because they would treat the
+    /// announcement as an address conflict.
     fn recipient_ports(self, at: SegmentIndex, ip: IpAddr) -> Vec<String> {
         let is_recipient = |e: &Endpoint| {
             e.far.is_some() && e.peer.segment == at && !e.peer.addresses().any(|own| own == ip)
@@ -381,8 +388,9 @@ impl Programmer<'_> {
     }
 }
 
-/// The gateway has the same MAC on every host, so neighbour entries stay valid when an endpoint
-/// moves. The prefix `0a` is locally administered and differs from that of derived endpoint MACs.
+/// Derives the gateway's MAC from the network id. The MAC is the same on every host, so an
+/// endpoint's neighbour entry for the gateway stays valid when the endpoint moves. The prefix `0a`
+/// is locally administered and differs from the prefix of derived endpoint MACs.
 fn gateway_mac(network: NetworkId) -> Mac {
     let id = network.as_bytes();
     Mac::from_bytes([0x0a, id[0], id[1], id[2], id[3], id[4]])

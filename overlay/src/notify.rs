@@ -19,11 +19,13 @@ use crate::record::PeerRecord;
 pub(crate) enum EventSource {
     /// A remote endpoint, as far as this node knows.
     Peer,
-    /// A record with this node's VTEP: a current or former local endpoint.
+    /// The record has this node's tunnel address (VTEP), so it describes a current or former local
+    /// endpoint.
     Own,
 }
 
-/// Applies one event. If it is rejected, the peer's previous record stays in effect.
+/// Applies one change of the peer table to a network. If the change is rejected, the remote
+/// endpoint's previous record stays in effect.
 pub(crate) fn apply(
     network: &mut Network,
     host: &Host,
@@ -93,7 +95,8 @@ fn check(
     Ok(Peer { segment, v4, v6, mac, vtep, stamp, replaces })
 }
 
-/// A tunnel needs a unicast remote address in the same family as the local one.
+/// Whether a tunnel from the local address `own` can reach `vtep`, which must be a unicast address
+/// of the same family.
 fn is_reachable(vtep: IpAddr, own: IpAddr) -> bool {
     let broadcast = match vtep {
         IpAddr::V4(vtep) => vtep.is_broadcast(),

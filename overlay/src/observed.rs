@@ -16,16 +16,19 @@ pub struct Observed {
     /// Names of the egress links in the host's namespace, including deleted links whose rules
     /// remain.
     pub host_links: BTreeSet<String>,
-    /// Names of the container ends in the host's namespace that an engine has not moved yet.
+    /// Names of the veth ends that wait in the host's namespace for a container engine to move
+    /// them.
     pub handed: BTreeSet<String>,
-    /// The WireGuard device of encrypted networks. Omitted if it is down or not routed correctly.
+    /// The WireGuard device of encrypted networks; `None` if it is missing, down or not routed
+    /// correctly.
     pub wireguard: Option<Found>,
-    /// Published ports by endpoint. An endpoint has none here if the shared rules are incomplete.
+    /// Published ports by endpoint. If the nftables chains that all published ports share are
+    /// incomplete, each endpoint's set is empty.
     pub published: BTreeMap<EndpointId, BTreeSet<PublishedPort>>,
 }
 
-/// One network namespace. A bridge or VXLAN device that is down or misconfigured is omitted, so
-/// that it is ensured again.
+/// The observed state of one network namespace. A bridge or VXLAN device that is down or
+/// misconfigured is omitted, so that the reconciler treats it as missing and repairs it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedNamespace {
     /// Bridges by name, their addresses in ascending order.
@@ -34,11 +37,11 @@ pub struct ObservedNamespace {
     pub vxlans: BTreeMap<String, ObservedVxlan>,
     /// Endpoints' bridge ports (veth), by name.
     pub ports: BTreeMap<String, ObservedPort>,
-    /// The rate limits of those ports.
+    /// The bandwidth limits of endpoints' bridge ports, by port name.
     pub rates: BTreeMap<String, Rates>,
-    /// Links that shape traffic from endpoints.
+    /// Names of the `ifb` devices that limit the bandwidth of traffic from endpoints.
     pub shapers: BTreeSet<String>,
-    /// The network end of the egress link, if it exists with its address and route.
+    /// The name of the egress veth end in this namespace, if it exists with its address and route.
     pub way_out: Option<String>,
 }
 
@@ -56,10 +59,10 @@ pub struct ObservedVxlan {
 /// One bridge port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedPort {
-    /// The bridge; empty when it has none.
+    /// The name of the port's bridge; empty if the port is not attached to a bridge.
     pub bridge: String,
     /// The port is administratively up.
     pub up: bool,
-    /// Both ends are up.
+    /// Both ends of the port's veth pair are up.
     pub carrier: bool,
 }

@@ -17,7 +17,7 @@ use crate::wireguard::{PublicKey, Wireguard};
 /// The namespace of a link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Place {
-    /// The agent's own namespace, which has the outer UDP socket.
+    /// The agent's own namespace, which holds the UDP socket of the tunnels.
     Host,
     /// A network's namespace, pinned in the run directory under this name.
     Network(String),
@@ -43,11 +43,13 @@ pub struct Bridge {
     pub mac: Mac,
     /// In bytes.
     pub mtu: u32,
-    /// The gateway's addresses with prefix lengths; empty on an internal network.
+    /// The gateway's addresses with prefix lengths; empty if none of the bridge's pools has a
+    /// gateway.
     pub addresses: Vec<IpNetwork>,
 }
 
-/// The namespace that a VXLAN device sends from. It cannot change.
+/// The namespace from which a VXLAN device sends its tunnel packets. It is fixed when the device is
+/// created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Origin {
     /// The host's namespace: unencrypted packets on the underlay.
@@ -57,12 +59,13 @@ pub enum Origin {
     Wireguard,
 }
 
-/// A VXLAN device. It is created in the namespace it sends from, and placed in the network's.
+/// A VXLAN device. The device is created in the namespace from which it sends tunnel packets, and
+/// is placed in the network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vxlan {
     /// Name in the network's namespace.
     pub name: String,
-    /// Segment id.
+    /// The VXLAN network identifier.
     pub vni: Vni,
     /// UDP port of the outer packet.
     pub port: u16,
@@ -72,9 +75,9 @@ pub struct Vxlan {
     pub mtu: u32,
     /// The bridge it is a port of.
     pub bridge: String,
-    /// The namespace it sends from.
+    /// The namespace from which the device sends tunnel packets.
     pub origin: Origin,
-    /// The frames that are flooded to all hosts in its FDB.
+    /// Which frames the device copies to all hosts in its FDB.
     pub floods: Flooded,
 }
 
@@ -85,8 +88,8 @@ impl Vxlan {
         self.floods != Flooded::Nothing
     }
 
-    /// The device that holds the neighbour entries: this one as a proxy, or its bridge if it
-    /// floods.
+    /// The name of the link that holds the neighbour entries. This is the VXLAN device, which
+    /// answers ARP and neighbour discovery as a proxy, or its bridge if the device floods.
     pub fn neighbours_on(&self) -> &str {
         if self.is_flooding() { &self.bridge } else { &self.name }
     }
@@ -95,12 +98,12 @@ impl Vxlan {
 /// Which broadcast, multicast and unknown-unicast frames a segment floods to all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Flooded {
-    /// None: each host knows the location of every endpoint.
+    /// No frames are flooded, because each host knows the location of every endpoint.
     #[default]
     Nothing,
     /// ARP, neighbour discovery and unknown unicast.
     Addresses,
-    /// All of them, like an Ethernet segment.
+    /// All broadcast, multicast and unknown-unicast frames, as on an Ethernet segment.
     Everything,
 }
 
@@ -125,8 +128,8 @@ pub struct EndpointLink {
     pub routes: Vec<Route>,
 }
 
-/// A veth pair whose container end a container engine moves into the sandbox and configures. Until
-/// then that end is down, in the host's namespace.
+/// A veth pair for a container engine. The engine moves the container end into the sandbox and
+/// configures it. Until then, the container end is down and in the host's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandedLink {
     /// Name of the bridge end, in the network's namespace.
@@ -143,13 +146,14 @@ pub struct HandedLink {
     pub hand_over: HandOver,
 }
 
-/// Whether a hand-over may create the veth pair. A pair that the engine has taken is never
-/// recreated, because the engine would not move the new end into the container.
+/// Whether the veth pair for a container engine may be created. A pair that the engine already uses
+/// is never recreated, because the engine would not move the new interface into the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandOver {
     /// The engine is waiting for the container end. A missing pair is created.
     First,
-    /// The engine has already taken the container end. A missing pair is an error.
+    /// The engine has already moved the container end into the container. A missing pair is an
+    /// error.
     Adopted,
 }
 
@@ -181,7 +185,8 @@ pub struct Limit {
 
 /// The minimum burst in bytes, somewhat more than the largest packet.
 const BURST_BYTES_MIN: u64 = 32 << 10;
-/// The default burst is the rate divided by this number.
+/// The default burst is the bytes of one second at the full rate, divided by this number: 20 ms of
+/// traffic.
 const BURST_SHARE: u64 = 50;
 
 impl Limit {
@@ -220,8 +225,8 @@ pub struct Egress {
     pub network_link: String,
     /// In bytes.
     pub mtu: u32,
-    /// The network's pools, with host bits zero. Empty when removing an orphan of which only the
-    /// names are known.
+    /// The network's pools, with host bits zero. Empty when the operation removes an orphaned
+    /// egress, for which only the link names are known.
     pub pools: Vec<IpNetwork>,
 }
 
@@ -246,12 +251,13 @@ pub struct Neighbour {
 /// One operation on the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KernelOp {
-    /// Create and pin a network's namespace, with `lo` up and forwarding on.
+    /// Create a network's namespace and pin (bind-mount) it, with `lo` up and forwarding on.
     EnsureNamespace {
         /// Name in the run directory.
         name: String,
     },
-    /// Unpin a network's namespace. Its links are deleted with it, unless it is still in use.
+    /// Unpin (unmount) a network's namespace. The kernel deletes the namespace and its links unless
+    /// something still holds the namespace open.
     RemoveNamespace {
         /// Name in the run directory.
         name: String,
@@ -264,7 +270,8 @@ pub enum KernelOp {
         /// Peers whose UDP endpoint must be reset.
         moved: BTreeSet<PublicKey>,
     },
-    /// Remove the WireGuard device, its namespace, and the VXLAN devices that send from there.
+    /// Remove the WireGuard device, its namespace, and the VXLAN devices that send through
+    /// WireGuard.
     RemoveWireguard,
     /// Create or repair a bridge, and set it up.
     EnsureBridge {
@@ -287,16 +294,16 @@ pub enum KernelOp {
         /// The desired configuration.
         link: EndpointLink,
     },
-    /// Create or adopt a veth pair for a container engine, attach its port and set the port up. The
-    /// state of the container end is ignored.
+    /// Create or reuse a veth pair for a container engine. Attach the bridge end to its bridge and
+    /// set that end up. The state of the container end is ignored.
     EnsureHanded {
         /// The network's namespace.
         namespace: String,
         /// The desired configuration.
         link: HandedLink,
     },
-    /// Apply bandwidth limits to an endpoint's port. Traffic from the endpoint passes through a
-    /// shaper, a separate link that is not deleted with the port.
+    /// Apply bandwidth limits to an endpoint's bridge port. Traffic from the endpoint passes
+    /// through a shaper: a separate `ifb` device, which is not deleted with the port.
     EnsureLimits {
         /// The network's namespace.
         namespace: String,
@@ -318,7 +325,7 @@ pub enum KernelOp {
     RemoveWayOut {
         /// The network's namespace.
         namespace: String,
-        /// The configuration that was ensured.
+        /// The configuration with which the egress was created.
         way: Egress,
     },
     /// Reserve host ports and DNAT their traffic to an endpoint. This replaces the endpoint's
@@ -326,7 +333,7 @@ pub enum KernelOp {
     EnsurePublished {
         /// The endpoint.
         endpoint: EndpointId,
-        /// All of its ports.
+        /// All ports that the endpoint publishes.
         ports: BTreeSet<PublishedPort>,
     },
     /// Remove an endpoint's DNAT rules and release its host ports.
@@ -363,7 +370,7 @@ pub enum KernelOp {
     ReplaceNeighbour {
         /// The network's namespace.
         namespace: String,
-        /// The VXLAN device.
+        /// The VXLAN device, or its bridge if the VXLAN device floods.
         device: String,
         /// The entry.
         entry: Neighbour,
@@ -372,14 +379,14 @@ pub enum KernelOp {
     RemoveNeighbour {
         /// The network's namespace.
         namespace: String,
-        /// The VXLAN device.
+        /// The VXLAN device, or its bridge if the VXLAN device floods.
         device: String,
         /// The entry.
         entry: Neighbour,
     },
-    /// Announce an address's new MAC to local endpoints and to the bridge, their gateway. Only
-    /// existing cache entries are updated, and nothing is sent to other hosts. A missing port,
-    /// bridge or namespace is not an error.
+    /// Announce an IP address's new MAC to local endpoints, and to the bridge that is their
+    /// gateway. Only existing neighbour cache entries are updated, and nothing is sent to other
+    /// hosts. A missing port, bridge or namespace is not an error.
     Announce {
         /// The network's namespace.
         namespace: String,

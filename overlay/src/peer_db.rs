@@ -1,11 +1,12 @@
-//! A network's peers, and conflicts over their addresses and MACs.
+//! A network's remote endpoints (peers), and conflicts over their addresses and MACs.
 //!
-//! Each address and MAC in a segment has exactly one winning endpoint, the same on all nodes with
-//! the same records: see [`crate::holders`]. The indexes use the kernel's keys, so an event touches
-//! only its own entries.
+//! Each address and MAC in a segment (VNI) has exactly one winning endpoint, the same on all nodes
+//! with the same records: see [`crate::holders`]. The indexes are keyed by MAC and by address, like
+//! the kernel's FDB and neighbour tables, so an event touches only its own entries.
 //!
-//! An address whose MAC changes is announced, because local endpoints may have cached the old MAC.
-//! This also applies if the address was unused in between: see [`crate::released_addresses`].
+//! When an address gets a new MAC, the new MAC is announced to local endpoints, which may have
+//! cached the old MAC. This also applies if the address was unused for a while before it got the
+//! new MAC: see [`crate::released_addresses`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,7 +17,7 @@ use crate::holders::{Holder, Holders, Origin};
 use crate::op::{FdbEntry, Neighbour};
 use crate::released_addresses::ReleasedAddresses;
 
-/// The subject of a conflict.
+/// The address or MAC that several endpoints claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// One address.
@@ -28,11 +29,11 @@ pub enum Subject {
 /// An endpoint in a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claimant {
-    /// The allocation's stamp: the lowest wins.
+    /// The logical time and node of the endpoint's address allocation. The lowest stamp wins.
     pub stamp: Stamp,
     /// The endpoint.
     pub endpoint: EndpointId,
-    /// Its host.
+    /// The tunnel address of the endpoint's host.
     pub vtep: IpAddr,
 }
 
@@ -43,13 +44,14 @@ pub struct Conflict {
     pub network: NetworkId,
     /// The shared address or MAC.
     pub subject: Subject,
-    /// The endpoint that is programmed, the same on every node.
+    /// The endpoint that receives the traffic for the address or MAC. Every node selects the same
+    /// endpoint.
     pub winner: Claimant,
     /// The other endpoints, lowest stamp first.
     pub losers: Vec<Claimant>,
 }
 
-/// A segment of its network, by index.
+/// An index into a network's list of segments. A segment is the bridge and VXLAN device of one VNI.
 pub(crate) type SegmentIndex = usize;
 
 /// A peer record that was validated against its network.
@@ -85,19 +87,22 @@ pub(crate) enum Change {
     Announce(SegmentIndex, Neighbour),
 }
 
-/// All records of one network.
+/// The records of all remote and joined local endpoints of one network.
 #[derive(Debug, Default)]
 pub(crate) struct PeerDb {
     /// Endpoints of other nodes.
     peers: BTreeMap<EndpointId, Peer>,
-    /// Joined endpoints of this node. One shadows a peer of the same id.
+    /// Joined endpoints of this node. A local endpoint takes precedence over a remote endpoint with
+    /// the same id.
     local: BTreeMap<EndpointId, Peer>,
     macs: BTreeMap<(SegmentIndex, Mac), Holders<()>>,
     addresses: BTreeMap<(SegmentIndex, IpAddr), Holders<Mac>>,
-    /// The last MACs of released addresses. Disjoint from `addresses`.
+    /// The last MACs of addresses that no endpoint has any more. No address is both here and in
+    /// `addresses`.
     released: ReleasedAddresses,
-    /// Whether local endpoints get neighbour entries too. A network that allows floating addresses
-    /// needs these entries to know the owner of every allocated address.
+    /// Whether local endpoints get neighbour entries too. A network that lets containers add
+    /// unallocated (floating) addresses needs these entries to know the owner of every allocated
+    /// address.
     includes_local: bool,
 }
 
@@ -137,28 +142,29 @@ impl PeerDb {
         }
     }
 
-    /// Adds the claims of a local endpoint that joined.
+    /// Registers the addresses and MAC of a local endpoint that joined.
     pub(crate) fn join(&mut self, endpoint: EndpointId, own: Peer, emit: impl FnMut(Change)) {
         let shadowed = self.peers.get(&endpoint).map(|p| (Origin::Peer, *p));
         self.local.insert(endpoint, own);
         self.exchange(endpoint, shadowed, Some((Origin::Here, own)), emit);
     }
 
-    /// Withdraws the claims of a local endpoint.
+    /// Unregisters the addresses and MAC of a local endpoint that left.
     pub(crate) fn leave(&mut self, endpoint: EndpointId, emit: impl FnMut(Change)) {
         let own = self.local.remove(&endpoint).map(|p| (Origin::Here, p));
         let shadowed = self.peers.get(&endpoint).map(|p| (Origin::Peer, *p));
         self.exchange(endpoint, own, shadowed, emit);
     }
 
-    /// Forgets released addresses. Call it when no local endpoint can have cached them.
+    /// Forgets the last MACs of released addresses. Call it when no local endpoint can have these
+    /// MACs in its neighbour cache.
     pub(crate) fn forget_released(&mut self) {
         self.released = ReleasedAddresses::default();
     }
 
-    /// Compares a segment's neighbours from before a restart with the records. Changed MACs are
-    /// announced. Addresses without a record count as released, because they may return with a new
-    /// MAC.
+    /// Compares a segment's neighbour entries from before an agent restart with the current
+    /// records, and announces changed MACs. An address without a record is remembered as released,
+    /// so that it is announced if it is later assigned with a new MAC.
     pub(crate) fn recall<'a>(
         &mut self,
         segment: SegmentIndex,
@@ -207,8 +213,9 @@ impl PeerDb {
         addresses.chain(macs)
     }
 
-    /// Replaces an endpoint's claims and emits the kernel changes. New entries come before
-    /// removals, so that a moved peer always has an entry. Announcements come last.
+    /// Replaces an endpoint's addresses and MAC, and emits the kernel changes. Additions come
+    /// before removals, so that an endpoint that moved always has a kernel entry. Announcements
+    /// come last.
     fn exchange(
         &mut self,
         endpoint: EndpointId,
@@ -257,7 +264,9 @@ impl PeerDb {
         }
     }
 
-    /// The address's current MAC, if it differs from `before` or from its MAC when it was released.
+    /// Returns an address's current MAC if it must be announced: if it differs from `before` or,
+    /// for a reused address, from the MAC at its release. Also records the MAC of an address that
+    /// has just been released.
     fn changed(&mut self, key: (SegmentIndex, IpAddr), before: Option<Mac>) -> Option<Mac> {
         match (before, self.holder(key)) {
             (Some(released), None) => {
@@ -279,7 +288,7 @@ impl PeerDb {
         self.listed(self.addresses.get(&key)?)
     }
 
-    /// The MAC for an address's neighbour entry, if it needs one.
+    /// The MAC for an address's neighbour entry; `None` if the address needs no entry.
     fn listed(&self, holders: &Holders<Mac>) -> Option<Mac> {
         let listed = if self.includes_local { Some(holders.winner()) } else { holders.remote() };
         listed.map(|claim| claim.target)
@@ -308,7 +317,8 @@ impl PeerDb {
     }
 }
 
-/// The distinct kernel keys that a change to one record can affect.
+/// The distinct FDB keys (MACs) and neighbour keys (addresses) that a change to one endpoint's
+/// record can affect.
 struct Touched {
     macs: [Option<(SegmentIndex, Mac)>; 2],
     addresses: [Option<(SegmentIndex, IpAddr)>; 4],

@@ -98,7 +98,7 @@ pub struct Planner {
     encryption: Option<Encryption>,
     /// The WireGuard device was created.
     has_wireguard: bool,
-    /// The host's own address, if `vtep` is a NAT address.
+    /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
     access: Access,
 }
@@ -183,8 +183,8 @@ impl Planner {
         self.plan_all_hosts();
     }
 
-    /// The WireGuard device. It stays while any encrypted network exists, to keep its sessions: a
-    /// new device cannot decrypt packets until the peers notice and repeat the handshake.
+    /// The desired WireGuard device. It is kept while any encrypted network exists, because a new
+    /// device has no sessions and cannot decrypt packets until the peers repeat the handshake.
     fn wireguard(&self) -> Option<Wireguard> {
         let encryption = self.encryption.as_ref().filter(|_| self.has_wireguard)?;
         Some(Wireguard::new(encryption, &self.host))
@@ -259,8 +259,8 @@ impl Planner {
         }
     }
 
-    /// Keeps a built network and its peers after its last endpoint leaves, because another is about
-    /// to join. Has no effect on a network that is not built.
+    /// Keeps a network's namespace and peer entries after its last endpoint leaves, because another
+    /// endpoint is about to join. Has no effect if the namespace does not exist yet.
     ///
     /// # Errors
     /// The network is unknown.
@@ -270,7 +270,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Ends [`Self::keep`]: removes the network's namespace if nothing is joined.
+    /// Undoes [`Self::keep`], and removes the network's namespace if nothing else needs it.
     ///
     /// # Errors
     /// The network is unknown.
@@ -493,8 +493,8 @@ impl Planner {
         found.map(|e| &e.published).ok_or(PlanError::NoEndpoint(endpoint))
     }
 
-    /// Applies a change to the peer table. A node failure causes no event, so the data path to that
-    /// node stays.
+    /// Applies a change to the table of remote endpoints. A node failure causes no such change, so
+    /// the kernel entries that lead to the failed node stay.
     ///
     /// # Errors
     /// The event was rejected and counted. The caller logs it.
@@ -517,7 +517,7 @@ impl Planner {
         outcome.map(|_| ())
     }
 
-    /// Returns the next operation. Drain it to `None` after every call.
+    /// Returns the next kernel operation. After any other planner call, poll until `None`.
     pub fn poll_output(&mut self) -> Option<KernelOp> {
         self.ops.pop_front()
     }
@@ -528,8 +528,8 @@ impl Planner {
         self.reconcile_without(observed, knowledge, &BTreeSet::new())
     }
 
-    /// Like [`Self::reconcile`], but keeps the entries that lead to `unreachable` hosts whose
-    /// records have not arrived. Their containers run even while their agents do not.
+    /// Like [`Self::reconcile`], but keeps the kernel entries for `unreachable` hosts whose records
+    /// have not arrived, because a host's containers keep running while its agent is down.
     pub fn reconcile_without(
         &self,
         observed: &Observed,
@@ -539,8 +539,9 @@ impl Planner {
         reconcile::reconcile(&self.networks, self.wireguard(), observed, (knowledge, unreachable))
     }
 
-    /// Loads the neighbour entries from before a restart, which local endpoints may have cached,
-    /// and announces changed MACs. Call it once, after all endpoints have rejoined.
+    /// Loads the neighbour entries from before an agent restart, and announces changed MACs to
+    /// local endpoints, which may have cached the old MACs. Call it once, after all endpoints
+    /// rejoin.
     pub fn recall(&mut self, before: &Observed) {
         let Self { networks, ops, .. } = self;
         for network in networks.values_mut().filter(|network| network.is_built()) {
@@ -556,9 +557,9 @@ impl Planner {
         }
     }
 
-    /// Finds handed-over endpoints whose port was deleted with their container. They cannot be
-    /// repaired, so remove them with [`Self::leave`] before [`Self::reconcile`], which ignores
-    /// them. `observed` has the same requirements as for `reconcile`.
+    /// Finds endpoints whose veth pair, handed to a container engine, was deleted with the
+    /// container. Such endpoints cannot be repaired: remove them with [`Self::leave`] before
+    /// [`Self::reconcile`], which ignores them. Read `observed` as for `reconcile`.
     pub fn vanished(&self, observed: &Observed) -> Vec<(NetworkId, EndpointId)> {
         let gone = self.networks.values().flat_map(|network| {
             let there = observed.namespaces.get(&network.namespace);

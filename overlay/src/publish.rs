@@ -61,7 +61,8 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// `PROTOCOL HOST HOST_PORT TO PORT`, as stored in the comment of its nftables rule.
+/// Formats the port as `PROTOCOL HOST HOST_PORT TO PORT`. This text is stored in the comment of the
+/// port's nftables rule.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { protocol, host, host_port, to, port } = self;
@@ -104,7 +105,8 @@ pub enum HostPort {
     FirstOf(RangeInclusive<u16>),
 }
 
-/// A request to publish a port, before the host port is chosen. All addresses get the same port.
+/// A request to publish a port, before the host port is chosen. All host addresses of the request
+/// get the same host port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortRequest {
     /// The protocol of both ports.

@@ -16,10 +16,11 @@ use crate::wireguard::Wireguard;
 /// Whether the planner has received all peer records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Knowledge {
-    /// The tables have not synced since startup. FDB and neighbour entries without a record are
-    /// kept, so that a restart does not interrupt traffic.
+    /// The cluster's endpoint tables have not synced since startup. FDB and neighbour entries
+    /// without a record are kept, so that an agent restart does not interrupt traffic.
     Partial,
-    /// The tables are synced. Entries without a record are removed.
+    /// The cluster's endpoint tables are synced. FDB and neighbour entries without a record are
+    /// removed.
     Complete,
 }
 
@@ -38,7 +39,7 @@ pub enum Kind {
     Port,
     /// An endpoint's bandwidth limits.
     Limits,
-    /// A container end that is still in the host's namespace.
+    /// A veth end for a container engine that is still in the host's namespace.
     Handed,
     /// A network's egress.
     WayOut,
@@ -135,7 +136,7 @@ fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mu
         }
         (Some(device), Some(there)) => {
             let Some(moved) = there.repair(device) else { return };
-            // A peer that moved does not count as drift.
+            // Resetting a peer's UDP endpoint does not count as drift, because peers may roam.
             if moved.is_empty() {
                 repair.drift(Kind::Wireguard).wrong += 1;
             }
@@ -176,8 +177,9 @@ fn published(network: &Network, observed: &Observed, repair: &mut Repair) {
     }
 }
 
-/// Removes orphaned container ends from the host, left when the agent or the engine crashed during
-/// a join. This also deletes their ports.
+/// Removes veth ends that wait in the host's namespace but belong to no joined endpoint. They are
+/// left when the agent or the container engine crashes during a join. Removing one also deletes its
+/// veth peer, the bridge port.
 fn remove_untaken(
     networks: &BTreeMap<NetworkId, Network>,
     observed: &Observed,
@@ -217,7 +219,8 @@ fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repai
     }
 }
 
-/// An egress link of which only the names are known. The host end is named like its namespace.
+/// Describes an orphaned egress link for removal. Only the link names are filled in. They derive
+/// from the namespace's `name`, which is also the name of the host end.
 fn egress_from_name(name: &str) -> Egress {
     Egress {
         host_link: name.to_owned(),
@@ -227,7 +230,7 @@ fn egress_from_name(name: &str) -> Egress {
     }
 }
 
-/// The links of one network.
+/// Compares the links in one network's namespace with the desired state, and collects repairs.
 struct Links<'a> {
     network: &'a Network,
     there: &'a ObservedNamespace,
@@ -284,7 +287,8 @@ impl Links<'_> {
         }
     }
 
-    /// Returns the segments whose devices are recreated and therefore have no entries.
+    /// Repairs the VXLAN devices. Returns the segments whose device is created anew and therefore
+    /// has no FDB or neighbour entries.
     fn vxlans(&mut self) -> BTreeSet<SegmentIndex> {
         let mut fresh = BTreeSet::new();
         for (index, segment) in self.network.segments.iter().enumerate() {
@@ -339,7 +343,7 @@ impl Links<'_> {
                 }
                 (Some(_), _) => self.repair.drift(Kind::Port).wrong += 1,
                 (None, ContainerEnd::Placed(_)) => self.repair.drift(Kind::Port).missing += 1,
-                // Weft cannot recreate a veth pair that an engine has taken: see
+                // Weft cannot recreate a veth pair that it handed to a container engine: see
                 // `Planner::vanished`.
                 (None, ContainerEnd::Handed(_)) => continue,
             }
@@ -348,8 +352,8 @@ impl Links<'_> {
         }
     }
 
-    /// Repairs the limits of an otherwise correct port. Limits that Weft did not request belong to
-    /// another program and stay.
+    /// Repairs the bandwidth limits of an otherwise correct port. A limit that Weft did not request
+    /// belongs to another program and is left alone.
     fn limits(&mut self, id: EndpointId, endpoint: &Endpoint) {
         let wanted = endpoint.limits.rates();
         let there = self.there.rates.get(&names::port(id)).copied().unwrap_or_default();
@@ -361,8 +365,9 @@ impl Links<'_> {
     }
 }
 
-/// Both ends of a pair must be up, unless the container end was handed over. That end may still be
-/// on the host, or set down by its container.
+/// Whether an endpoint's veth pair is up. If Weft placed the container end, both ends must be up.
+/// If a container engine manages that end, only the bridge end counts: the container end may still
+/// be on the host, or the container may have set it down.
 fn works(port: &ObservedPort, far: &ContainerEnd) -> bool {
     match far {
         ContainerEnd::Placed(_) => port.carrier,
@@ -370,7 +375,8 @@ fn works(port: &ObservedPort, far: &ContainerEnd) -> bool {
     }
 }
 
-/// The kernel lists a bridge's addresses in its own order.
+/// Whether an observed bridge matches the desired bridge. The addresses are sorted first, because
+/// the kernel lists them in its own order.
 fn same_bridge(desired: &Bridge, there: &Bridge) -> bool {
     let mut addresses = there.addresses.clone();
     addresses.sort_unstable();
@@ -392,7 +398,8 @@ fn entries(
     (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
-    // A host's records arrive together: if this node has one of them, it has them all.
+    // Keep the entries only of unreachable hosts from which no endpoint record has arrived. A
+    // host's records arrive together, so one record means that this node has them all.
     let mut unheard = unreachable.clone();
     if !unheard.is_empty() {
         network.peers.endpoint_hosts().for_each(|host| _ = unheard.remove(&host));
@@ -456,8 +463,8 @@ enum EntryChange<E> {
     Remove(E),
 }
 
-/// Compares two sorted sequences in linear time. `key` is the kernel's key for an entry, and the
-/// primary sort key of both. There is one desired entry per key.
+/// Emits the changes that turn the `observed` entries into the `desired` entries, in linear time.
+/// Both must be sorted by `key`, the kernel's key for an entry. `desired` has one entry per key.
 fn difference<E: Ord + Clone, K: Ord>(
     desired: impl Iterator<Item = E>,
     observed: &BTreeSet<E>,

@@ -23,12 +23,14 @@ pub struct PeerRecord {
     pub v6: Option<IpNetwork>,
     /// The MAC of its interface.
     pub mac: Mac,
-    /// The host it is on.
+    /// The tunnel address of the endpoint's host.
     pub vtep: IpAddr,
-    /// When and by which node its addresses were allocated. The lowest stamp wins a conflict.
+    /// The logical time and node of the address allocation. If two endpoints claim the same
+    /// address, the lowest stamp wins.
     pub stamp: Stamp,
-    /// The stamp of the record that this one replaces, after the range's owner released the
-    /// address. The replaced record loses despite its lower stamp.
+    /// The stamp of an earlier record with the same address, if the node that owns the address
+    /// range released the address and allocated it again. The earlier record then loses the
+    /// conflict despite its lower stamp.
     pub replaces: Option<Stamp>,
 }
 
@@ -58,7 +60,8 @@ pub enum RecordError {
 /// The version of the record format. It is the first byte of an encoded record.
 const VERSION: u8 = 1;
 
-/// The data after the version byte, in bincode's standard encoding. A golden test pins it.
+/// The data after the version byte, in bincode's standard encoding. A test compares the encoding
+/// with fixed bytes, so that it cannot change by accident.
 #[derive(Serialize, Deserialize)]
 struct WireV1 {
     v4: Option<([u8; 4], u8)>,

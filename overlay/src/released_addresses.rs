@@ -1,8 +1,8 @@
 //! Released addresses and their last MACs.
 //!
-//! Endpoints cache a neighbour's MAC for up to a minute. An address that returns with a new MAC, as
-//! after a container restart, must be announced to them. There is no clock here, so the oldest
-//! entry is evicted when the table is full.
+//! Endpoints cache a neighbour's MAC for up to a minute. So when an address is reused with a new
+//! MAC, as after a container restart, the new MAC must be announced to the endpoints. The planner
+//! has no clock, so entries do not expire: the oldest entry is evicted when the table is full.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,8 +11,9 @@ use weft_api::Mac;
 
 use crate::peer_db::SegmentIndex;
 
-/// The number of addresses remembered per network. An evicted address is not announced when it
-/// returns, so it is reachable only after the endpoints' cache entries expire.
+/// The maximum number of released addresses remembered per network. If an evicted address is
+/// reused, its new MAC is not announced, so endpoints reach it only after their neighbour cache
+/// entries expire.
 pub(crate) const RELEASED_MAX: usize = 1024;
 
 /// The MACs by address, and the addresses in order of release.

@@ -1,4 +1,5 @@
-//! A segment: one broadcast domain, one bridge and one VXLAN device, one VNI.
+//! Segments. A segment is one broadcast domain of a network, with one VNI, one bridge and one VXLAN
+//! device.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,8 @@
 //! The WireGuard configuration for encrypted networks: one device per host, alone in a namespace.
 //!
-//! The VXLAN devices of encrypted networks send from that namespace. It has no other link, so
-//! plaintext cannot leak, and no firewall rule is needed that could be missing or flushed.
+//! The VXLAN devices of encrypted networks send from that namespace. The namespace has no other
+//! link, so plaintext cannot leak. This protection does not depend on a firewall rule, which could
+//! be missing or flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,9 +12,9 @@ use std::time::Duration;
 use crate::mtu;
 use crate::planner::Host;
 
-/// The namespace, in the run directory.
+/// The name of the WireGuard namespace in the run directory.
 pub const NAMESPACE: &str = "weft-wireguard";
-/// The device in it.
+/// The name of the WireGuard device.
 pub const DEVICE: &str = "wg0";
 /// The lifetime of WireGuard session keys.
 pub const KEYS_MAX: Duration = Duration::from_secs(180);
@@ -70,11 +71,11 @@ pub struct Encryption {
     pub private: Secret,
     /// The UDP port for encrypted packets.
     pub port: u16,
-    /// The other members, by their public keys.
+    /// The other nodes of the cluster, by their public keys.
     pub peers: BTreeMap<PublicKey, Peer>,
 }
 
-/// Another member.
+/// Another node of the cluster, as a WireGuard peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The peer's tunnel address, which is its only allowed IP.
@@ -102,7 +103,8 @@ impl Wireguard {
         Self { vtep: host.vtep, mtu, encryption: encryption.clone() }
     }
 
-    /// Whether the kernel's device matches. Peers' UDP endpoints are ignored, because peers roam.
+    /// Whether the observed device `there` matches this configuration. Peers' UDP endpoints are
+    /// ignored, because WireGuard updates them when peers roam.
     fn is(&self, there: &Self) -> bool {
         let (own, other) = (&self.encryption, &there.encryption);
         let same = |(one, other): ((&PublicKey, &Peer), (&PublicKey, &Peer))| {

@@ -219,7 +219,8 @@ fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
     planner.publish(nid(n), eid(n), &ports).unwrap();
 }
 
-/// Creates a network with an endpoint that joins through `far`, and a peer in each segment.
+/// Creates a network with a local endpoint, and a remote endpoint in each segment. `far` selects
+/// how the local endpoint's interface gets into its container.
 fn join(planner: &mut Planner, n: u8, far: impl Into<ContainerEnd>) {
     planner.create_network(&definition(n)).unwrap();
     let own = Addresses {
@@ -377,7 +378,8 @@ async fn cached_neighbour_gets_the_new_mac(mut plane: DataPlane) {
     notify(Event::Delete, 100, "10.1.0.20/24", None, mac(20));
     notify(Event::Create, 103, "10.1.0.20/24", Some("fd01::20/64"), mac(21));
     plane.apply_plan(&mut planner).await;
-    // Announcements arrive in order, so the earlier ones have arrived too.
+    // Wait for the last announcements. Announcements arrive in order, so the earlier announcement
+    // for 10.1.0.30 has then arrived too.
     let learnt = async {
         while known.iter().any(|ip| plane.remembers(*ip) != Some(mac(21))) {
             tokio::task::yield_now().await;

@@ -26,8 +26,8 @@ fn message(index: u32, address: IpNetwork) -> AddressMessage {
     message.attributes.push(AddressAttribute::Local(address.ip()));
     message.attributes.push(AddressAttribute::Address(address.ip()));
     if address.is_ipv6() {
-        // Skip duplicate address detection: allocated addresses are unique, and packets would be
-        // dropped during the second that it takes.
+        // Skip duplicate address detection. Allocated addresses are already unique, and detection
+        // takes a second, during which packets would be dropped.
         message.header.flags = AddressHeaderFlags::Nodad;
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
     }
@@ -78,7 +78,8 @@ fn decode(message: RouteNetlinkMessage) -> Option<(u32, IpNetwork)> {
     if message.header.family == AddressFamily::Inet6 && message.header.scope == AddressScope::Link {
         return None;
     }
-    // IPv4 has the local address in LOCAL and the peer's in ADDRESS. IPv6 uses only ADDRESS.
+    // For IPv4, `Local` is the link's own address and `Address` is the point-to-point peer's. IPv6
+    // uses only `Address`.
     let mut own = None;
     for attribute in &message.attributes {
         match attribute {

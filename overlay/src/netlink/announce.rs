@@ -1,7 +1,7 @@
 //! Gratuitous ARP and unsolicited neighbour advertisements.
 //!
-//! Each frame is sent on the bridge end of an endpoint's veth pair, so it arrives in the sandbox.
-//! It bypasses the bridge and reaches neither other ports nor the tunnel.
+//! Each frame is sent on the bridge end of an endpoint's veth pair, so the frame arrives in the
+//! container. The frame bypasses the bridge and reaches neither other ports nor the tunnel.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,8 +20,8 @@ use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in};
 use crate::op::Neighbour;
 
-/// Errors from a port that is down, removed or full. They are ignored, and the next announcement
-/// retries.
+/// Send errors from a port that is down, was removed or has a full queue. These errors are ignored,
+/// and the next announcement tries the port again.
 const TRANSIENT_ERRORS: [Errno; 4] = [Errno::ENETDOWN, Errno::ENXIO, Errno::ENODEV, Errno::ENOBUFS];
 
 /// An address to announce, and the recipients.
@@ -90,8 +90,9 @@ fn links() -> Result<BTreeMap<String, LinkAddr>, Errno> {
 }
 
 const BROADCAST: [u8; 6] = [0xff; 6];
-/// The all-nodes multicast group ff02::1, and its MAC (RFC 2464, 7).
+/// The all-nodes multicast group, `ff02::1`.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+/// The MAC address of the all-nodes multicast group (RFC 2464, 7).
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
 /// The frame that announces an address.
@@ -102,8 +103,8 @@ fn frame(entry: &Neighbour) -> Vec<u8> {
     }
 }
 
-/// An ARP announcement (RFC 5227, 3): a request with the address as sender and target. Linux
-/// updates an existing entry from it, even a very recent one.
+/// Builds an ARP announcement (RFC 5227, 3): a request with the address as both sender and target.
+/// Linux updates an existing neighbour entry from such a request, even a very recent entry.
 fn arp(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
     let request = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,

@@ -1,6 +1,9 @@
-//! Handles pools that a `blackhole`, `unreachable` or `prohibit` route in the host's main table
-//! covers, as is common for private prefixes on routers. Such a route carries no traffic, so the
-//! pool does not conflict with it. But it ends the route lookup before Weft's table is reached.
+//! Keeps address pools reachable when a `blackhole`, `unreachable` or `prohibit` route in the
+//! host's main table covers them.
+//!
+//! Routers often have such routes for private prefixes. A blocking route carries no traffic, so a
+//! pool does not conflict with it. But the route ends the lookup before Weft's routing table is
+//! reached, so the pool's route is copied into the main table.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +18,8 @@ use super::egress::TABLE;
 use super::error::{NetlinkError, Tolerate};
 use super::route::{self, Entry, MAIN};
 
-/// The metric of the copied routes. It is high, so that other programs' routes take precedence.
+/// The metric of the pool routes that are copied into the main table. The metric is high, so that
+/// other programs' routes take precedence.
 const METRIC: u32 = u32::MAX - 1;
 
 /// Copies the routes of blocked pools into the main table, and removes copies that are no longer
@@ -34,7 +38,8 @@ pub async fn open(connection: &mut Connection) -> Result<(), NetlinkError> {
         let copy = Entry { table: MAIN, ..pool.clone() };
         let others = routes.iter().filter(|entry| entry.table == MAIN && **entry != copy);
         let forwarding = others.map(|entry| entry.route.to).collect();
-        // A blocking route with the pool's exact prefix would have to be replaced, so it stays.
+        // Only a blocking route with a shorter prefix than the pool's can be overridden. A route
+        // with the same prefix would have to be replaced, and is left alone.
         let blocked =
             closest(&blocking, pool.route.to).filter(|bits| *bits < pool.route.to.prefix());
         let is_blocked = blocked > closest(&forwarding, pool.route.to);

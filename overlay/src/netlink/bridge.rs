@@ -43,14 +43,16 @@ async fn correct(connection: &mut Connection, wanted: &Bridge) -> Result<(), Net
     link::change_kind(connection, &wanted.name, message.build()).await
 }
 
-/// Multicast snooping drops neighbour discovery until the bridge has seen a querier.
+/// Whether multicast snooping is on. Snooping must be off, because it drops IPv6 neighbour
+/// discovery until the bridge has seen a multicast querier.
 fn snoops_multicast(found: &link::Link) -> bool {
     let Some(InfoData::Bridge(infos)) = &found.data else { return false };
     infos.iter().any(|info| matches!(info, InfoBridge::MulticastSnooping(true)))
 }
 
-/// Creates a bridge without addresses, unless it exists, and sets it up. Used for the lab's
-/// underlay: `ip link add NAME type bridge; ip link set NAME up`.
+/// Creates a bridge without addresses, unless it exists, and sets it up:
+/// `ip link add NAME type bridge; ip link set NAME up`. The test lab connects its simulated hosts
+/// with such a bridge.
 ///
 /// # Errors
 /// [`NetlinkError::WrongKind`] when the name is taken by another kind.

@@ -25,20 +25,23 @@ use super::namespace::{Namespace, run_in};
 /// The response timeout. The kernel responds in microseconds, but a lost acknowledgement (ENOBUFS)
 /// would otherwise block forever.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Large enough for big dumps, and for the errors of a batch in which every message fails.
+/// The socket's receive buffer in bytes. It holds big dumps, and the errors of a batch in which
+/// every message fails.
 const RECEIVE_BUFFER: usize = 4 << 20;
-/// Large enough for one transaction with a container's rules for a hundred services of thousands of
-/// backends.
+/// The socket's send buffer in bytes. It holds one nftables transaction with a container's rules
+/// for a hundred services of thousands of backends.
 const SEND_BUFFER: usize = 16 << 20;
-/// Messages in one batch. At 50 to 80 octets each this stays below 16 KiB: larger batches of FDB
-/// entries are slower in the kernel than single ones (measured on 6.18).
+/// The maximum number of messages in one batch. At 50 to 80 octets each, a batch stays below 16
+/// KiB. The kernel handles larger batches of FDB entries more slowly than single requests (measured
+/// on Linux 6.18).
 pub(crate) const BATCH_MAX: usize = 192;
 
 /// A connection for links, addresses, routes, rules and neighbours.
 pub type Connection = Channel<RouteNetlinkMessage>;
 
-/// A netlink socket in one namespace. The current request drives it, not a task, so dropping it
-/// closes the socket and releases the namespace immediately.
+/// A netlink socket in one namespace. The current request polls the socket, and there is no
+/// background task. So dropping the channel closes the socket and releases the namespace
+/// immediately.
 pub struct Channel<T>
 where
     T: Debug + NetlinkSerializable + NetlinkDeserializable,
@@ -111,7 +114,8 @@ where
         self.port_id
     }
 
-    /// Drains the responses that the kernel sent for messages that did not request a response.
+    /// Drains the responses that no request was waiting for, such as errors for messages that
+    /// requested no acknowledgement.
     pub(crate) fn unexpected_responses(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
         std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.0))
     }
@@ -269,9 +273,11 @@ where
     }
 }
 
-/// Waits for a response, using two timers of half the timeout each. The kernel processes a request
-/// inside the send call, which can outlast the whole timeout, for example for a device with a
-/// thousand peers. The second timer leaves time to read the response that is then already queued.
+/// Waits up to `time` for a response, using two consecutive timers of half that time.
+///
+/// The kernel processes a request inside the send call, which can block for longer than `time`, for
+/// example for a device with a thousand peers. A single timer would then expire with the response
+/// queued but unread. The second timer leaves time to read the response.
 async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = pin!(answer);
     match tokio::time::timeout(time / 2, &mut answer).await {
@@ -280,8 +286,8 @@ async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T>
     }
 }
 
-/// Ignores an unsupported socket option. Kernels before 4.20 filter dumps less strictly, but
-/// callers filter the results anyway.
+/// Treats an unsupported socket option as success. Kernels before 4.20 lack strict checking and so
+/// filter dumps less, which is harmless because callers filter the results too.
 fn ignore_unsupported(set: io::Result<()>) -> io::Result<()> {
     match set {
         Err(error) if error.raw_os_error() == Some(Errno::ENOPROTOOPT as i32) => Ok(()),

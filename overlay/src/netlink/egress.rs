@@ -1,14 +1,15 @@
 //! A network's egress: a veth pair between its namespace and the host, routes in Weft's own tables,
 //! and masquerading on the host.
 //!
-//! Each pool has two routes over the pair, and `policy` selects one. The route in `TABLE` delivers.
-//! The route in `DISCARD_TABLE` has a next hop that does not exist, so the network's namespace
-//! drops the frame. A `blackhole` route would make reverse path filters drop all egress as well.
+//! The host has two routes to each address pool over the veth pair, and the rules in `policy`
+//! select one of them. The route in `TABLE` delivers packets. The route in `DISCARD_TABLE` has a
+//! next hop that does not exist, so the network's namespace drops the frame. A `blackhole` route is
+//! not used, because reverse path filters would then drop all packets from the pool as well.
 //!
-//! All networks use the same transit addresses. Every route over the pair names the link and is
-//! `onlink`, and both ends have permanent neighbour entries, so no ARP is needed and the host's
-//! reverse path filter accepts the packets. IPv4 uses 169.254.237.252/30, and IPv6 two fixed
-//! link-local addresses.
+//! The veth pairs of all networks use the same addresses: 169.254.237.252/30 for IPv4, and two
+//! fixed link-local addresses for IPv6. Every route over a pair names the link and is `onlink`, and
+//! both ends have permanent neighbour entries. So no ARP is needed, and the host's reverse path
+//! filter accepts the packets.
 
 pub(crate) mod policy;
 pub mod unreachable;
@@ -32,10 +33,10 @@ use super::rule::{self, Lookup};
 use super::{address, neigh, sysctl, veth};
 use crate::op::{Egress, Neighbour, Route};
 
-/// The host's routing table for pools. The main table is avoided, because Docker Engine looks there
-/// for free subnets and would keep rejecting the pools.
+/// The host's routing table for the networks' address pools. The main table is avoided, because
+/// Docker Engine treats subnets that are routed there as in use and would reject the pools.
 pub const TABLE: u32 = 7950;
-/// Priority of the rules that look up the table. They precede the main table's rule.
+/// The priority of the routing rules that look up `TABLE`. They precede the main table's rule.
 pub const RULE_PRIORITY: u32 = 7950;
 /// Routing table for forwarded packets that our nftables rules have not admitted.
 pub(crate) const DISCARD_TABLE: u32 = 7951;
@@ -46,17 +47,20 @@ pub(crate) const POOL_PRIORITIES: RangeInclusive<u32> =
     policy::MARK_PRIORITY..=policy::DISCARD_PRIORITY;
 /// All of Weft's rule priorities.
 pub(crate) const PRIORITIES: RangeInclusive<u32> = policy::MARK_PRIORITY..=unreachable::PRIORITY;
-/// The packet mark bit that admits a forwarded packet to a network. CNI's `portmap` masquerades
-/// packets with 0x2000, and Kubernetes uses the two bits above that.
+/// The packet mark bit that lets the host forward a packet into a network. Nearby bits are taken:
+/// CNI's `portmap` masquerades packets with 0x2000, and Kubernetes uses 0x4000 and 0x8000.
 pub const MARK: u32 = 0x1000;
 /// The conntrack mark bit of endpoints' connections. It is the same in all releases, so that open
 /// connections survive an upgrade and a rollback.
 pub(crate) const CONNECTION_MARK: u32 = 0x2000;
-/// Routes up to this prefix length count as default routes. VPNs use them to override the real one:
-/// two /1 routes for IPv4, and up to /7 for IPv6.
+/// IPv4 routes up to this prefix length count as default routes, because VPNs override the real
+/// default route with two /1 routes.
 const DEFAULT_V4_MAX: u8 = 1;
+/// IPv6 routes up to this prefix length count as default routes, because VPNs override the real
+/// default route with prefixes as long as /7.
 const DEFAULT_V6_MAX: u8 = 7;
-/// Link group of both ends ("we" in ASCII). It identifies egress links here and in nftables.
+/// The link group of both ends of an egress veth pair ("we" in ASCII). Weft's code and its nftables
+/// rules recognise egress links by this group.
 pub const GROUP: u32 = 0x7765;
 
 pub(crate) const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
@@ -66,9 +70,12 @@ const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2
 /// MAC address of the host end of every egress link.
 pub const HOST_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x01]);
 const NETWORK_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x02]);
-/// The next hop of the routes in `DISCARD_TABLE`. No interface has it, so packets are dropped.
+/// The IPv4 next hop of the routes in `DISCARD_TABLE`. No interface has this address, so packets
+/// are dropped.
 const DISCARD_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 252);
+/// The IPv6 next hop of the routes in `DISCARD_TABLE`. No interface has this address.
 const DISCARD_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 3);
+/// The MAC address of the next hops in `DISCARD_TABLE`. No interface has this address.
 const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);
 
 /// A namespace and its netlink connection.
@@ -85,8 +92,8 @@ struct Transit {
     loopback: Loopback,
 }
 
-/// Whether the link routes 127.0.0.0/8. Endpoints cannot send such packets, because their network's
-/// namespace drops them.
+/// Whether an end of the egress link routes 127.0.0.0/8 (`route_localnet`). Endpoints cannot send
+/// such packets to the host, because their network's namespace drops them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loopback {
     Routed,
@@ -118,8 +125,8 @@ enum Family {
 
 /// Creates or completes a network's egress. On failure, a newly created veth pair is removed.
 ///
-/// Enables forwarding on the host. With IPv6, interfaces that accept router advertisements are set
-/// to `accept_ra` 2, so that they continue to do so.
+/// Enables forwarding on the host. IPv6 forwarding makes interfaces ignore router advertisements,
+/// so interfaces that accept advertisements are first set to `accept_ra` 2.
 pub(crate) async fn ensure(
     mut host: Side<'_>,
     mut network: Side<'_>,
@@ -153,7 +160,7 @@ pub(crate) async fn ensure(
     Ok(())
 }
 
-/// Adds the host's routing and nftables rules. Returns the pools that were not masqueraded.
+/// Adds the host's routing and nftables rules. Returns the pools whose masquerade rule was missing.
 async fn ensure_rules(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -165,7 +172,8 @@ async fn ensure_rules(
     firewall.ensure(ways).await
 }
 
-/// Fails for a link that Weft did not create, so that it is left alone.
+/// Checks that a link is one of Weft's egress links, so that another program's link of the same
+/// name is never changed.
 fn ours(found: &Link) -> Result<(), NetlinkError> {
     if found.kind == "veth" && found.group == GROUP {
         return Ok(());
@@ -175,14 +183,16 @@ fn ours(found: &Link) -> Result<(), NetlinkError> {
     Err(NetlinkError::WrongKind { name, found: found_kind, wanted: "Weft egress link" })
 }
 
-/// Returns the pools that were not masqueraded.
+/// Adds the rules, addresses and routes for an existing egress veth pair. Returns the pools whose
+/// masquerade rule was missing.
 async fn complete(
     host: &mut Side<'_>,
     network: &mut Side<'_>,
     firewall: &mut Firewall,
     way: &Egress,
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
-    // Add rules before routes, so that no packet passes unfiltered and no pool hides a host route.
+    // Add rules before routes. Otherwise packets could pass unfiltered, and a pool's route could
+    // override one of the host's own routes.
     Firewall::open(network.namespace).await?.guard_sources(&way.pools).await?;
     let restored = ensure_rules(host.connection, firewall, &[way]).await?;
     let inner = set_end(network, &way.network_link, way, &ON_NETWORK).await?;
@@ -266,8 +276,9 @@ async fn set_end(
         sysctl::write_all(side.namespace, &settings)?;
     }
     if transit.loopback == Loopback::Routed {
-        // Host processes may connect to a published port on 127.0.0.1. If the host routes a pool
-        // elsewhere, a strict `rp_filter` would drop its endpoints' packets.
+        // `route_localnet` lets host processes connect to a published port on 127.0.0.1.
+        // `rp_filter` is loose, because a strict filter would drop the endpoints' packets if the
+        // host also has its own route to their pool.
         let settings = [(key("ipv4", "route_localnet"), "1"), (key("ipv4", "rp_filter"), "2")];
         sysctl::write_all(side.namespace, &settings)?;
     }
@@ -298,7 +309,7 @@ fn defaults(pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
     pools.iter().copied().map(everything).collect()
 }
 
-/// All addresses of a pool's family.
+/// The prefix that covers the pool's whole address family: `0.0.0.0/0` or `::/0`.
 pub(crate) fn everything(pool: IpNetwork) -> IpNetwork {
     let nowhere = match pool {
         IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -338,8 +349,8 @@ fn forward(host: &Namespace, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
     }
     let forwards_v6 = || sysctl::read(host, "ipv6/conf/all/forwarding");
     if has_family(pools, Family::V6) && forwards_v6()?.as_deref() != Some("1") {
-        // With forwarding on, router advertisements are ignored by default, and the host would lose
-        // its default route minutes later.
+        // With forwarding on, interfaces ignore router advertisements unless `accept_ra` is 2. The
+        // host would then lose its default route minutes later.
         for name in interfaces_accepting_ra(host)? {
             sysctl::write_all(host, &[(format!("ipv6/conf/{name}/accept_ra"), "2")])?;
         }
@@ -360,9 +371,10 @@ fn interfaces_accepting_ra(host: &Namespace) -> Result<Vec<String>, NetlinkError
     })
 }
 
-/// Removes a network's egress: rules, routes, masquerading and the veth pair. The link name is
-/// enough: `pools` is extended by the pools that are masqueraded for or routed to the link.
-/// Forwarding stays on, because other software may rely on it by now.
+/// Removes a network's egress: rules, routes, masquerading and the veth pair.
+///
+/// `pools` may be empty, because the pools that are masqueraded for the link or routed to it are
+/// read from the kernel. Forwarding stays on, because other software may rely on it.
 pub(crate) async fn remove(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -381,10 +393,11 @@ pub(crate) async fn remove(
     let (to_link, kept): (Vec<Entry>, Vec<Entry>) = routes.partition(of_link);
     pools.extend(to_link.iter().map(|entry| entry.route.to));
     let kept = kept.iter().map(|entry| entry.route.to).collect();
-    // Deleting the link deletes its routes and its peer. The rules must stay until then, or the
-    // pools would hide host routes.
+    // Delete the link first, which also deletes its routes and its veth peer. If the routing rules
+    // went first, the pools' routes could override the host's own routes.
     link::remove(host, host_link).await?;
     let outcome = policy::remove(host, &pools, &kept).await;
-    // Remove these rules last: after a failed removal, only their comments record the pools.
+    // Remove the nftables rules last. If the removal is interrupted, their comments are the only
+    // remaining record of the pools.
     outcome.and(firewall.remove(host_link).await)
 }

@@ -1,8 +1,8 @@
 //! The veth pair between an endpoint's sandbox and its bridge.
 //!
-//! The container end is created in the sandbox, or on the host for a container engine to move. On
-//! the host it is identified by its name and [`HANDED_GROUP`]; any other link of that name is left
-//! alone.
+//! The container end is created in the sandbox, or in the host's namespace for a container engine
+//! to move. In the host's namespace, Weft recognises the container end by its name and
+//! [`HANDED_GROUP`], and leaves any other link of that name alone.
 
 mod mtu;
 
@@ -17,8 +17,10 @@ use super::{bridge, fdb, veth};
 use crate::names;
 use crate::op::{EndpointLink, HandOver, HandedLink};
 
-/// Link group of container ends that are handed to an engine ("wh" in ASCII). It differs from the
-/// egress group, because links keep their group in the container, where another agent may run.
+/// The link group of veth ends that are handed to a container engine ("wh" in ASCII).
+///
+/// A link keeps its group inside the container. The group differs from that of egress links, so
+/// that a Weft agent inside the container does not mistake the interface for its own egress link.
 pub const HANDED_GROUP: u32 = 0x7768;
 
 /// Creates the veth pair, or completes Weft's existing one. On failure, a new pair is removed. A
@@ -36,11 +38,13 @@ pub async fn ensure(
     wanted: &EndpointLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
-    // Not cached: an open socket would keep a deleted sandbox alive.
+    // This socket is not cached, because an open socket would keep a deleted sandbox's namespace
+    // alive.
     let mut inside = Connection::open(sandbox).await?;
     let port = link::find(network, &wanted.port).await?;
     let far = link::find(&mut inside, &wanted.ifname).await?;
-    // Link indices are per namespace, so the peer's namespace must match too.
+    // Link indexes are unique only within a namespace, so also check that the port's veth peer is
+    // in this sandbox.
     let here = match &port {
         Some(port) => port.peer_namespace == link::number_of(network, sandbox).await?,
         None => false,
@@ -71,8 +75,9 @@ pub async fn ensure(
     completed
 }
 
-/// Creates the veth pair with its container end down in the host's namespace, or completes the
-/// existing port wherever its peer is. On failure, a new pair is removed.
+/// Creates a veth pair for a container engine, with the container end down in the host's namespace.
+/// If the pair exists, only completes its setup, wherever the container end is. On failure, a new
+/// pair is removed.
 ///
 /// # Errors
 /// [`NetlinkError::HandedGone`] when the pair to adopt does not exist. Nothing was changed.
@@ -87,7 +92,8 @@ pub async fn ensure_handed(
         (Some(port), HandOver::First | HandOver::Adopted) => {
             port.expect_kind("veth")?;
             if !mtu::update_peer(network, host_namespace, &port.name, mtu).await {
-                // A veth silently drops packets that exceed the receiving end's MTU.
+                // The container end kept its MTU, so the port keeps its MTU too. A veth silently
+                // drops packets that exceed the receiving end's MTU.
                 mtu = port.mtu;
             }
             Created::Before

@@ -36,7 +36,8 @@ pub enum NetlinkError {
         /// The failed action.
         doing: String,
     },
-    /// The operation's batch failed as a whole, so its own result is unknown.
+    /// The batch that contained the operation failed as a whole, so the operation's result is
+    /// unknown.
     #[error("{doing}")]
     Unknown {
         /// The batch's error.
@@ -70,7 +71,8 @@ pub enum NetlinkError {
         /// The sandbox.
         sandbox: PathBuf,
     },
-    /// The veth pair to adopt was deleted with its container. Nothing was changed.
+    /// The veth pair that was handed to a container engine was deleted with its container. Nothing
+    /// was changed.
     #[error("bridge port `{0}` and its container interface no longer exist")]
     HandedGone(String),
     /// A host process or another endpoint uses the port. Nothing was changed.
@@ -97,7 +99,7 @@ pub enum NetlinkError {
     /// Another VXLAN device has the VNI on this port. Nothing was changed.
     #[error("VNI {vni} on UDP port {port} is in use by {holder}")]
     VniInUse {
-        /// The segment id.
+        /// The VXLAN network identifier.
         vni: u32,
         /// The UDP port.
         port: u16,
@@ -127,7 +129,8 @@ impl fmt::Display for Refusal {
 
 /// Attribute number of the text in an extended acknowledgement (NLMSGERR_ATTR_MSG).
 const EXT_ACK_TEXT: u16 = 1;
-/// Length of the echoed netlink header; the payload is not echoed (NETLINK_CAP_ACK).
+/// The length of the request's netlink header, which an error response repeats. The request's
+/// payload is not repeated, because the socket sets `NETLINK_CAP_ACK`.
 const ECHOED_HEADER: usize = 16;
 
 impl Refusal {
@@ -139,7 +142,7 @@ impl Refusal {
     }
 }
 
-/// Finds the message among the attributes that follow the echoed header.
+/// Finds the kernel's error text among the attributes of an error response.
 fn ext_ack_text(mut attributes: &[u8]) -> Option<String> {
     while let [l0, l1, t0, t1, ..] = *attributes {
         let length = usize::from(u16::from_ne_bytes([l0, l1]));

@@ -61,20 +61,23 @@ pub struct Executor {
     floods: Floods,
     filtering: filtering::Filtering,
     access: access::AccessState,
-    /// Namespaces whose source address filter is known to have no exceptions. Only containers that
-    /// are attached to several networks need exceptions.
+    /// Network namespaces whose gateway is known to accept only the network's own source addresses.
+    /// Exceptions are needed only for containers that are attached to several networks.
     single_homed: BTreeSet<String>,
-    /// Set while containers on the host's bridges must be blocked from the VXLAN port even if this
-    /// host has no endpoint.
+    /// The VXLAN address and port from which containers on the host's bridges are blocked even
+    /// while this host has no endpoint. `None` if the block is needed only while the host has
+    /// networks.
     standing_guard: Option<bridge_guard::Target>,
     counts: peer_counters::Counts,
-    /// Set once the kernel is found to lack nftables support for bridges.
+    /// Set once the kernel is found to lack nftables support for bridges, so that the warning is
+    /// logged only once.
     unguarded: bool,
     /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
     fast_path: Option<FastPath>,
     fast_path_failure: Option<String>,
-    /// Whether the port of the current operation already existed.
+    /// Whether the bridge port of the current endpoint operation existed beforehand, and so may
+    /// carry traffic. The fast path adds a qdisc only to new ports.
     port: LinkUsage,
 }
 
@@ -246,8 +249,9 @@ impl Executor {
         }
     }
 
-    /// Chooses host ports for an endpoint and reserves them until its ports are removed. Matching
-    /// ports that it already holds are reused. If a request fails, no reservation changes.
+    /// Chooses host ports for an endpoint, and reserves them until the endpoint's ports are
+    /// unpublished. Matching ports that the endpoint already holds are reused. If a request fails,
+    /// no reservation changes.
     ///
     /// # Errors
     /// [`NetlinkError::PortTaken`] names the last port that was tried.
@@ -271,8 +275,8 @@ impl Executor {
         link::set_up(&mut network.connection, "lo").await
     }
 
-    /// Removes the links first. The kernel destroys a namespace asynchronously, and the VNIs would
-    /// stay in use until then.
+    /// Removes a network's namespace. Its links are deleted first, because the kernel destroys a
+    /// namespace asynchronously, and the VNIs would stay in use until then.
     async fn remove_namespace(&mut self, name: &str) -> Result<(), NetlinkError> {
         let path = self.pin_path(name);
         let mut outcome = Ok(());
@@ -307,8 +311,8 @@ impl Executor {
         ensured
     }
 
-    /// Removes the device first to free its UDP port, because the kernel destroys an unpinned
-    /// namespace asynchronously.
+    /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP
+    /// port, because the kernel destroys a namespace asynchronously.
     async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
@@ -353,7 +357,8 @@ impl Executor {
         }
     }
 
-    /// Builds the error that names the VNI's user: a leftover on the host or in a pinned namespace.
+    /// Builds the error for a VNI that is in use. The error names the leftover device that has the
+    /// VNI, if the device is in the host's namespace or in one of Weft's.
     async fn name_holder(&mut self, wanted: &Vxlan) -> NetlinkError {
         let holder = self.find_holder(wanted).await.ok().flatten();
         let unknown = || "a device in an unknown namespace".to_owned();
@@ -430,7 +435,8 @@ impl Executor {
         egress::ensure(host, network, both.firewall, way).await
     }
 
-    /// Succeeds if the namespace is gone, because its links were deleted with it.
+    /// Removes a link. A missing namespace counts as success, because its links were deleted with
+    /// it.
     async fn remove_link(&mut self, place: &Place, name: &str) -> Result<(), NetlinkError> {
         match place {
             Place::Host => {
@@ -532,13 +538,14 @@ fn ignore_missing_namespace(error: NetlinkError) -> Result<(), NetlinkError> {
     if gone { Ok(()) } else { Err(error) }
 }
 
-/// Sysctls of a network's namespace: it routes for its endpoints and sends no traffic of its own.
+/// The sysctls of a network's namespace, which routes for its endpoints and sends no traffic of its
+/// own.
 fn network_settings() -> Vec<(String, &'static str)> {
     [
         ("ipv4/ip_forward", "1"),
         ("ipv6/conf/all/forwarding", "1"),
-        // Skip duplicate address detection: allocated addresses are unique, and packets would be
-        // dropped during the second that it takes.
+        // Skip duplicate address detection. Allocated addresses are already unique, and detection
+        // takes a second, during which packets would be dropped.
         ("ipv6/conf/all/accept_dad", "0"),
         ("ipv6/conf/default/accept_dad", "0"),
         ("ipv6/conf/all/disable_ipv6", "0"),

@@ -1,5 +1,5 @@
-//! Addresses that pools must never capture, even if the host reaches them only by its default
-//! route: cluster members and DNS servers.
+//! Addresses that the host must never route into a Weft network: those of cluster members and DNS
+//! servers. They need an exemption because a network's pool overrides the host's default route.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,9 +1,10 @@
 //! The eBPF fast path, which bypasses the bridge and the VXLAN device (`fast_path/fast_path.c`).
 //!
-//! Its maps mirror the kernel's forwarding state: the port of each local endpoint and the host of
-//! each remote one. Packets without a map entry take the bridge path, so a missing entry is
-//! harmless, but a stale one is not. A starting agent removes the previous fast path and builds a
-//! new one. While no agent runs, the programs and maps keep working.
+//! The eBPF maps mirror the kernel's forwarding state: the port of each local endpoint and the host
+//! of each remote endpoint. Packets without a map entry go through the bridge and the VXLAN device
+//! (the bridge path). So a missing entry is harmless, but a stale entry misdirects packets. A
+//! starting agent removes the previous fast path and builds a new one. While no agent runs, the
+//! programs and maps keep working.
 
 mod hook;
 mod host;
@@ -33,7 +34,8 @@ use super::{fdb, link, sysctl, veth};
 pub use crate::compat::fast_path::*;
 use crate::op::{FdbEntry, Origin, Vxlan};
 
-/// Link group of both ends of a transit veth ("ws" in ASCII).
+/// The link group of both ends of a transit veth ("ws" in ASCII). A transit veth carries fast path
+/// packets between a network's namespace and the host's.
 pub const GROUP: u32 = 0x7773;
 
 /// This host's tunnel endpoint.
@@ -45,7 +47,8 @@ pub struct LocalVtep {
     pub port: u16,
 }
 
-/// Host state that the caller determines for the fast path.
+/// Facts about the host that decide which packets may take the fast path. The executor collects
+/// them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HostConditions {
     /// Whether the uplink already carries overlay traffic.
@@ -63,9 +66,9 @@ pub struct Status {
     pub packets: Packets,
     /// The number of local endpoints that use the fast path.
     pub ports: usize,
-    /// The number of remote endpoints that it knows.
+    /// The number of remote endpoints that the fast path knows.
     pub peers: usize,
-    /// Why packets to other hosts take the bridge path. Incoming packets may be unaffected.
+    /// Why packets to other hosts cannot take the fast path. Incoming packets may still take it.
     pub obstacle: Option<Obstacle>,
     /// The number of missing or wrong objects that were repaired.
     pub repairs: u64,
@@ -78,8 +81,8 @@ pub enum Obstacle {
     NoUplink,
     /// The kernel is older than 6.1.
     Kernel,
-    /// The host has IPsec policies, which the programs would bypass. This also affects packets from
-    /// other hosts.
+    /// The host has IPsec policies, which the eBPF programs would bypass. Packets from other hosts
+    /// cannot take the fast path either.
     Ipsec,
     /// The host's firewall has a rule that matches outgoing VXLAN packets.
     Firewall,
@@ -92,7 +95,7 @@ pub(crate) struct FastPath {
     programs: Programs,
     maps: Maps,
     uplink: Option<u32>,
-    /// The uplink was replaced, and has no program yet.
+    /// The uplink was replaced by another link, which has no eBPF program yet.
     uplink_changed: bool,
     /// The receiving program is attached to the uplink.
     attached: bool,
@@ -105,16 +108,19 @@ pub(crate) struct FastPath {
     /// The largest inner packet that fits the uplink's MTU.
     mtu: u32,
     remotes: RemoteEndpoints,
-    /// Hosts verified as reachable through the uplink, and hosts not checked yet.
+    /// The remote hosts that are confirmed to be reachable through the uplink.
     verified: BTreeSet<IpAddr>,
+    /// The remote hosts whose route has not been checked yet.
     unverified: BTreeSet<IpAddr>,
-    /// Traffic totals of hosts from before their map entries were removed.
+    /// Each remote host's traffic totals, saved when the host's counters were removed from the eBPF
+    /// map.
     past_traffic: BTreeMap<IpAddr, Traffic>,
     /// The port index of each local endpoint.
     local_ports: BTreeMap<EndpointKey, u32>,
-    /// By VXLAN device.
+    /// The segments that use the fast path, by the name of their VXLAN device.
     segments: BTreeMap<String, Segment>,
-    /// Ports with bandwidth limits, by namespace.
+    /// The namespace and name of each port with bandwidth limits. These ports do not use the fast
+    /// path.
     limited: BTreeSet<(String, String)>,
     /// The most recently assigned segment number.
     last: u16,
@@ -173,8 +179,9 @@ impl FastPath {
         Ok(fast_path)
     }
 
-    /// Sends all packets over the bridge path. The next agent may be a release without the fast
-    /// path, which would delete objects that the programs need.
+    /// Disables the fast path, so that all packets use the bridge and the VXLAN device. The next
+    /// agent may be a release without the fast path, which would delete objects that the eBPF
+    /// programs need.
     pub(crate) fn disable(&mut self) -> Result<(), NetlinkError> {
         let (own, port) = (self.own.address, self.own.port);
         self.maps.set_host(&Settings { own, uplink: 0, port, used: Use::Nothing, has_rules: false })
@@ -201,7 +208,8 @@ impl FastPath {
         let transit = match self.ensure_transit_veth(host, network, (number, vxlan)).await {
             Ok(transit) => transit,
             Err(error) => {
-                // The segment uses the bridge path until it has a transit veth.
+                // Clear the segment's link indexes, so that its packets use the bridge and the
+                // VXLAN device until the transit veth can be created.
                 let (vni, none) = (vxlan.vni.into(), 0);
                 let closed = maps::Segment { vni, inner: none, outer: none, mtu: none };
                 self.maps.set_segment(number, &closed)?;
@@ -254,8 +262,8 @@ impl FastPath {
             let (near, far) = (end(&outer), end(&inner));
             veth::create(host.connection, &near, &far, network.namespace, mtu).await?;
         }
-        // The transit veth must send no traffic of its own. The programs' route lookups need
-        // forwarding enabled on it.
+        // Disable IPv6, so that the transit veth sends no traffic of its own. Enable forwarding on
+        // its host end, which the eBPF programs' route lookups need.
         let silent = |name: &str| (format!("ipv6/conf/{name}/disable_ipv6"), "1");
         let forwards = |family| (format!("{family}/conf/{outer}/forwarding"), "1");
         let mut settings = vec![silent(&outer), forwards("ipv4")];
@@ -282,7 +290,8 @@ impl FastPath {
         Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })
     }
 
-    /// Moves a segment to the bridge path. Its device is being deleted, but may be recreated.
+    /// Stops using the fast path for a segment whose VXLAN device is being deleted. The segment
+    /// stays registered, because the device may be recreated.
     pub(crate) fn close_segment(&mut self, device: &str) -> Result<(), NetlinkError> {
         let Some(segment) = self.segments.get(device) else { return Ok(()) };
         let (number, vni) = (segment.number, segment.transit.vni);
@@ -356,7 +365,8 @@ impl FastPath {
         self.remove_local((number, mac))
     }
 
-    /// Removes a local endpoint. The same MAC may now belong to a remote endpoint.
+    /// Removes a local endpoint from the map. If a remote endpoint has the same MAC, the map entry
+    /// points to that endpoint's host instead.
     fn remove_local(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
         self.local_ports.remove(&station);
         self.copy(station)
@@ -372,7 +382,8 @@ impl FastPath {
         }
     }
 
-    /// Moves a port to the bridge path before it gets bandwidth limits.
+    /// Takes a port off the fast path before the port gets bandwidth limits, which the fast path
+    /// would bypass.
     pub(crate) async fn release_port(
         &mut self,
         (namespace, network): (&str, &mut Connection),
@@ -386,7 +397,7 @@ impl FastPath {
         }
     }
 
-    /// Mirrors a new FDB entry of a VXLAN device.
+    /// Copies a new FDB entry of a VXLAN device into the eBPF maps.
     pub(crate) fn set_peer(&mut self, device: &str, peer: &FdbEntry) -> Result<(), NetlinkError> {
         match self.segments.get(device).map(|segment| segment.number) {
             Some(number) => self.place(number, peer),
@@ -394,7 +405,7 @@ impl FastPath {
         }
     }
 
-    /// Mirrors the removal of an FDB entry.
+    /// Removes a VXLAN device's deleted FDB entry from the eBPF maps.
     pub(crate) fn remove_peer(
         &mut self,
         device: &str,
@@ -435,7 +446,8 @@ impl FastPath {
         self.maps.remove_member(host)
     }
 
-    /// Replaces a segment's peers with its device's FDB entries.
+    /// Makes the fast path's remote endpoints of a segment match `peers`, the FDB entries of the
+    /// segment's VXLAN device.
     fn mirror(&mut self, segment: u16, peers: &BTreeSet<FdbEntry>) -> Result<(), NetlinkError> {
         let entry = |(mac, vtep)| FdbEntry { mac, vtep };
         let known: BTreeSet<FdbEntry> = self.remotes.of_segment(segment).map(entry).collect();
@@ -468,7 +480,7 @@ impl FastPath {
         self.segments.iter().map(|(device, s)| (s.namespace.clone(), device.clone())).collect()
     }
 
-    /// Reconciles the `stations` map with the desired state.
+    /// Repairs the eBPF map `stations`, which holds the port or host of each endpoint.
     pub(crate) fn reconcile_map(&mut self) -> Result<(), NetlinkError> {
         let verified = self.remotes.iter().filter(|(_, host)| self.verified.contains(host));
         let mut wanted: BTreeMap<EndpointKey, Place> =

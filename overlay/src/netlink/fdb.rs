@@ -37,13 +37,13 @@ pub(crate) fn replace_request(index: u32, entry: &FdbEntry) -> Request<RouteNetl
     (message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// The request `bridge fdb delete MAC dev NAME dst VTEP self`. An entry that has moved to another
-/// host stays, and the kernel responds as if it were absent.
+/// The request `bridge fdb delete MAC dev NAME dst VTEP self`. If the MAC's entry points to a
+/// different host, the kernel keeps the entry and responds as if it were absent.
 pub(crate) fn remove_request(index: u32, entry: &FdbEntry) -> Request<RouteNetlinkMessage> {
     (RouteNetlinkMessage::DelNeighbour(remote(index, entry)), 0)
 }
 
-/// The MAC of the flood entry, which can have many destinations.
+/// The all-zero MAC. Its FDB entry lists all hosts to which a VXLAN device floods frames.
 const FLOOD_MAC: Mac = Mac::from_bytes([0; 6]);
 
 /// The request `bridge fdb append 00:00:00:00:00:00 dev NAME dst VTEP self permanent`.

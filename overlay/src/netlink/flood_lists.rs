@@ -1,5 +1,6 @@
-//! Flood lists of VXLAN devices. Flooded frames are copied to each host in the device's FDB. The
-//! lists are derived from the FDB, so the planner does not manage them.
+//! Flood lists: the hosts to which a VXLAN device copies broadcast and unknown-unicast frames. A
+//! list contains each host in the device's FDB. The lists are derived from the FDB, so the planner
+//! does not manage them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

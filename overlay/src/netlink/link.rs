@@ -33,7 +33,7 @@ pub struct Link {
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// Both ends are up.
+    /// The link has a carrier. For a veth, both ends are up.
     pub carrier: bool,
     /// Index of the bridge it is a port of.
     pub master: Option<u32>,
@@ -152,8 +152,8 @@ pub async fn remove(connection: &mut Connection, name: &str) -> Result<(), Netli
     removed.tolerate(&[Errno::ENODEV])
 }
 
-/// Like [`remove`], but returns as soon as the link disappears. The kernel responds only after its
-/// last readers have finished, tens of milliseconds later.
+/// Like [`remove`], but returns as soon as the link disappears. That is tens of milliseconds before
+/// the kernel responds, because the kernel first waits for the link's last readers to finish.
 ///
 /// # Errors
 /// When the kernel refuses.

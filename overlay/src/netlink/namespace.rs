@@ -120,8 +120,8 @@ fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
     })
 }
 
-/// Creates a namespace and pins it at a path, unless one is already pinned there: `ip netns add`. A
-/// leftover pin file, for example after a reboot, is reused.
+/// Creates a namespace and pins (bind-mounts) it at a path, unless a namespace is already pinned
+/// there: `ip netns add`. A leftover pin file, for example after a reboot, is reused.
 ///
 /// The directory must exist; see [`prepare_directory`].
 ///
@@ -209,8 +209,9 @@ pub fn list_pinned(directory: impl AsRef<Path>) -> Result<Vec<String>, NetlinkEr
     Ok(names)
 }
 
-/// Creates the pin directory and makes its mounts propagate to other mount namespaces. If its mount
-/// is not shared, it is bind-mounted onto itself and shared, as `ip netns` does.
+/// Creates the directory in which namespaces are pinned, and makes its mounts propagate to other
+/// mount namespaces. If the directory is not on a shared mount, it is bind-mounted onto itself and
+/// made shared, as `ip netns` does.
 ///
 /// # Errors
 /// Without root.
@@ -275,7 +276,8 @@ impl Mounts {
         Self(mounts.collect())
     }
 
-    /// The mount that contains a path: the longest mount point, and the latest of equal ones.
+    /// Finds the mount that contains a path: the mount with the longest matching mount point. If
+    /// several mounts have that mount point, the most recent one is returned.
     fn of(&self, path: &Path) -> Option<&(PathBuf, bool)> {
         self.0
             .iter()

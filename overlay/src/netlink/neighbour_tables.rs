@@ -6,7 +6,8 @@ use super::namespace::Namespace;
 use super::sysctl;
 pub use crate::compat::neighbour_tables::*;
 
-/// The limits that Docker's overlay driver sets, enough for thousands of containers.
+/// The minimum sizes of the neighbour tables, in entries. Docker's overlay driver sets the same
+/// values, which are enough for thousands of containers.
 const BOUNDS: [(&str, u32); 3] =
     [("gc_thresh1", 8192), ("gc_thresh2", 49_152), ("gc_thresh3", 65_536)];
 
@@ -25,7 +26,7 @@ pub struct LowThreshold {
 /// in the initial network namespace, so the list is empty in any other.
 ///
 /// # Errors
-/// When one could not be read.
+/// When a limit could not be read.
 pub fn low(host: &Namespace) -> Result<Vec<LowThreshold>, NetlinkError> {
     let mut low = Vec::new();
     for family in ["ipv4", "ipv6"] {
@@ -45,7 +46,7 @@ pub fn low(host: &Namespace) -> Result<Vec<LowThreshold>, NetlinkError> {
 /// net.ipv4.neigh.default.gc_thresh1=8192`.
 ///
 /// # Errors
-/// When one could not be read or written.
+/// When a limit could not be read or written.
 pub fn raise(host: &Namespace) -> Result<Vec<LowThreshold>, NetlinkError> {
     let low = low(host)?;
     for LowThreshold { key, wanted, .. } in &low {

@@ -32,8 +32,8 @@
 //!   }
 //! }
 //! ```
-//! The host forwards a packet into a network only if it has MARK, and then even if the host's own
-//! routes cover the pool (`egress::policy`).
+//! The host forwards a packet into a network only if the packet has MARK. A marked packet goes into
+//! the network even if the host's own routes cover the pool (`egress::policy`).
 //!
 //! An accept in one table does not override a drop in another. So if the FORWARD chain of `ip
 //! filter` or `ip6 filter` has a drop policy (Docker, ufw), accept rules for each egress link are
@@ -82,13 +82,13 @@ const TABLE: &str = "weft";
 const FORWARD: &str = "FORWARD";
 /// Docker jumps to this chain first and never changes its rules.
 const DOCKER_USER: &str = "DOCKER-USER";
-/// The number of the hook `forward`, the same in each family.
+/// The number of the netfilter hook `forward`. Hook numbers are the same in each family.
 const FORWARD_HOOK: u32 = 2;
 const PREROUTING_HOOK: u32 = 0;
 const INPUT_HOOK: u32 = 1;
 const OUTPUT_HOOK: u32 = 3;
 const POSTROUTING_HOOK: u32 = 4;
-/// After conntrack, before DNAT.
+/// The chain priority `mangle`, which runs after conntrack and before DNAT.
 const MANGLE: i32 = -150;
 /// A chain priority that runs after DNAT and after the usual filter chains.
 const BEFORE_ROUTING: i32 = 200;
@@ -130,15 +130,16 @@ impl Base {
     }
 }
 
-/// The chains that all egress links share. Rules are compared by comment: a changed rule needs a
-/// new comment, or an upgrade keeps the old rule.
+/// The chains that all egress links share. Installed rules are compared only by their comments. So
+/// when you change a rule, change its comment too, or an upgrade keeps the old rule.
 fn shared() -> [Base; 4] {
     let from = |is| Expressions::default().group(Meta::InGroup, is, GROUP);
     let to = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, GROUP);
     let new = Expressions::default;
     let answers = |rule: Expressions| rule.of_marked_connection(CONNECTION_MARK).mark_packet(MARK);
     let filter = |number, priority| Hook { kind: "filter", number, priority };
-    // Docker containers of other Weft networks have a second interface on `docker_gwbridge`.
+    // Block direct connections to Docker's bridges. Docker containers of other Weft networks have a
+    // second interface on `docker_gwbridge`, and would be reachable through that interface.
     let to_docker = from(Is::Equal).link_prefix(Meta::OutName, "docker").new_direct_connection();
     let forward = vec![
         ("weft invalid", from(Is::Equal).invalid_connection().verdict(Verdict::Drop)),
@@ -176,11 +177,12 @@ fn shared() -> [Base; 4] {
 pub struct Obstacle {
     /// The chain in `nft` notation: `ip filter FORWARD`.
     pub chain: String,
-    /// Whether Weft adds accept rules for it. Chains in other tables must be opened manually.
+    /// Whether Weft adds accept rules for this chain. Weft does so only for the iptables FORWARD
+    /// chain. For any other chain, the operator must add the accept rules.
     pub handled: Handled,
 }
 
-/// Whether Weft adds accept rules for an obstacle.
+/// Whether Weft adds accept rules for a third-party chain that drops forwarded packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Handled {
     /// Weft keeps accept rules there while any network has egress.
@@ -190,7 +192,8 @@ pub enum Handled {
 }
 
 impl Firewall {
-    /// Adds the missing rules for these egress links. Returns the pools that were not masqueraded.
+    /// Adds the missing rules for these egress links. Returns the pools whose masquerade rule was
+    /// missing.
     pub(crate) async fn ensure(
         &mut self,
         ways: &[&Egress],
@@ -236,7 +239,8 @@ impl Firewall {
         doing: &str,
         changes: Vec<Change>,
     ) -> Result<(), NetlinkError> {
-        /// At under 700 octets each, this many changes fit a socket's default send buffer.
+        /// The maximum number of changes per transaction. At under 700 octets each, they fit a
+        /// socket's default send buffer.
         const CHANGES_MAX: usize = 128;
         let mut changes = changes.into_iter().peekable();
         while changes.peek().is_some() {
@@ -261,7 +265,7 @@ impl Firewall {
         Ok(changes)
     }
 
-    /// Removes an egress link's rules, and Weft's table with the last link.
+    /// Removes an egress link's rules. For the last egress link, removes Weft's whole table.
     pub(crate) async fn remove(&mut self, link: &str) -> Result<(), NetlinkError> {
         let (forward, postrouting) = (ours("forward"), ours("postrouting"));
         let chains = self.chains().await?;
@@ -276,7 +280,8 @@ impl Firewall {
                 changes.extend(gone.iter().map(rule::delete_rule));
             }
         }
-        // Also check chains that do not drop now, because their policy may have changed.
+        // Also search chains with an accept policy. Their policy may have been drop when Weft added
+        // its rules.
         let accept_chains = chains.into_iter().map(|chain| chain.id).filter(is_accept_chain);
         let comments = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
         for target in accept_chains {
@@ -331,7 +336,8 @@ impl Firewall {
         Ok(obstacles.collect())
     }
 
-    /// The chains that drop forwarded packets, each with the chain for Weft's accept rules.
+    /// Lists the third-party chains that drop forwarded packets. Each is paired with the chain in
+    /// which Weft puts its accept rules, or with `None` if Weft cannot handle the chain.
     async fn dropping(&mut self) -> Result<Vec<(ChainId, Option<ChainId>)>, NetlinkError> {
         let chains = self.chains().await?;
         let dropping = chains.iter().filter(|chain| {
@@ -356,7 +362,8 @@ impl Firewall {
     }
 }
 
-/// The accept rules for a link that a chain with these comments lacks.
+/// The changes that add a link's missing accept rules to a chain. `present` holds the comments of
+/// the chain's current rules.
 fn missing_accepts(chain: &ChainId, present: &BTreeSet<String>, link: &str) -> Vec<Change> {
     let missing = [Meta::InName, Meta::OutName].into_iter().filter_map(|meta| {
         let comment = accept_comment(link, meta);
@@ -366,7 +373,8 @@ fn missing_accepts(chain: &ChainId, present: &BTreeSet<String>, link: &str) -> V
     missing.collect()
 }
 
-/// Whether an nftables notification is about our rules, or a chain that may need them.
+/// Whether an nftables notification is about Weft's rules, or about a new iptables chain that may
+/// need Weft's accept rules.
 pub(crate) fn affects_our_rules(kind: u16, body: &[u8]) -> bool {
     let attributes = body.get(message::HEADER_LEN..).unwrap_or_default();
     let has = |attribute, names: &[&str]| {

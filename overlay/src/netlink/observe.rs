@@ -28,7 +28,7 @@ pub(crate) struct ObservedHost {
     links: Vec<Link>,
     /// Names of the container ends that an engine has not moved yet.
     pub(crate) handed: BTreeSet<String>,
-    /// Links and pools that have rules, though the link may be gone.
+    /// The egress link name and the pool of each masquerade rule. The link may no longer exist.
     masqueraded: BTreeSet<(String, IpNetwork)>,
     routes: Vec<Entry>,
     ruled: BTreeSet<IpNetwork>,
@@ -85,7 +85,8 @@ impl ObservedHost {
         there.chain(self.masqueraded.iter().map(|(link, _)| link.clone())).collect()
     }
 
-    /// The pools of an egress link, if its host side is up and routes and masquerades all of them.
+    /// Returns the pools of the egress link whose network end is `inner`. Returns `None` unless the
+    /// host end is up, and the host routes and masquerades all of these pools.
     fn served_pools(&self, inner: &Link) -> Option<BTreeSet<IpNetwork>> {
         let outer = self.links.iter().find(|outer| are_pair(outer, inner))?;
         let routes: Vec<_> = self.routes.iter().filter(|entry| entry.link == outer.index).collect();
@@ -117,8 +118,8 @@ pub async fn observe_network(pins: &Path, name: &str) -> Result<ObservedNamespac
     network(&mut Connection::open(&inside).await?, &outside, wireguard.as_ref()).await
 }
 
-/// Reads a network's namespace. A device that is down or misconfigured is omitted, so that it is
-/// ensured again.
+/// Reads a network's namespace. A device that is down or misconfigured is omitted, so that the
+/// reconciler treats it as missing and repairs it.
 pub(crate) async fn network(
     connection: &mut Connection,
     host: &ObservedHost,
@@ -175,7 +176,8 @@ pub(crate) async fn network(
     Ok(observed)
 }
 
-/// A port's effective rates. A shaper counts only if it is up and traffic is redirected to it.
+/// Reads a port's effective bandwidth limits. The limit on traffic from the endpoint counts only if
+/// the port's `ifb` device is up and the port redirects traffic to that device.
 fn rates(port: &Link, links: &[Link], qdiscs: &Qdiscs) -> Option<(String, Rates)> {
     let of = |link: &Link| qdiscs.rates.get(&link.index).copied();
     let shaper = names::shaper_beside(&port.name);

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 
-/// An endpoint's host-local segment number and MAC.
+/// Identifies an endpoint by its segment's number and its MAC. Segment numbers are local to this
+/// host.
 pub(crate) type EndpointKey = (u16, Mac);
 
 /// The remote endpoints, and their number per host.

@@ -1,8 +1,8 @@
 //! The port filter: an endpoint cannot send with the MAC or an IP address of another endpoint or of
 //! the gateway (`port_filter/port_filter.c`, ADR 33).
 //!
-//! Filters outlive the agent. The next agent fills a map of its own and then replaces each filter
-//! atomically, so no port is ever unfiltered.
+//! The tc filters stay attached when the agent exits. The next agent fills its own eBPF map and
+//! then replaces each filter atomically, so no port is ever unfiltered.
 
 mod program;
 mod sources;
@@ -21,7 +21,7 @@ use super::{fdb, link, neigh};
 use crate::observed::ObservedNamespace;
 use crate::op::{Bridge, KernelOp, Vxlan};
 
-/// An address that a frame can claim as its sender's.
+/// A MAC or IP address that a frame can carry as its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Mac(Mac),
@@ -32,9 +32,9 @@ enum Source {
 #[derive(Debug)]
 pub(crate) struct PortFilter {
     program: Program,
-    /// The qdisc for ports that have none.
+    /// The qdisc to add to a port that has none.
     qdisc: Qdisc,
-    /// By namespace.
+    /// The filter's state for each network, by namespace name.
     networks: BTreeMap<String, Network>,
 }
 
@@ -42,7 +42,8 @@ pub(crate) struct PortFilter {
 struct Network {
     sources: Sources,
     ports: BTreeMap<String, Port>,
-    /// Ports of the previous agent whose addresses are not in the map yet.
+    /// Ports that the previous agent created, and whose addresses are not in this agent's eBPF map
+    /// yet.
     unadopted: BTreeSet<String>,
 }
 
@@ -54,12 +55,14 @@ struct Port {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Keeps the previous agent's filter until all ports of the network are adopted.
+    /// The port keeps the previous agent's filter until the addresses of all the network's ports
+    /// are in this agent's eBPF map.
     Inherited,
-    /// Needs the filter now.
+    /// The port is ready for this agent's filter, which is not attached yet.
     Pending,
     Filtered,
-    /// An earlier release created the port without a qdisc. Adding one would drop packets.
+    /// The port stays unfiltered. An earlier release created it without a qdisc, and adding a qdisc
+    /// would drop packets.
     Unfiltered,
 }
 
@@ -68,7 +71,8 @@ impl PortFilter {
         Ok(Self { program: Program::load()?, qdisc, networks: BTreeMap::new() })
     }
 
-    /// Protects a gateway's addresses. A network's first bridge registers the network.
+    /// Marks a gateway's addresses as allocated, so that endpoints cannot send from them. The first
+    /// call for a namespace also registers the network.
     pub(crate) async fn ensure_bridge(
         &mut self,
         (namespace, connection): (&str, &mut Connection),
@@ -106,8 +110,9 @@ impl PortFilter {
         network.sources.set(&mut self.program, owner, sources)
     }
 
-    /// Protects the remote endpoints that the kernel knows. After a restart the agent has not
-    /// received their records yet.
+    /// Marks the addresses in a VXLAN device's FDB and neighbour entries as allocated, so that
+    /// local endpoints cannot send from them. The entries are read from the kernel, because a
+    /// restarted agent has not received the remote endpoints' records yet.
     pub(crate) async fn ensure_vxlan(
         &mut self,
         (namespace, connection): (&str, &mut Connection),
@@ -137,7 +142,7 @@ impl PortFilter {
         self.set(namespace, &owner, ips.map(Source::Ip))
     }
 
-    /// Mirrors an FDB or neighbour operation.
+    /// Applies an FDB or neighbour operation to the filter's map of allocated addresses.
     pub(crate) fn follow_entry(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         let (namespace, owner, source) = match op {
             KernelOp::ReplaceFdb { namespace, device, entry }
@@ -158,7 +163,7 @@ impl PortFilter {
         }
     }
 
-    /// Protects a local endpoint's addresses, and filters its port.
+    /// Reserves a local endpoint's addresses for its port, and attaches the filter to the port.
     pub(crate) async fn ensure_port(
         &mut self,
         (namespace, connection): (&str, &mut Connection),
@@ -187,7 +192,8 @@ impl PortFilter {
         network.map_or(Ok(()), |network| network.sources.clear(&mut self.program))
     }
 
-    /// Restores missing filters, and updates the map from the kernel's entries.
+    /// Reattaches missing filters, and updates the eBPF map from the kernel's FDB and neighbour
+    /// entries.
     pub(crate) async fn reconcile(
         &mut self,
         (namespace, connection): (&str, &mut Connection),

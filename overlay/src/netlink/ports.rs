@@ -1,6 +1,8 @@
-//! Reserves published host ports by binding a socket to each, so that conflicts with other programs
-//! are detected in both directions. DNAT redirects the traffic before it reaches the socket. Any
-//! connection that still arrives is refused, because the socket does not listen.
+//! Reserves published host ports by binding a socket to each port.
+//!
+//! Weft then detects a port that another program uses, and other programs cannot bind Weft's ports.
+//! DNAT redirects the traffic before it reaches the socket. Any connection that still arrives is
+//! refused, because the socket does not listen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +23,8 @@ use crate::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 /// but the port may be taken on the other addresses.
 const ATTEMPTS_MAX: usize = 64;
 
-/// A socket bound to a port. SCTP sockets need a kernel module, so SCTP ports are neither reserved
-/// nor chosen by the kernel.
+/// The socket that reserves a port; `None` for SCTP. SCTP sockets need a kernel module, so Weft
+/// does not reserve SCTP ports or ask the kernel for a free one.
 type Holder = Option<OwnedFd>;
 
 /// The ports held for each endpoint.
@@ -134,8 +136,8 @@ fn choose(request: &PortRequest) -> Result<BTreeMap<PublishedPort, Holder>, Netl
     Err(refused.unwrap_or_else(none))
 }
 
-/// Gets a free ephemeral port from the kernel, without reserving it. A TCP socket that was bound to
-/// port 0 would lose its port when it stops listening.
+/// Gets a free ephemeral port from the kernel, without reserving it. The caller must bind the port
+/// by number, because a TCP socket that was bound to port 0 loses its port when it stops listening.
 fn offered(protocol: Protocol, host: IpAddr) -> Option<u16> {
     let probe = socket_for(protocol, host).ok().flatten()?;
     bind(probe.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(host, 0))).ok()?;
@@ -160,9 +162,11 @@ fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {
     bind_port(protocol, at).map_err(|errno| refusal(protocol, at, errno))
 }
 
-/// Binds a socket. TCP uses `SO_REUSEADDR`, because connections of an earlier owner may linger.
-/// With that option only `listen` detects a conflict, so the socket listens briefly. The option is
-/// then cleared, so that no other socket can listen. UDP never uses it.
+/// Reserves a port by binding a socket.
+///
+/// TCP uses `SO_REUSEADDR`, because connections of the port's previous user may linger. With that
+/// option only `listen` detects a conflict, so the socket listens briefly. The option is then
+/// cleared, so that no other socket can listen on the port. UDP never uses the option.
 pub(crate) fn bind_port(protocol: Protocol, at: SocketAddr) -> nix::Result<Holder> {
     let Some(holder) = socket_for(protocol, at.ip())? else { return Ok(None) };
     let shares = protocol == Protocol::Tcp;

@@ -25,15 +25,19 @@ use crate::op::{Limit, Limits};
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
 const OPTIONS: u16 = 2;
-/// TCA_TBF_PARMS, TCA_TBF_RATE64 and TCA_TBF_BURST (linux/pkt_sched.h).
+/// `TCA_TBF_PARMS` (linux/pkt_sched.h): the `tc_tbf_qopt` structure.
 const PARAMETERS: u16 = 1;
+/// `TCA_TBF_RATE64`: the rate in bytes per second.
 const RATE64: u16 = 4;
+/// `TCA_TBF_BURST`: the burst in bytes.
 const BURST: u16 = 6;
-/// TC_LINKLAYER_ETHERNET: the kernel computes times itself.
+/// `TC_LINKLAYER_ETHERNET`. With a link layer set, the kernel computes transmission times itself
+/// and needs no rate table.
 const ETHERNET: u8 = 1;
-/// The offset of the first rate in `tc_tbf_qopt`.
+/// The byte offset of the sustained rate in `tc_tbf_qopt`. The peak rate comes later.
 const RATE_AT: usize = 8;
-/// The queue holds the burst plus the rate divided by this number.
+/// The queue holds the burst plus the bytes of one second at the full rate divided by this number:
+/// 25 ms of traffic.
 const QUEUED_SHARE: u64 = 40;
 
 /// Sets or updates a port's limits in one or both directions.
@@ -104,7 +108,8 @@ async fn redirect_to_shaper(
     tc::ensure_qdisc(network, index, Qdisc::Ingress).await?;
     let filters = tc::filters(network, index).await?;
     if !filters.iter().any(|f| tc::is_in(f, tc::LIMIT) && target_of(f) == Some(shaper)) {
-        // The qdisc stays, because the port filter is attached to it.
+        // Remove only the outdated filter. The qdisc must stay, because the anti-spoofing port
+        // filter is attached to it.
         tc::detach(network, index, tc::LIMIT).await?;
         let message = redirect(index, shaper);
         let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);

@@ -7,7 +7,8 @@
 //! 32761: ipproto udp sport PORT lookup TABLE
 //! 32761: ipproto udp to HOST lookup TABLE
 //! ```
-//! A UDP server that is bound to all addresses has no source address when its reply is routed.
+//! The UDP rules are needed because a UDP server that is bound to all addresses has no source
+//! address yet when its reply is routed, so the rule `from ADDRESS` does not match.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,14 +31,15 @@ use crate::op::Route;
 
 const MAIN_FIRST_PRIORITY: u32 = 32760;
 const PRIORITY: u32 = 32761;
-/// An interface's table is this number plus its index.
+/// The base of the routing table numbers. An interface's table is this number plus its link index.
 const TABLES: u32 = 7_950_000;
 
 /// Selects the replies that must leave through one interface of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplyRoutes {
-    /// The interface's addresses, each with its gateway. Without any, the rules are removed.
+    /// The interface's addresses, each with its gateway. If the list is empty, the routing rules
+    /// are removed.
     pub addresses: Vec<(IpAddr, IpAddr)>,
     /// The container's published UDP ports.
     pub udp_ports: BTreeSet<u16>,

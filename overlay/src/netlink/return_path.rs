@@ -1,8 +1,9 @@
 //! The return path: replies go back through the host that forwarded the request
 //! (`return_path/return_path.c`, ADR 41).
 //!
-//! Only networks that are exposed or have a published service get its filters. They outlive the
-//! agent. The next agent shares their flow tables and replaces each filter atomically.
+//! Only networks that are exposed or have a published service get the return path's tc filters. The
+//! filters stay attached when the agent exits. The next agent reuses their flow tables and replaces
+//! each filter atomically.
 
 mod program;
 
@@ -25,20 +26,22 @@ use crate::network::Network;
 #[derive(Debug)]
 pub(crate) struct ReturnPath {
     program: Program,
-    /// By namespace.
+    /// The map entries and filters of each network, by namespace name.
     networks: BTreeMap<String, Installed>,
-    /// The last reading of the count of TCP segments without a flow.
+    /// The last reading of the eBPF counter for TCP segments that matched no entry in the flow
+    /// table.
     unknown_flows: u64,
     evicted_flows: u64,
 }
 
-/// What has been written for one network.
+/// The eBPF map entries and tc filters that are installed for one network.
 #[derive(Debug, Default)]
 struct Installed {
     number: u16,
     hosts: BTreeSet<Mac>,
     prefixes: BTreeMap<IpNetwork, AddressInfo>,
-    /// The links that have this agent's filters. The kernel does not reuse an index soon.
+    /// The index and name of each link that has this agent's filters. A recreated link does not
+    /// match, because the kernel does not reuse an index soon.
     links: BTreeSet<(u32, String)>,
 }
 
@@ -48,20 +51,21 @@ pub(crate) struct Wanted<'a> {
     pub(crate) node: NodeId,
     pub(crate) network: &'a Network,
     pub(crate) access: &'a NetworkAccess,
-    /// The qdisc for ports that have none.
+    /// The qdisc to add to an endpoint's port that has none.
     pub(crate) qdisc: Qdisc,
 }
 
 impl ReturnPath {
-    /// `previous` is from [`previous_program`], and `scratch` is a free path in the run directory.
+    /// Loads the eBPF programs. `previous` is from [`previous_program`], and identifies the flow
+    /// tables to reuse. `scratch` is an unused path in the run directory, for a temporary mount.
     pub(crate) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
         let program = Program::load(previous, scratch)?;
         Ok(Self { program, networks: BTreeMap::new(), unknown_flows: 0, evicted_flows: 0 })
     }
 
-    /// If the flow table is full, counts the TCP segments that matched no flow since the last call
-    /// as evictions. Otherwise such segments come from port scans, or from connections that are
-    /// older than the filters.
+    /// Updates the eviction count. TCP segments that matched no flow since the last call count as
+    /// evictions only if the flow table is full. With a table that is not full, such segments come
+    /// from port scans, or from connections that are older than the filters.
     pub(crate) fn count_evictions(&mut self) {
         let [unknown, _] = self.program.counters();
         let new = unknown - std::mem::replace(&mut self.unknown_flows, unknown);
@@ -109,7 +113,7 @@ impl ReturnPath {
             let filters = Filters { program: &self.program, class: installed.number, link };
             match filters.ensure(connection, wanted.qdisc, is_attached, verify).await {
                 Ok(()) => drop(installed.links.insert(key)),
-                // The container has just exited.
+                // The link disappeared after it was listed, because its container has just exited.
                 Err(error) if error.is(nix::errno::Errno::ENODEV) => {}
                 Err(error) => outcome = Err(error),
             }

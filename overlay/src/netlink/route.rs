@@ -54,7 +54,8 @@ fn address(ip: IpAddr) -> RouteAddress {
     }
 }
 
-/// systemd-networkd deletes routes that it did not create, unless their protocol is `kernel`.
+/// The route protocol for a table. Routes in Weft's own tables use `kernel`, because
+/// systemd-networkd deletes all other routes that it did not create.
 fn protocol(table: u32) -> RouteProtocol {
     if egress::TABLES.contains(&table) { RouteProtocol::Kernel } else { RouteProtocol::Static }
 }
@@ -112,8 +113,9 @@ pub async fn remove(connection: &mut Connection, entry: &Entry) -> Result<(), Ne
     removed.tolerate(&[Errno::ESRCH, Errno::ENODEV])
 }
 
-/// Gives one of our tables exactly these routes of a type that has no next hop:
-/// `ip route replace TYPE TO table TABLE`.
+/// Makes `wanted` the only routes of type `kind` in one of Weft's tables:
+/// `ip route replace TYPE TO table TABLE`. The type must be one without a next hop, such as
+/// `throw`.
 pub(crate) async fn set_all(
     connection: &mut Connection,
     table: u32,
@@ -237,7 +239,8 @@ pub async fn has_default_for(
     Ok(default_route_families(connection).await?.contains(&family(address)))
 }
 
-/// Reads raw messages, because [`list`] omits unreachable and multipath routes.
+/// Lists the address families that have a default route in the main table. It reads the raw
+/// messages, because [`list`] omits unreachable and multipath routes.
 async fn default_route_families(
     connection: &mut Connection,
 ) -> Result<Vec<AddressFamily>, NetlinkError> {

@@ -50,7 +50,7 @@ impl From<&Rule> for Lookup {
     }
 }
 
-/// A rule with the attributes that only this crate sets.
+/// A routing rule with extra attributes that are not part of this crate's public API.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Policy {
     pub(crate) lookup: Lookup,
@@ -58,7 +58,8 @@ pub(crate) struct Policy {
     pub(crate) input: Option<String>,
     /// `suppress_ifgroup NUMBER`.
     pub(crate) suppress_group: Option<u32>,
-    /// `protocol kernel`: systemd-networkd deletes all other rules that it did not create.
+    /// Whether the rule has `protocol kernel`, which protects it from systemd-networkd. That
+    /// service deletes all other rules that it did not create.
     pub(crate) is_protected: bool,
 }
 
@@ -149,7 +150,7 @@ pub(crate) async fn remove_policy(
     removed.await.tolerate(&[Errno::ENOENT])
 }
 
-/// Reads the rules that look up a table for some destinations: `ip rule show table TABLE`.
+/// Reads the rules that look up `table` and have a destination prefix: `ip rule show table TABLE`.
 ///
 /// # Errors
 /// When the kernel refuses.

@@ -13,9 +13,11 @@ use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, sysctl};
 use crate::op::Route;
 
-/// Retry neighbour resolution every 20 ms, for one second in total. By default the kernel retries
-/// once per second, which would delay a packet that is sent before its target's entry arrives. The
-/// requests are cheap, because the local VXLAN device answers them.
+/// Sysctls that retry neighbour resolution every 20 ms, for one second in total.
+///
+/// A container may send a packet before this host has the neighbour entry for the destination. The
+/// default interval of one second would delay that packet. The retries are cheap, because the local
+/// VXLAN device answers them.
 const NEIGHBOUR_RETRIES: [(&str, &str); 2] = [("retrans_time_ms", "20"), ("mcast_solicit", "50")];
 
 /// The desired configuration of an interface in a sandbox.
@@ -45,7 +47,8 @@ pub async fn configure(
 ) -> Result<(), NetlinkError> {
     link::set_up(connection, "lo").await?;
     if wanted.addresses.iter().any(IpNetwork::is_ipv6) {
-        // Runtimes turn IPv6 off in sandboxes; without it the address would be refused.
+        // Enable IPv6 on the interface. Container runtimes disable IPv6 in sandboxes, and the
+        // kernel would then refuse the address.
         let key = |name: &str| format!("ipv6/conf/{}/{name}", wanted.ifname);
         sysctl::write_all(namespace, &[(key("disable_ipv6"), "0"), (key("accept_ra"), "0")])?;
     }
@@ -68,7 +71,8 @@ pub async fn configure(
         own.into_iter().any(|entry| entry.route.to == wanted.to && entry.route.via == wanted.via)
     };
     let missing = wanted.routes.iter().filter(|route| !is_there(route));
-    // Routes on the link first: a next hop may be reachable by one of them.
+    // Add the routes without a next hop first, because another route's next hop may be reachable
+    // only through one of them.
     let (on_link, via): (Vec<_>, Vec<_>) = missing.partition(|r| r.via.is_none());
     for wanted_route in on_link.into_iter().chain(via) {
         let within = |via| wanted.addresses.iter().any(|address| address.contains(via));
@@ -106,7 +110,8 @@ fn set_neighbour_retries(namespace: &Namespace, wanted: &Interface) {
 /// NAME netns SANDBOX name IFNAME`. On failure, it is moved back under its old name.
 ///
 /// # Errors
-/// [`NetlinkError::InterfaceExists`] when the sandbox has one of that name; nothing was changed.
+/// [`NetlinkError::InterfaceExists`] when the sandbox has an interface of the new name. Nothing was
+/// changed.
 pub async fn move_in(
     from: (&mut Connection, &Namespace),
     name: &str,
@@ -153,8 +158,8 @@ async fn relocate(
     link::set(connection, name, change).await
 }
 
-/// The first of `PREFIX0`, `PREFIX1`, … that is free in the sandbox. A remote driver supplies only
-/// the prefix.
+/// Returns the first interface name among `PREFIX0`, `PREFIX1`, … that is free in the sandbox.
+/// Third-party network drivers supply only the prefix.
 ///
 /// # Errors
 /// When the kernel refuses to list the links.

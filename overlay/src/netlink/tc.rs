@@ -1,4 +1,5 @@
-//! Filters of `tc`, and the order in which they run. They outlive the agent.
+//! Attaches and removes `tc` filters, and defines the order in which they run. The filters stay
+//! attached when the agent exits.
 //!
 //! The kernel pauses a link for a few milliseconds when `clsact` is added or removed, and drops its
 //! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
@@ -20,16 +21,19 @@ use crate::netlink::nft::find_attribute;
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
 const OPTIONS: u16 = 2;
-/// TCA_BPF_CLASSID, TCA_BPF_FD, TCA_BPF_NAME and TCA_BPF_FLAGS (linux/pkt_cls.h).
+/// `TCA_BPF_CLASSID` (linux/pkt_cls.h).
 const CLASS: u16 = 3;
+/// `TCA_BPF_FD`: the program's file descriptor.
 const PROGRAM: u16 = 6;
+/// `TCA_BPF_NAME`.
 const NAME: u16 = 7;
+/// `TCA_BPF_FLAGS`.
 const FLAGS: u16 = 8;
 /// TCA_BPF_ID.
 const PROGRAM_ID: u16 = 11;
 /// TCA_BPF_FLAG_ACT_DIRECT: the program returns the verdict.
 const DIRECT: u32 = 1;
-/// The parent of ingress filters, with either qdisc.
+/// The parent handle of ingress filters. It is the same for the `ingress` and `clsact` qdiscs.
 const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
 /// The parent of egress filters, which need `clsact`.
 const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
@@ -38,7 +42,7 @@ const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MI
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Slot {
     priority: u16,
-    /// 0 selects all filters of the priority.
+    /// The filter's handle. Handle 0 selects all filters with this priority.
     handle: u16,
     parent: TcHandle,
 }
@@ -52,12 +56,14 @@ pub(super) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(super) const PORT_FILTER: Slot = ingress(7900, 1);
 pub(super) const RETURN_PATH: Slot = ingress(7910, 1);
 pub(super) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
-/// The redirect to a port's shaper. Redirected packets skip all later filters.
+/// The slot of the filter that redirects an endpoint's packets to its bandwidth-limiting `ifb`
+/// device. Redirected packets skip all later filters.
 pub(super) const LIMIT: Slot = ingress(7940, 0);
-/// The slot of the fast path's program on Weft's own links. On the uplink, this slot holds the
-/// program that enables the one in [`UPLINK`].
+/// The slot of the fast path's program on Weft's own links. On the uplink, this slot holds a helper
+/// program that marks packets, and the program in [`UPLINK`] handles only marked packets.
 pub(super) const FAST_PATH: Slot = ingress(7950, 1);
-/// The fast path on the uplink: last, so that the host's mirrors and policers see tunnel packets.
+/// The slot of the fast path's receiving program on the uplink. It runs last, so that the host's
+/// own mirroring and policing filters still see tunnel packets.
 pub(super) const UPLINK: Slot = ingress(65_500, 7950);
 
 /// A qdisc that holds ingress filters. A link has at most one.
@@ -80,11 +86,13 @@ impl Qdisc {
 pub(super) struct Program<'a, F> {
     pub(super) name: &'a str,
     pub(super) program: &'a F,
-    /// The number of its segment or network, or 0.
+    /// The tc class id, from which the program reads the number of its segment or network. 0 sets
+    /// no class id.
     pub(super) class: u16,
 }
 
-/// `tc qdisc add dev LINK KIND`, unless the link has either kind. Returns the link's qdisc.
+/// `tc qdisc add dev LINK KIND`, unless the link already has an `ingress` or `clsact` qdisc.
+/// Returns the link's qdisc.
 pub(super) async fn ensure_qdisc(
     connection: &mut Connection,
     link: u32,

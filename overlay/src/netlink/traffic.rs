@@ -20,8 +20,9 @@ pub struct Traffic {
     pub sent: Flow,
 }
 
-/// A network's tunnel traffic. The paths are counted separately, because a device's counters last
-/// while its network is in use, and the fast path's restart with the agent.
+/// A network's tunnel traffic. VXLAN devices and the fast path are counted separately, because
+/// their counters reset at different times: a device's when its network is rebuilt on this host,
+/// and the fast path's when the agent restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TunnelTraffic {
     /// Traffic through the VXLAN devices.
@@ -30,12 +31,12 @@ pub struct TunnelTraffic {
     pub shortcut: Option<Traffic>,
 }
 
-/// One direction.
+/// The traffic counters of one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Flow {
     /// Packets.
     pub packets: u64,
-    /// Their bytes, with the headers that a container's interface sees.
+    /// The bytes of those packets, including the headers that a container's interface sees.
     pub bytes: u64,
     /// Dropped packets. They are not included in `packets`.
     pub dropped: u64,

@@ -23,9 +23,10 @@ pub(crate) const ADDRESS_FLOOD_GROUP: u32 = 0x7761;
 /// `ip link add NAME netns NETWORK mtu BYTES type vxlan id VNI dstport PORT local VTEP nolearning
 /// proxy`, then inside `ip link set NAME master BRIDGE up; bridge link set dev NAME learning off`.
 ///
-/// Without learning and without a default destination, unknown unicast, broadcast and multicast
-/// frames are dropped. `proxy` answers ARP and ND from the neighbour entries. A device that floods
-/// has a flood list instead of `proxy`.
+/// MAC learning is off and there is no default destination, so the device drops unknown unicast,
+/// broadcast and multicast frames. `proxy` makes the device answer ARP and neighbour discovery from
+/// its neighbour entries. A device that floods has no `proxy`, and copies such frames to a list of
+/// hosts instead.
 ///
 /// # Errors
 /// [`NetlinkError::Refused`] with EEXIST when another device has the VNI.
@@ -38,8 +39,8 @@ pub async fn ensure(
     ensure_from((host, None), network, namespace, wanted).await
 }
 
-/// Like `ensure`, for any origin. `origin` is the connection to the namespace that the device sends
-/// from, and `wireguard` is the WireGuard namespace, if it exists.
+/// Like `ensure`, but also for encrypted networks. `origin` is the connection to the namespace from
+/// which the device sends, and `wireguard` is the WireGuard namespace, if it exists.
 pub(crate) async fn ensure_from(
     (origin, wireguard): (&mut Connection, Option<&Namespace>),
     network: &mut Connection,
@@ -123,7 +124,8 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    /// Decodes the settings; `None` for another kind of link. `encrypted` is [`origin_number`].
+    /// Decodes a VXLAN device's settings; `None` for another kind of link. `encrypted` is the id of
+    /// the WireGuard namespace, from [`origin_number`].
     pub(crate) fn of(link: &Link, encrypted: Option<i32>) -> Option<Self> {
         let Some(InfoData::Vxlan(infos)) = &link.data else { return None };
         let is_encrypted = encrypted.is_some() && link.peer_namespace == encrypted;
@@ -156,7 +158,7 @@ impl Shape {
         same && self.is_ours()
     }
 
-    /// Whether the device is configured as Weft configures it.
+    /// Whether MAC learning is off, as on all of Weft's VXLAN devices.
     pub(crate) fn is_ours(&self) -> bool {
         !self.learning
     }

@@ -1,7 +1,8 @@
 //! The WireGuard device for encrypted networks.
 //!
-//! The device is alone in its own namespace, but its UDP socket stays in the host's, where it was
-//! created. VXLAN devices of encrypted networks send from that namespace, which has no other route.
+//! The device is alone in its own namespace, but its UDP socket stays in the host's namespace,
+//! where the device was created. VXLAN devices of encrypted networks send from the WireGuard
+//! namespace, whose only route leads through the WireGuard device.
 
 #![expect(clippy::disallowed_types, reason = "the executor does I/O; only the planner is pure")]
 
@@ -27,10 +28,11 @@ use super::{address, link, sysctl};
 use crate::op::Route;
 use crate::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
 
-/// Destination port of probes. Nothing listens there.
+/// The destination port of the empty datagrams that trigger handshakes. Nothing listens on this
+/// port.
 const DISCARD_PORT: u16 = 9;
 
-/// The namespace with the device, and the sockets in it.
+/// The WireGuard namespace, and a netlink socket in it.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) namespace: Namespace,
@@ -63,7 +65,8 @@ impl Place {
 /// Creates the namespace: `ip netns add weft-wireguard`.
 pub(super) fn make_place(path: &Path) -> Result<(), NetlinkError> {
     let made = namespace::make_pinned(path)?;
-    // The address is the host's own, and waiting for DAD would drop early packets.
+    // Disable duplicate address detection, during which early packets would be dropped. The device
+    // gets the host's own address, so there is no duplicate to find.
     let settings = [("ipv6/conf/all/accept_dad", "0"), ("ipv6/conf/default/accept_dad", "0")];
     match sysctl::write_all(&made, &settings.map(|(key, value)| (key.to_owned(), value))) {
         Err(error) if !error.is(Errno::ENOENT) => Err(error),
@@ -172,15 +175,17 @@ pub(super) async fn start_handshakes(
     probe(namespace, peers.iter().filter_map(|key| Some(known.get(key)?.vtep)))
 }
 
-/// Sends an empty datagram through each tunnel. Unlike a keepalive, data that stays unanswered for
-/// 15 s makes WireGuard replace the session.
+/// Sends an empty datagram to each tunnel address, to make WireGuard check the session. If data
+/// stays unanswered for 15 s, WireGuard starts a new handshake. A keepalive would not have that
+/// effect.
 fn probe(
     namespace: &Namespace,
     vteps: impl Iterator<Item = IpAddr> + Send,
 ) -> Result<(), NetlinkError> {
     namespace::run_in(namespace, || {
         for vtep in vteps {
-            // A failure counts as a lost probe: callers look at the handshake, and probe again.
+            // Ignore a send error. Callers check whether a handshake happened, and probe again if
+            // not.
             let _ = UdpSocket::bind((unspecified(vtep), 0))
                 .and_then(|socket| socket.send_to(&[], (vtep, DISCARD_PORT)));
         }

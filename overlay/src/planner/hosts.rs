@@ -1,5 +1,5 @@
-//! Hosts as members of a network: an FDB entry for each host's MAC address, and the network's
-//! devices on a host that forwards into it without having a container there.
+//! Lets hosts send traffic into a network. Each such host's MAC address gets an FDB entry, and the
+//! host gets the network's devices even if it runs no container in the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ impl Planner {
         self.plan_all_hosts();
     }
 
-    /// The networks that hosts can access and whose devices exist here, with their desired state.
+    /// The exposed networks and those with published services, with their access settings. Only
+    /// networks that have their devices and egress on this host are included.
     #[cfg(feature = "netlink")]
     pub(crate) fn accessed_networks(&self) -> impl Iterator<Item = (&Network, &NetworkAccess)> {
         self.access.networks.iter().filter_map(|(id, access)| {
@@ -51,11 +52,13 @@ impl Planner {
         self.set_forwarding(id, forwards);
     }
 
-    /// Builds or tears down a network that has no local endpoint.
+    /// Sets whether this host forwards traffic into a network. Creates or removes the network's
+    /// devices if nothing else on this host needs them.
     pub(super) fn set_forwarding(&mut self, id: NetworkId, forwards: bool) {
         let Some(network) = self.networks.get_mut(&id) else { return };
         let was_built = network.is_built();
-        // `set_encryption` plans again when the keys arrive.
+        // An encrypted network cannot be built without keys. `set_encryption` repeats this call
+        // when the keys arrive.
         network.forwards = forwards && (!network.encrypted || self.encryption.is_some());
         if was_built && !network.is_built() {
             self.ops.extend(network.tear_down());

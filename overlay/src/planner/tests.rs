@@ -66,7 +66,7 @@ fn subnet(pool: &str, gateway: Option<&str>, vni: u32) -> Subnet {
     }
 }
 
-/// Two segments, the first of them dual stack.
+/// A network with egress and two segments (VNIs). The first segment is dual-stack.
 fn open_network() -> Definition {
     Definition {
         id: nid(1),
@@ -85,7 +85,7 @@ fn open_network() -> Definition {
     }
 }
 
-/// One segment, no egress.
+/// An internal network with one segment (VNI) and no egress.
 fn closed_network() -> Definition {
     Definition {
         id: nid(2),

@@ -21,8 +21,8 @@ use crate::netlink::rule::{self, Lookup, Policy};
 
 pub(super) const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
 const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
-/// The priority of the rule for `DISCARD_TABLE`. It comes after the rules that earlier releases
-/// create, so that those releases still work after a rollback.
+/// The priority of the rule for `DISCARD_TABLE`. The rule comes after the rules that earlier
+/// releases create, so that it does not discard their packets after a rollback.
 pub(super) const DISCARD_PRIORITY: u32 = RULE_PRIORITY + 1;
 
 /// The rule `from all lookup TABLE` in a pool's address family.
@@ -30,8 +30,8 @@ pub(super) fn lookup(pool: IpNetwork, table: u32, priority: u32) -> Policy {
     Policy::new(Lookup { to: everything(pool), table, priority, mark: None, suppress: None })
 }
 
-/// The rule that prefers the host's own routes to a pool. It ignores Weft's routes in the main
-/// table (see `blocking_routes`).
+/// The rule that makes the host's own routes take precedence over a pool's route. The rule ignores
+/// default routes, and Weft's routes in the main table (see `blocking_routes`).
 pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
     let suppress = Some(default_prefix_max(pool));
     let rule = Policy::new(Lookup { to: pool, table: MAIN, priority, mark: None, suppress });
@@ -59,7 +59,8 @@ fn is_ours(rule: &Policy) -> bool {
     }
 }
 
-/// Whether an earlier release created the rule for this pool.
+/// Whether the rule is one that an earlier release created for this pool and that this release does
+/// not use.
 fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
     let applies = rule.lookup.to == pool || rule.lookup.to == everything(pool);
     applies && is_ours(rule) && !rules(pool).contains(rule)
@@ -84,9 +85,10 @@ pub(super) async fn remove_outdated(
     host: &mut Connection,
     pools: &[IpNetwork],
 ) -> Result<(), NetlinkError> {
-    // The kernel deletes the first rule that has at least the given attributes. After a rollback,
-    // this can hit the current rule instead of the outdated one. The current rule is then added
-    // again behind the outdated one, so a second pass deletes the right rule.
+    // The kernel deletes the first rule that has at least the requested attributes. After a
+    // rollback, the current rule can precede the outdated rule and be deleted in its place. The
+    // first pass then re-adds the current rule behind the outdated rule, so the second pass deletes
+    // the right one.
     for _ in 0..2 {
         let mut outdated = rule::policies(host).await?;
         outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));
@@ -101,7 +103,8 @@ pub(super) async fn remove_outdated(
     Ok(())
 }
 
-/// Removes the rules of `pools`, and all our rules of an address family that `kept` lacks.
+/// Removes the routing rules of `pools`, except for pools in `kept`. If `kept` has no pool of an
+/// address family, all of Weft's pool rules for that family are removed.
 pub(super) async fn remove(
     host: &mut Connection,
     pools: &BTreeSet<IpNetwork>,

@@ -1,10 +1,11 @@
-//! Subnets that must never follow the host's default route: those of encrypted networks.
+//! Keeps packets for the subnets of encrypted networks from following the host's default route.
 //!
 //! ```text
 //! 7952: from all to SUBNET lookup main suppress_prefixlength 1 suppress_ifgroup OURS
 //! 7953: from all lookup 7952        # unreachable SUBNET
 //! ```
-//! These rules come after those of the networks in use, and the host's own routes still win.
+//! These rules come after the rules of the networks in use on this host. The host's own routes,
+//! other than default routes, still take precedence.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -42,7 +43,7 @@ pub async fn set(
     let mut subnets = subnets.clone();
     for rule in wanted.difference(&present) {
         match rule::ensure_policy(host, rule).await {
-            // A kernel that runs without IPv6 sends no such packets.
+            // The kernel runs without IPv6, so the IPv6 subnets need no blocking.
             Err(error) if error.is(Errno::EAFNOSUPPORT) => subnets.retain(IpNetwork::is_ipv4),
             added => added?,
         }

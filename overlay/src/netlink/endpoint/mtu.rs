@@ -1,7 +1,8 @@
 //! Changes the MTU of an interface that a container engine has moved into a container.
 //!
-//! Netlink can read a link in another namespace by that namespace's id, but cannot change it: in
-//! `RTM_SETLINK` the id means "move the link there". So the namespace must be found and entered.
+//! Netlink can read a link in another namespace by that namespace's id, but cannot change the link
+//! that way: in `RTM_SETLINK` the id means "move the link there". So the container's namespace must
+//! be found and entered.
 
 use std::fs;
 
@@ -10,11 +11,13 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::link::{self, Link};
 use crate::netlink::namespace::Namespace;
 
-/// While a container starts, the engine moves its interface and then renames it.
+/// How many times the MTU change is tried. An attempt can fail while a container starts, because
+/// the engine moves the interface and then renames it.
 const ATTEMPTS: usize = 3;
 
-/// Returns the MTU for a container's interface. If its MTU differs from that of its bridge port,
-/// the container chose the value, which is kept unless it exceeds the network's MTU.
+/// Returns the MTU for a container's interface, normally the network's MTU. If the interface and
+/// its bridge port have different MTUs, the container chose its own MTU, which is kept unless it
+/// exceeds the network's.
 pub(super) fn for_interface(port: &Link, interface: &Link, network_mtu: u32) -> u32 {
     if interface.mtu == port.mtu { network_mtu } else { network_mtu.min(interface.mtu) }
 }
@@ -54,7 +57,8 @@ async fn try_update_peer(
     link::set_mtu(&mut Connection::open(&namespace).await?, &peer.name, mtu).await
 }
 
-/// Searches the host's namespace and all mounted ones: engines mount every container's namespace.
+/// Finds the namespace that holds the veth peer of `port`. Searches the host's namespace and all
+/// bind-mounted namespaces, because container engines mount every container's namespace.
 async fn peer_namespace(
     network: &mut Connection,
     host: &Namespace,

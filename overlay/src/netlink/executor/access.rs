@@ -1,5 +1,8 @@
-//! Applies the planner's [`Access`](crate::access::Access): the return path's filters, the host's
-//! NAT rules, and the reservations of published ports.
+//! Applies the planner's [`Access`](crate::access::Access) for exposed networks and published
+//! services.
+//!
+//! This covers the eBPF filters that send replies back through the forwarding host (the return
+//! path), the host's NAT rules, and the reservations of published ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,7 +29,8 @@ pub struct AccessStatus {
     pub error: Option<String>,
     /// The published ports that are closed here, because another program uses them.
     pub busy_ports: BTreeSet<PortMapping>,
-    /// TCP connections that were found to have lost their entry in the flow table.
+    /// The number of TCP segments whose connection had been evicted from the full eBPF flow table,
+    /// which records the host that replies must go through.
     pub evicted_flows: u64,
     /// SYNs that were dropped because a connection with the same client address and port had
     /// already arrived through another host.
@@ -36,18 +40,20 @@ pub struct AccessStatus {
 #[derive(Debug, Default)]
 pub(super) struct AccessState {
     return_path: Option<ReturnPath>,
-    /// The namespaces that have the filters. `None` until those of the previous agent are known.
+    /// The network namespaces that have the return path's eBPF filters. `None` until the filters
+    /// that the previous agent left have been looked up.
     filtered: Option<BTreeSet<String>>,
     previous_program: Option<u32>,
-    /// The rules that this agent wrote, and their number in the kernel.
+    /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
     written: Option<(AccessRules, usize)>,
     reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
     status: AccessStatus,
 }
 
 impl Executor {
-    /// Brings the kernel in line with [`Planner::set_access`]. Call it after the planner's
-    /// operations. With `verify`, it also repairs the changes of other programs.
+    /// Applies the state from [`Planner::set_access`] to the kernel. Call it after executing the
+    /// planner's operations. With `verify`, it also restores rules and filters that other programs
+    /// removed.
     pub async fn ensure_access(&mut self, planner: &Planner, verify: bool) {
         if let Some(path) = self.access.return_path.as_mut().filter(|_| verify) {
             path.count_evictions();
@@ -64,7 +70,8 @@ impl Executor {
         self.access.status.error = error;
     }
 
-    /// Checks that this host supports the return path, and could open these ports.
+    /// Checks that this host can load the eBPF programs that route replies, and that these ports
+    /// are free to publish.
     ///
     /// # Errors
     /// The eBPF programs cannot be loaded, or another program uses a port.
@@ -76,7 +83,7 @@ impl Executor {
         new.try_for_each(|port| reserve(&self.connections.host, *port).map(drop))
     }
 
-    /// Reads the status.
+    /// Returns the status of exposed networks and published services on this host.
     pub fn access_status(&self) -> AccessStatus {
         let counters = self.access.return_path.as_ref().map(ReturnPath::counters);
         let [evicted_flows, port_conflicts] = counters.unwrap_or_default();
@@ -89,7 +96,8 @@ impl Executor {
         }
         let scratch = self.connections.pins().with_file_name("bpf");
         let previous = self.access.previous_program;
-        // The kernel's verifier would stall the runtime, and with it the agent's gossip.
+        // Load on a blocking thread. The kernel's eBPF verifier would otherwise stall the async
+        // runtime, and with it the agent's gossip.
         let loaded = tokio::task::spawn_blocking(move || ReturnPath::load(previous, &scratch));
         let aborted = |error| NetlinkError::io("load eBPF programs", std::io::Error::other(error));
         self.access.return_path = Some(loaded.await.map_err(aborted)??);
@@ -128,7 +136,7 @@ impl Executor {
             outcome = outcome.and(self.remove_return_path(name).await);
         }
         if planner.access().networks.is_empty() {
-            // This frees the flow tables.
+            // No network needs the eBPF programs. Dropping them frees their flow tables.
             self.access.return_path = None;
         }
         for (network, access) in planner.accessed_networks() {
@@ -194,7 +202,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Reserves the published ports, and returns the rules without the ports that are in use.
+    /// Reserves the published host ports, and returns the NAT rules. Ports that another program or
+    /// service already uses are left out of the rules.
     fn reserve_ports(&mut self, planner: &Planner) -> AccessRules {
         let forwarding = planner.accessed_networks().filter(|(_, access)| access.forwards());
         let networks = forwarding.filter_map(|(network, access)| {
@@ -210,7 +219,8 @@ impl Executor {
         let AccessState { reserved, status, .. } = &mut self.access;
         reserved.retain(|port, _| ports.iter().any(|ports| ports.contains(port)));
         status.busy_ports.clear();
-        // After a partition, two services may have the same port. All hosts select the first one.
+        // After a network partition, two services may publish the same port. Every host gives the
+        // port to the first service in this list.
         let mut used = BTreeSet::new();
         for ports in ports {
             ports.retain(|port| {

@@ -14,11 +14,13 @@ use crate::netlink::nft::claims::Claims;
 use crate::netlink::{address, link, neigh};
 use crate::op::KernelOp;
 
-/// Changed address owners, by namespace.
+/// The new owner's MAC for each changed IP address, by namespace. `None` means that the address was
+/// released.
 type Moved = BTreeMap<String, BTreeMap<IpAddr, Option<Mac>>>;
 
 impl Executor {
-    /// Restricts a network's containers to their own addresses and to unallocated ones.
+    /// Installs the anti-spoofing rules of a network. Its containers can then announce, by ARP or
+    /// neighbour discovery, only their own addresses and unallocated addresses.
     pub(super) async fn guard(&mut self, namespace: &str) {
         let bridges = self.floods.bridges(namespace);
         let guarded = match self.connections.network(namespace).await {
@@ -61,10 +63,12 @@ impl Executor {
         moved
     }
 
-    /// Logs a failure. Every scan retries, so missing kernel support is logged only once.
+    /// Logs a failure to update the anti-spoofing rules. Every reconciliation retries the update,
+    /// so missing kernel support is logged only once.
     fn report_unguarded(&mut self, namespace: &str, outcome: Result<(), NetlinkError>) {
         let Err(error) = outcome else { return };
-        // Some kernels lack the chain type, and others the whole family.
+        // The errors of a kernel without bridge filtering. Some kernels lack the chain type, and
+        // others the whole nftables `bridge` family.
         let lacks = [Errno::EOPNOTSUPP, Errno::EAFNOSUPPORT, Errno::ENOENT];
         let cannot = lacks.iter().any(|errno| error.is(*errno));
         if !(cannot && std::mem::replace(&mut self.unguarded, cannot)) {
@@ -96,7 +100,8 @@ async fn follow(
     reopen_after(network, followed)
 }
 
-/// Closes the socket after lost responses, so that the next use reopens it.
+/// Closes the nftables socket if `outcome` reports lost responses, so that the next use opens a new
+/// socket.
 fn reopen_after(
     network: &mut Network,
     outcome: Result<(), NetlinkError>,

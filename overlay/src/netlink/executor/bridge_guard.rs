@@ -1,7 +1,8 @@
 //! Keeps containers on the host's bridges from sending to the VXLAN port.
 //!
-//! The host masquerades them to a node's address, which other nodes trust. So every node needs the
-//! guard while the cluster has an unencrypted network, whether or not it has an endpoint there.
+//! The host masquerades such containers' packets to its own address, from which other nodes accept
+//! VXLAN packets. So while the cluster has an unencrypted network, every node needs these firewall
+//! rules, even a node without an endpoint in that network.
 
 use std::net::IpAddr;
 
@@ -26,14 +27,15 @@ impl Target {
 }
 
 impl Executor {
-    /// Guards the VXLAN port from now on, also while this host has no tunnel.
+    /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
+    /// tunnel.
     pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
         let port = planner.host().vxlan_port;
         self.standing_guard = Some(Target { local: planner.local_address(), port });
         self.restore_bridge_guard(&Observed::default()).await;
     }
 
-    /// Undoes [`Self::keep_bridge_guard`]. The guard stays while this host has networks.
+    /// Undoes [`Self::keep_bridge_guard`]. The firewall rules stay while this host has networks.
     pub async fn release_bridge_guard(&mut self) {
         self.standing_guard = None;
         if let Err(error) = self.remove_unused_bridge_guard().await {

@@ -24,9 +24,10 @@ pub(super) struct Connections {
     firewall: Option<Firewall>,
     networks: BTreeMap<String, Network>,
     wireguard: Option<Place>,
-    /// For the host's ruleset and its routing, once subscribed.
+    /// The notification sockets for the host's nftables ruleset and for its links and routing.
+    /// `None` until `subscribe` is called.
     monitors: Option<(Monitor, Monitor)>,
-    /// Absent on a kernel without IPsec.
+    /// The notification socket for IPsec policies; `None` on a kernel without IPsec.
     ipsec_monitor: Option<Monitor>,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct Connections {
 pub(super) struct Network {
     pub(super) namespace: Namespace,
     pub(super) connection: Connection,
-    /// The address claim rules; only in networks that flood address resolution.
+    /// The rules against ARP and NDP spoofing. Only networks that flood ARP and NDP have them.
     pub(super) claims: Option<Claims>,
     monitor: Option<Monitor>,
 }
@@ -64,7 +65,8 @@ impl Connections {
         }
     }
 
-    /// Subscribes to notifications of the host, and of each network while its socket is open.
+    /// Subscribes to kernel notifications in the host's namespace and in each network's namespace.
+    /// A network's subscription lasts while its cached socket is open.
     pub(super) fn subscribe(&mut self) -> Result<(), NetlinkError> {
         let open = |scope| Monitor::open(&self.host, scope);
         self.monitors = Some((open(Scope::Ruleset)?, open(Scope::Host)?));
@@ -180,7 +182,8 @@ impl Connections {
         self.networks.remove(name);
     }
 
-    /// Closes all sockets. Call it after lost responses, when late ones may still be queued.
+    /// Closes all request sockets. Call it after responses were lost, because late responses may
+    /// still be queued on the sockets.
     pub(super) fn reset(&mut self) {
         self.to_host = None;
         self.firewall = None;

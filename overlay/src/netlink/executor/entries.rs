@@ -155,7 +155,8 @@ async fn send(
     }
 }
 
-/// The failures of entry operations whose namespace cannot be entered.
+/// Returns the failures of FDB and neighbour operations whose namespace cannot be entered. Removals
+/// succeed if the namespace does not exist.
 pub(super) fn unreachable(
     ops: &[(usize, Entry<'_>)],
     error: &NetlinkError,

@@ -43,8 +43,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Removes the fast path of an earlier run. Continues after a failure, because any remaining
-    /// program would forward packets by stale maps.
+    /// Removes the fast path of an earlier agent process. Continues after a failure, because any
+    /// eBPF program that remains would forward packets according to stale maps.
     async fn remove_previous_fast_path(
         &mut self,
         networks: Vec<String>,
@@ -71,8 +71,9 @@ impl Executor {
         Ok(HostConditions { usage, watched, filters_output: firewall.filters_output(&host).await? })
     }
 
-    /// Sends all packets over the bridge path when the agent stops, because the next agent may be a
-    /// release without the fast path. If the agent is killed, the fast path keeps working.
+    /// Disables the fast path when the agent stops, so that all packets use the bridge and the
+    /// VXLAN device. The next agent may be a release without the fast path. If the agent is killed,
+    /// this is not called and the fast path keeps working.
     pub fn rest_shortcut(&mut self) {
         report(self.fast_path.as_mut().map_or(Ok(()), FastPath::disable));
     }
@@ -236,7 +237,8 @@ impl Executor {
     }
 }
 
-/// Logs a fast path error, which no caller receives.
+/// Logs a fast path error. The error is not returned, because packets can still use the bridge
+/// path.
 fn report(outcome: Result<(), NetlinkError>) {
     if let Err(error) = outcome {
         tracing::warn!(%error, "eBPF fast path update failed; some packets use the bridge path");

@@ -1,5 +1,5 @@
-//! Keeps the port filter in step with kernel operations. On a host without eBPF, endpoints work
-//! unfiltered, so no operation fails because of the filter.
+//! Keeps the port filter, an eBPF program against address spoofing, in step with kernel operations.
+//! On a host without eBPF, endpoints work unfiltered, so no operation fails because of the filter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,9 +16,11 @@ use crate::planner::Planner;
 pub(super) struct Filtering {
     filter: Option<PortFilter>,
     load_attempted: bool,
-    /// Addresses for the next batch's `EnsureHanded` operations, by namespace and port.
+    /// The IP addresses of the endpoints in the next batch's `EnsureHanded` operations, by
+    /// namespace and port.
     handed: BTreeMap<(String, String), Vec<IpAddr>>,
-    /// The last error. Each reconciliation retries, so this keeps an error from being logged again.
+    /// The last error. Each reconciliation retries, so the error is stored to avoid logging it
+    /// repeatedly.
     last_error: Option<String>,
 }
 
@@ -32,8 +34,8 @@ impl Filtering {
 }
 
 impl Executor {
-    /// Looks up the IP addresses of the endpoints that `ops` hand to a container engine, which
-    /// [`KernelOp::EnsureHanded`] does not carry. Call it before [`Self::apply`]. Otherwise the
+    /// Records the IP addresses of the endpoints that `ops` hand to a container engine, because
+    /// [`KernelOp::EnsureHanded`] does not include them. Call it before [`Self::apply`], or the
     /// port filter ignores those endpoints.
     pub fn note_addresses(&mut self, planner: &Planner, ops: &[KernelOp]) {
         let handed = ops.iter().filter_map(|op| {
@@ -43,8 +45,10 @@ impl Executor {
         self.filtering.handed = handed.collect();
     }
 
-    /// Chooses the qdisc for new ports. Only the fast path needs `clsact`. It is avoided otherwise,
-    /// because after a rollback, release 0.2.0 without its fast path cannot rate-limit such a port.
+    /// Chooses the qdisc for new ports: `clsact` if the fast path runs, and otherwise `ingress`.
+    ///
+    /// Only the fast path needs `clsact`. After a rollback, release 0.2.0 with its fast path off
+    /// could not limit the bandwidth of a port that has `clsact`.
     pub(super) fn port_qdisc(&self) -> Qdisc {
         if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress }
     }
@@ -87,7 +91,7 @@ impl Executor {
         }
     }
 
-    /// Mirrors FDB and neighbour operations, except those that `failed`.
+    /// Applies FDB and neighbour operations to the port filter's map, except those that `failed`.
     pub(super) fn filter_after_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         let Some(filter) = &mut self.filtering.filter else { return };
         let done = ops.iter().enumerate().filter(|(at, _)| !failed.contains(at));

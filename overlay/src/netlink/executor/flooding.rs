@@ -1,4 +1,5 @@
-//! Keeps flooding in step with kernel operations, for segments that flood between hosts.
+//! Updates the flooding of broadcast and unknown-unicast frames after kernel operations, for
+//! segments that flood such frames between hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +34,8 @@ impl Executor {
         if !self.floods.has_bridge(namespace, bridge) {
             return Ok(());
         }
-        // A container may have extra MACs, for example from VRRP or macvlan.
+        // Flood unknown unicast to this port, because the container may have extra MACs that the
+        // bridge does not know, for example from VRRP or macvlan.
         let network = &mut self.connections.network(namespace).await?.connection;
         let index = link::get(network, port).await?.index;
         bridge::set_open_port(network, port, index).await

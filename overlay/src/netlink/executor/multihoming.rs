@@ -1,6 +1,7 @@
 //! Exceptions to the gateway's source check for containers on several networks.
 //!
-//! Such a container has one default route, so packets from all its addresses use one gateway.
+//! Such a container has one default route, so packets from all its addresses leave through one
+//! network's gateway. That gateway must accept the addresses from the other networks too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,8 +14,9 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::nft::Firewall;
 
 impl Executor {
-    /// Lets each gateway accept the addresses that its containers have in other networks, except
-    /// internal ones. `sandboxes` maps each joined endpoint to its sandbox key.
+    /// Lets each network's gateway accept the source addresses that its containers have in other
+    /// networks, except in internal networks. `sandboxes` maps each joined endpoint to the key that
+    /// identifies its container's sandbox.
     pub async fn allow_multihoming(
         &mut self,
         planner: &Planner,

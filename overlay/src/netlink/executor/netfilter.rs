@@ -1,5 +1,5 @@
-//! Netfilter state that follows operations: the guards of the VXLAN port, its exemption from
-//! conntrack, and the flows of published ports.
+//! Updates netfilter state after kernel operations: the rules that block containers from the VXLAN
+//! port, that port's exemption from conntrack, and the conntrack entries of published ports.
 
 use super::Executor;
 use super::bridge_guard::Target;
@@ -65,7 +65,8 @@ impl Executor {
     }
 
     async fn restore_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
-        // The host may have gained rules that conflict with the exemption.
+        // Recheck only an exemption that is in effect. The host may have gained firewall rules that
+        // need conntrack, and then the exemption is removed.
         if self.untracked == Some(port) { self.ensure_notrack(port).await } else { Ok(()) }
     }
 

@@ -1,5 +1,5 @@
-//! Traffic counters per peer. The fast path always counts. The bridge path is counted from the
-//! first query on, so that unused counters cost nothing.
+//! Traffic counters per peer. The eBPF fast path always counts. Traffic through the VXLAN devices
+//! (the bridge path) is counted only after the first query, so that unused counters cost nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,20 +8,21 @@ use super::Executor;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::traffic::Traffic;
 
-/// Bridge path totals. They never decrease, although the kernel's counters reset when the
-/// membership changes or the ruleset is flushed.
+/// Per-peer totals of the traffic that bypasses the fast path. The totals never decrease, although
+/// the nftables counters restart when the set of peers changes or the ruleset is flushed.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
-    /// The last reading of the current counters.
+    /// The last reading of the installed nftables counters, by peer.
     present: BTreeMap<IpAddr, Traffic>,
-    /// The totals of earlier counters.
+    /// The totals of nftables counters that have since been replaced, by peer.
     earlier: BTreeMap<IpAddr, Traffic>,
     /// Counting failed, and the error was logged.
     is_refused: bool,
 }
 
 impl Counts {
-    /// Records a reading. Returns false if the counters were replaced since the last one.
+    /// Stores a reading of the nftables counters. Returns false, and stores nothing, if the
+    /// counters were replaced since the previous reading.
     fn follow(&mut self, read: BTreeMap<IpAddr, Traffic>) -> bool {
         let has_grown = |(now, last): (&Traffic, &Traffic)| {
             now.received.packets >= last.received.packets && now.sent.packets >= last.sent.packets
@@ -74,7 +75,7 @@ impl Executor {
     }
 
     async fn count(&mut self, hosts: &BTreeSet<IpAddr>, port: u16) -> Result<(), NetlinkError> {
-        // A host without networks must have no Weft rules.
+        // Install no counters on a host without networks, which must have no Weft rules.
         if !self.has_networks()? {
             return Ok(());
         }
@@ -87,7 +88,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Stops counting the bridge path until the next query.
+    /// Removes the nftables counters for per-peer traffic. The next query installs them again.
     pub async fn stop_counting(&mut self) {
         let stopped = async { self.connections.outside().await?.1.count_no_peers().await };
         if let Err(error) = stopped.await {

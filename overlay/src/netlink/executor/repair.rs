@@ -22,15 +22,15 @@ impl Executor {
         self.connections.subscribe()
     }
 
-    /// Waits for a change that may need repair; for ever without [`Self::subscribe`]. Links that
-    /// this executor removes are reported too. Cancel safe.
+    /// Waits for a kernel change that may need repair. Never returns unless [`Self::subscribe`] was
+    /// called. Links that this executor removes are reported too. Cancel safe.
     pub async fn notification(&mut self) -> Notification {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
     }
 
     /// Restores the host's rules and routes for all networks in one step, and returns the
-    /// operations that are left for [`Self::apply`]. Otherwise each network's operation would read
-    /// all rules again, which would delay the remaining networks.
+    /// operations that are left for [`Self::apply`]. This is faster than applying each network's
+    /// operation separately, because each of those operations reads all rules again.
     pub async fn restore_rules(
         &mut self,
         observed: &Observed,

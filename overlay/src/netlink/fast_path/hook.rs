@@ -11,11 +11,13 @@ use crate::netlink::tc::{self, Program, Qdisc, Slot};
 pub(crate) enum LinkUsage {
     /// The link is new or already broken, so a pause is harmless.
     Nothing,
-    /// The link is in use. A program is attached only if `clsact` already exists.
+    /// The link is in use and must not be paused. So a program is attached only if the link already
+    /// has a `clsact` qdisc.
     Packets,
 }
 
-/// Attaches a program, except to a link with an `ingress` qdisc. Returns whether it did.
+/// Attaches a program to a link's `clsact` qdisc, which is added if the link is idle and has no
+/// `ingress` qdisc. Returns whether the program was attached.
 pub(super) async fn attach<F: AsFd>(
     connection: &mut Connection,
     (link, usage): (u32, LinkUsage),

@@ -15,12 +15,14 @@ use crate::netlink::{link, rule, uplink};
 
 /// NETLINK_XFRM (linux/netlink.h).
 const NETLINK_XFRM: isize = 6;
-/// XFRM_MSG_NEWSPDINFO and XFRM_MSG_GETSPDINFO (linux/xfrm.h): the policy counts and their request.
+/// `XFRM_MSG_NEWSPDINFO` (linux/xfrm.h): the response that holds the IPsec policy counts.
 const XFRM_MSG_NEWSPDINFO: u16 = 0x24;
+/// `XFRM_MSG_GETSPDINFO` (linux/xfrm.h): the request for the IPsec policy counts.
 const XFRM_MSG_GETSPDINFO: u16 = 0x25;
-/// Offsets of the message type, and of the inbound, outbound and forward policy counts. The counts
-/// follow the netlink header, the flags and an attribute header.
+/// The byte offset of the message type in a netlink header.
 const TYPE_AT: usize = 4;
+/// The bytes of the response that hold the inbound, outbound and forward policy counts. The counts
+/// follow the netlink header, the flags and an attribute header.
 const POLICY_COUNTS: std::ops::Range<usize> = 24..36;
 
 /// The link that tunnel packets leave through.
@@ -28,8 +30,9 @@ const POLICY_COUNTS: std::ops::Range<usize> = 24..36;
 pub(super) struct Uplink {
     pub(super) index: u32,
     pub(super) mtu: u32,
-    /// It is a bridge or stacked on one. `br_netfilter` attaches the host's conntrack entry to
-    /// packets there, and older kernels carry that entry into the container, which breaks its NAT.
+    /// The uplink is a bridge, or is stacked on a bridge. On a bridge, `br_netfilter` attaches the
+    /// host's conntrack entry to packets. Older kernels keep that entry when the fast path
+    /// redirects a packet into a container, which breaks NAT in the container.
     pub(super) bridged: bool,
 }
 
@@ -45,6 +48,7 @@ pub(super) struct HostState {
 }
 
 impl HostState {
+    /// Returns why packets to other hosts cannot take the fast path, if there is a reason.
     /// `watched` means that the host's firewall has a rule for outgoing VXLAN packets.
     pub(super) fn obstacle(&self, watched: bool) -> Option<Obstacle> {
         if self.uplink.is_none() {
@@ -64,15 +68,16 @@ pub(super) const fn used(obstacle: Option<Obstacle>) -> Use {
     match obstacle {
         None => Use::All,
         Some(Obstacle::Kernel | Obstacle::Firewall) => Use::AllButToHosts,
-        // IPsec policies may require incoming packets to be encrypted.
+        // IPsec also rules out the fast path for incoming packets, because the policies may require
+        // them to be encrypted.
         Some(Obstacle::NoUplink | Obstacle::Ipsec) => Use::WithinHost,
     }
 }
 
 pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, NetlinkError> {
     let link = uplink::find(host.connection, own).await?;
-    // A dummy or loopback link cannot be the uplink: its address's packets leave through other
-    // links.
+    // A dummy or loopback link cannot be the uplink, even if it has the host's address, because
+    // packets from that address leave through other links.
     let leads_out = |kind: &str, name: &str| kind != "dummy" && name != "lo";
     let uplink = link.filter(|link| link.mac.is_some() && leads_out(&link.kind, &link.name));
     let mut bridged = uplink.as_ref().is_some_and(|link| link.kind == "bridge");
@@ -91,8 +96,8 @@ pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, 
     })
 }
 
-/// Whether the host has IPsec policies: `ip xfrm policy count`. A kernel without IPsec has none. An
-/// unexpected response counts as having some.
+/// Whether the host has IPsec policies: `ip xfrm policy count`. Returns false on a kernel without
+/// IPsec, and true if the response is unexpected.
 fn has_policies(host: &Namespace) -> Result<bool, NetlinkError> {
     let answer = run_in(host, || -> io::Result<Vec<u8>> {
         let socket = Socket::new(NETLINK_XFRM)?;

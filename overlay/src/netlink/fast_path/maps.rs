@@ -32,7 +32,8 @@ const SENDS_TO_HOSTS: Release = (6, 1);
 
 type StationKey = [u8; 8];
 type StationValue = [u8; 20];
-/// Packets, bytes and drops: received, then sent.
+/// A peer's counters: packets, bytes and drops for received traffic, then the same for sent
+/// traffic.
 type Counted = [[u64; 3]; 2];
 
 /// Where an endpoint is.
@@ -44,16 +45,17 @@ pub(super) enum Place {
     Host(IpAddr),
 }
 
-/// The maximum number of segments plus one: numbers start at 1.
+/// The exclusive upper limit of segment numbers. Numbers start at 1, so the fast path supports one
+/// segment fewer than this.
 pub(super) const SEGMENTS: u16 = 4096;
 
 /// A segment's transit veth and MTU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) vni: u32,
-    /// The index of the transit veth in the segment's namespace.
+    /// The link index of the transit veth's end in the network's namespace.
     pub(super) inner: u32,
-    /// The index of its peer in the host's namespace.
+    /// The link index of the transit veth's end in the host's namespace.
     pub(super) outer: u32,
     pub(super) mtu: u32,
 }
@@ -280,7 +282,8 @@ fn place(value: &StationValue) -> Place {
     }
 }
 
-/// Encodes IPv4 as four octets followed by zeros, which no IPv6 host address matches.
+/// Encodes an address for the eBPF maps. An IPv4 address becomes four octets followed by zeros, a
+/// pattern that no host's IPv6 address has.
 fn address(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => {

@@ -5,7 +5,8 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::{link, tc};
 
-/// Detaches the programs for packets from other hosts. Call it before [`detach_from_network`].
+/// Detaches the eBPF programs that receive packets from other hosts. Call it before
+/// [`detach_from_network`].
 pub(crate) async fn detach_from_host(host: &mut Connection) -> Result<(), NetlinkError> {
     let transit_veths = transit_veths(host).await?;
     for link in tc::hooked(host).await? {

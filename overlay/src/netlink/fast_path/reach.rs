@@ -1,5 +1,6 @@
 //! Checks how the host's routing and firewall treat tunnel packets to a peer. The fast path
-//! bypasses both, so it may only send packets that the host would send through the uplink.
+//! bypasses routing and firewall, so it may only send packets that the host would also send through
+//! the uplink.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,8 +18,9 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 
-/// RTA_IP_PROTO and RTA_DPORT (linux/rtnetlink.h).
+/// `RTA_IP_PROTO` (linux/rtnetlink.h).
 const IP_PROTOCOL: u16 = 27;
+/// `RTA_DPORT` (linux/rtnetlink.h).
 const DESTINATION_PORT: u16 = 29;
 const UDP: u8 = 17;
 
@@ -73,7 +75,8 @@ pub(super) fn blocked(
     own: LocalVtep,
     peers: &BTreeSet<IpAddr>,
 ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
-    // One socket per peer: datagrams that wait for a dead neighbour would fill a shared buffer.
+    // Use one socket per peer. Datagrams to a dead neighbour wait for address resolution, and would
+    // fill the send buffer of a shared socket.
     let probe = |peer: IpAddr| -> io::Result<usize> {
         let socket = std::net::UdpSocket::bind((own.address, 0))?;
         socket.send_to(&[], (peer, own.port))

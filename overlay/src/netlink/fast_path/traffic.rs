@@ -18,7 +18,8 @@ pub(crate) async fn traffic(
     (own, vni): (IpAddr, Vni),
 ) -> Result<Traffic, NetlinkError> {
     let received = traffic::of(network, &inner_name(vni.into())).await?.received;
-    // These packets are counted with their outer headers.
+    // The host end of the transit veth counts outgoing packets with their tunnel headers, so
+    // subtract the headers.
     let out = traffic::of(host, &outer_name(vni.into())).await?.received;
     let overhead_bytes = out.packets.saturating_mul(mtu::overhead(own, false).into());
     Ok(Traffic { received, sent: Flow { bytes: out.bytes.saturating_sub(overhead_bytes), ..out } })

@@ -13,7 +13,7 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::peer_hosts::EndpointKey;
 use crate::netlink::tc::{self, Program, Slot};
 
-/// The filters on the uplink.
+/// The positions of the fast path's two tc filters on the uplink.
 const SLOTS: [Slot; 2] = [tc::FAST_PATH, tc::UPLINK];
 
 impl FastPath {
@@ -48,13 +48,15 @@ impl FastPath {
             None => None,
         };
         (self.filters_output, self.has_blocked_peers) = (filters_output, false);
-        // Routes may have changed. The caller reconciles the map afterwards.
+        // Routes may have changed, so check all remote hosts again. The caller then updates the
+        // eBPF map of endpoints.
         self.unverified.clear();
         self.verified = self.routed_via_uplink(host, self.remotes.hosts().collect()).await?;
         Ok(())
     }
 
-    /// Attaches the receiving program if that is safe. Returns why packets may not reach it.
+    /// Attaches the eBPF program for incoming tunnel packets to the uplink, if that is safe.
+    /// Returns the reason, if any, why incoming packets may not reach the program.
     async fn receive_on(
         &mut self,
         host: &mut Connection,
@@ -67,7 +69,8 @@ impl FastPath {
         let filters = tc::filters(host, uplink.index).await?;
         let is_present = |slot| filters.iter().any(|filter| tc::is_in(filter, slot));
         if !self.attached || !SLOTS.into_iter().all(is_present) {
-            // A filter that was deleted is restored at once.
+            // If the filters were attached before, another program deleted one. Count the
+            // reattachment as a repair.
             self.repairs += u64::from(self.attached);
             // Adding a qdisc pauses the link briefly. That is acceptable after a change of uplink,
             // which has just interrupted the traffic anyway.
@@ -90,15 +93,17 @@ impl FastPath {
         ))
     }
 
-    /// Why some packets between hosts take the bridge path, apart from an obstacle.
+    /// Why some packets between hosts cannot take the fast path. Reasons that affect all outgoing
+    /// packets are reported separately, as an `Obstacle`.
     pub(crate) fn restriction(&self) -> Option<&'static str> {
         let blocked = "this host's firewall drops VXLAN packets to some peers";
         self.has_blocked_peers.then_some(blocked).or(self.receive_restriction)
     }
 
-    /// Selects the hosts that are routed through the uplink. Hosts behind another link, such as a
-    /// VPN, use the bridge path. So do hosts whose route has a smaller MTU, because the bridge path
-    /// fragments packets or notifies the sender.
+    /// Selects the hosts to which the fast path may send: those routed through the uplink.
+    ///
+    /// Hosts behind another link, such as a VPN, are excluded. So are hosts whose route has a
+    /// smaller MTU, because only the regular kernel path fragments packets or notifies the sender.
     async fn routed_via_uplink(
         &mut self,
         host: &mut Side<'_>,

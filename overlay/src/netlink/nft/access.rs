@@ -51,7 +51,7 @@ pub(crate) struct AccessRules {
 }
 
 impl AccessRules {
-    /// Each published port and virtual IP, with its valid flows.
+    /// Each published port and virtual IP, with the backends and clients that are valid for it.
     pub(super) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
         let mut all = BTreeMap::new();
         for (_, access) in self.networks.values() {
@@ -71,11 +71,11 @@ impl AccessRules {
     }
 }
 
-/// The backends and clients of a destination.
+/// The backends and clients that a flow to one published port or virtual IP may have.
 #[derive(Debug, Default)]
 pub(super) struct ValidFlows {
     backends: BTreeSet<IpAddr>,
-    /// Empty for all clients.
+    /// The allowed client prefixes. An empty list allows all clients.
     from: Vec<IpNetwork>,
 }
 
@@ -102,8 +102,8 @@ pub(super) enum Destination {
 }
 
 impl Firewall {
-    /// Replaces both tables atomically, and returns the number of rules. Open connections keep
-    /// their backends.
+    /// Atomically replaces the IPv4 and IPv6 tables, and returns the number of rules. Open
+    /// connections keep their backends.
     pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
         let tables = FAMILIES.map(|family| Table::of(family, rules));
         let count = tables.iter().map(|table| table.rules).sum();
@@ -112,7 +112,7 @@ impl Firewall {
         Ok(count)
     }
 
-    /// The number of rules in both tables.
+    /// The number of rules in the IPv4 and IPv6 `weft-access` tables together.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
         let ipv4 = self.count_rules(Family::Ip, TABLE).await?;
         Ok(ipv4 + self.count_rules(Family::Ip6, TABLE).await?)
@@ -137,7 +137,8 @@ impl Table {
     fn of(family: Family, rules: &AccessRules) -> Self {
         // Add the table first, so that the deletion cannot fail.
         let changes = vec![rule::add_table(family, TABLE), rule::delete_table(family, TABLE)];
-        // Map ids are shared by both families in a transaction.
+        // Map ids must be unique in the transaction, which covers both families. So the IPv6 ids
+        // start far above the IPv4 ids.
         let last_map = if family == Family::Ip { maps::TO_CHAINS } else { 1 << 24 };
         let mut table = Self { family, host: rules.host, changes, rules: 0, last_map };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
@@ -181,7 +182,8 @@ impl Table {
         self.changes.push(maps::add_map_to_chains(self.family, TABLE, SERVICES));
         let new = Expressions::default;
         if self.family == Family::Ip6 {
-            // The kernel cannot route packets from ::1 elsewhere.
+            // Skip DNAT for connections to `::1`. Their source is `::1` too, and the kernel cannot
+            // route packets from that address to a container.
             let loopback = IpAddr::from(Ipv6Addr::LOCALHOST).into();
             let to_loopback = new().own_address(Side::Destination, Is::Equal, loopback);
             self.add("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));

@@ -6,8 +6,9 @@ use super::expression::{Expressions, PORT_REGISTER, REGISTER, Side};
 use super::maps;
 use super::message::{Attributes, Family};
 
-/// enum nft_nat_types.
+/// Source NAT, in `enum nft_nat_types`.
 const SNAT: u32 = 0;
+/// Destination NAT, in `enum nft_nat_types`.
 const DNAT: u32 = 1;
 
 impl Expressions {
@@ -18,7 +19,8 @@ impl Expressions {
         self.push("numgen", number.number(4, 0))
     }
 
-    /// `jhash ip saddr mod COUNT seed SEED`. The seed is fixed, so that all hosts agree.
+    /// `jhash ip saddr mod COUNT seed SEED`. The seed is fixed, so that all hosts compute the same
+    /// hash for a client.
     pub(super) fn hash_of_source(self, family: Family, count: u32) -> Self {
         const SEED: u32 = 0x7765_6674;
         let length = if family == Family::Ip6 { 16 } else { 4 };

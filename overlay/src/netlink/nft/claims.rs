@@ -48,9 +48,12 @@ const ADVERTISEMENT: u8 = 136;
 
 /// The link-layer address in a neighbour discovery message, after its option header.
 const LINK: Field = Field::transport(26, 6);
-/// The option header: its type, and its length in units of eight octets.
+/// The header of a neighbour discovery message's first option: the option's type, and its length in
+/// units of eight octets.
 const OPTION: Field = Field::transport(24, 2);
+/// The header of the option "source link-layer address".
 const OF_SENDER: [u8; 2] = [1, 1];
+/// The header of the option "target link-layer address".
 const OF_TARGET: [u8; 2] = [2, 1];
 
 /// The sets of one IP version: allocated addresses, and those addresses with their owners' MACs.
@@ -68,13 +71,14 @@ const V6: Sets = Sets {
     holders: SetDefinition { set: "holders6", kind: 8 << 6 | 9, length: 24 },
 };
 
-/// The rules in one network's namespace.
+/// The anti-spoofing rules and sets in one network's namespace.
 #[derive(Debug)]
 pub(crate) struct Claims {
     firewall: Firewall,
     /// The owner of each address, as written to the sets.
     owners: BTreeMap<IpAddr, Mac>,
-    /// The ruleset generation after Weft's last change.
+    /// The nftables ruleset generation after Weft's last change. A different generation means that
+    /// another program changed the ruleset.
     generation: Option<u32>,
 }
 
@@ -149,7 +153,8 @@ impl Claims {
     }
 
     async fn transact(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
-        // After a failure, the next scan recreates the table.
+        // Clear the generation first, so that after a failure the next reconciliation recreates the
+        // table.
         self.generation = None;
         self.firewall.transact(|| "update the address ownership rules".to_owned(), changes).await?;
         self.generation = self.current().await?;
@@ -166,7 +171,8 @@ impl Claims {
     }
 }
 
-/// The changes that add owners to all sets, or delete them.
+/// The changes that add these addresses and their owners' MACs to the sets, or delete them,
+/// depending on `verb`.
 fn members<'a>(
     verb: Verb,
     holders: impl Iterator<Item = (&'a IpAddr, &'a Mac)>,
@@ -198,7 +204,8 @@ fn claims() -> Vec<Expressions> {
         (Expressions::default().ether_type(ARP), discovery(ADVERTISEMENT), discovery(SOLICITATION));
     for (about, of_holder, fields, sets) in [
         (arps.clone(), arps, arp, V4),
-        // Require this option first. Another option there could hide the real address.
+        // Accept a message only if its first option is the link-layer address. Otherwise a
+        // different first option could pass the check while a forged address follows it.
         (advertises.clone(), advertises.field(OPTION, &OF_TARGET), advertised, V6),
         (solicits.clone(), solicits.field(OPTION, &OF_SENDER), solicited, V6),
     ] {

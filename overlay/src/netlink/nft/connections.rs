@@ -1,5 +1,6 @@
-//! Deletes stale conntrack entries. NAT is decided for a flow's first packet, so a client that
-//! keeps its source port would keep an outdated translation, or none, for ever.
+//! Deletes stale conntrack entries. The kernel decides NAT once, for a flow's first packet. So a
+//! client that keeps sending from one source port would keep an outdated translation, or stay
+//! untranslated, for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,17 +17,21 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::Tolerate;
 use crate::publish::{Protocol, PublishedPort};
 
-/// CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS and CTA_ZONE.
+/// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
 const ORIGINAL: u16 = 1;
+/// `CTA_TUPLE_REPLY`: the addresses and ports in the reply direction.
 const REPLY: u16 = 2;
+/// `CTA_STATUS`: the status bits.
 const STATUS: u16 = 3;
+/// `CTA_ZONE`: the conntrack zone.
 const ZONE: u16 = 18;
 /// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
 const COUNT: u16 = 1;
-/// IPS_SEEN_REPLY.
+/// `IPS_SEEN_REPLY`: the status bit of a flow that has received a reply.
 const SEEN_REPLY: u32 = 2;
-/// A tuple's attributes for the IPv4 address, the IPv6 address and the port.
+/// The attribute types of a conntrack tuple's source: IPv4 address, IPv6 address and port.
 const SOURCE: [u16; 3] = [1, 3, 2];
+/// The attribute types of a conntrack tuple's destination: IPv4 address, IPv6 address and port.
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
 /// The conntrack entries of a firewall's namespace.
@@ -47,7 +52,8 @@ impl<'f> Connections<'f> {
         Self(firewall)
     }
 
-    /// Deletes UDP and unanswered flows to these virtual addresses whose backend is gone.
+    /// Deletes the conntrack entries of UDP flows and unanswered flows to the virtual addresses
+    /// `to`, unless the flow's backend is still listed in `behind`.
     pub(super) async fn end_waiting(
         self,
         family: Family,
@@ -65,7 +71,8 @@ impl<'f> Connections<'f> {
 }
 
 impl Firewall {
-    /// Deletes UDP flows to published ports that do not end at the port's endpoint.
+    /// Deletes the conntrack entries of UDP flows to published ports, unless the flow is already
+    /// translated to the endpoint that publishes the port.
     pub(crate) async fn redirect_flows(
         &mut self,
         host: &mut Connection,
@@ -86,9 +93,10 @@ impl Firewall {
         report(deleted.await);
     }
 
-    /// Deletes UDP and unanswered flows to published services and virtual IPs whose backend or
-    /// client is not valid, so that their next packet passes the rules again.
-    /// `before` is `None` if it is unknown.
+    /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
+    /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
+    /// passes the NAT rules again. `before` holds the previous rules, or `None` if they are
+    /// unknown.
     pub(crate) async fn forget_stale_backends(
         &mut self,
         host: &mut Connection,
@@ -138,7 +146,8 @@ impl Firewall {
         }
     }
 
-    /// Deletes flows that left these pools while their masquerade rules were missing.
+    /// Deletes the conntrack entries of flows that left these pools while the pools' masquerade
+    /// rules were missing.
     pub(crate) async fn forget_unmasqueraded(
         &mut self,
         host: &mut Connection,
@@ -166,7 +175,8 @@ impl Firewall {
         family: Family,
         is_stale: impl Fn(&Flow) -> bool,
     ) -> Result<(), NetlinkError> {
-        // Count first, because a dump walks the entries of all namespaces.
+        // Skip the dump if this namespace has no entries. Counting is cheap, whereas a dump walks
+        // the entries of all namespaces.
         let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
         let counted = self.0.request(|| "count connections".to_owned(), (count, 0)).await?;
         if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {

@@ -9,16 +9,18 @@
 //!   chain answers { udp sport PORT udp sport set 53 }      # both the same for tcp
 //! }
 //! ```
-//! The kernel deletes the table when the socket closes for any reason, and queries reach the
-//! original server again. Conntrack runs between the two rewrites and sees an ordinary connection
-//! to PORT. So the sandbox's firewall sees the same packets as with Docker's DNAT, but no conntrack
-//! entry ties a client to a resolver that has exited.
+//! The kernel deletes the table when Weft's netlink socket closes for any reason, and queries then
+//! reach the original server again. Conntrack runs between the rewrite of a query and the rewrite
+//! of its response, and sees an ordinary connection to PORT. So the sandbox's firewall sees the
+//! same packets as with Docker's DNAT, but no conntrack entry ties a client to a resolver that has
+//! exited.
 //!
 //! Recent kernels forbid these rewrites in a namespace that another user namespace owns, as with
 //! `userns-remap`. There queries are redirected by DNAT.
 //!
-//! Kernels before 5.12 have no owned tables. There, queries are redirected only while SERVER is in
-//! a set whose element expires after a few seconds, and the resolver keeps renewing it.
+//! Kernels before 5.12 cannot tie a table to a socket. On those kernels, queries are redirected
+//! only while SERVER is in a set. The set element expires after a few seconds, and the resolver
+//! keeps renewing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -33,16 +35,19 @@ use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
 pub use crate::compat::dns_redirect::*;
 
-/// Marks the resolver's own queries, which go to the original server.
+/// The packet mark of the resolver's own queries. Marked queries are not redirected, so they reach
+/// the sandbox's original DNS server.
 pub const MARK: u32 = 0x7765_6674;
 /// How often [`DnsRedirect::renew`] has to be called.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 
-/// The table name prefix. The port follows, because an earlier resolver's table may still exist.
+/// The prefix of the table's name. The resolver's UDP port is appended, because an earlier
+/// resolver's table may still exist.
 const TABLE: &str = "weft-names-";
-/// The set that has an element while the resolver is running.
+/// The name of the set that contains the DNS server's address while the resolver is running. It is
+/// used on kernels that cannot tie a table to a socket.
 const ALIVE: &str = "alive";
-/// The timeout of that element.
+/// How long the address stays in the `ALIVE` set without renewal.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
 /// The hook that rewrites queries. It runs before conntrack and before the engine's own rules.
 const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
@@ -76,14 +81,14 @@ enum Expiry {
     OnTimeout,
 }
 
-/// How a query gets the resolver's port.
+/// How a query's destination port is changed to the resolver's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Redirect {
     Rewrite,
     Dnat,
 }
 
-/// Redirects a sandbox's DNS queries until it is dropped.
+/// Redirects a sandbox's DNS queries to Weft's resolver until this value is dropped.
 #[derive(Debug)]
 pub struct DnsRedirect {
     firewall: Firewall,
@@ -130,7 +135,8 @@ impl DnsRedirect {
             Err(error) if error.is(Errno::EPERM) => self.install(changes, Redirect::Dnat).await?,
             installed => return installed,
         }
-        // A client that reuses its source port would keep the previous resolver's DNAT entry.
+        // Delete the conntrack entries of earlier queries. Otherwise a client that reuses its
+        // source port would still be translated to the previous resolver.
         let server = BTreeSet::from([self.to.server.into()]);
         Connections::of(&mut self.firewall).end_waiting(Family::Ip, &server, &BTreeMap::new()).await
     }
@@ -205,7 +211,8 @@ impl DnsRedirect {
         ]
     }
 
-    /// Renews the redirect on kernels without owned tables.
+    /// Renews the redirect before it times out. Does nothing on kernels that tie the table to its
+    /// socket (Linux 5.12 and later).
     ///
     /// # Errors
     /// The kernel refuses: the table is gone.

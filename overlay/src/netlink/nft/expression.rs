@@ -83,7 +83,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Expressions(Attributes);
 
 impl Expressions {
-    /// The list as an attribute's content.
+    /// Returns the expressions, encoded as the content of a netlink attribute.
     pub(crate) fn into_attributes(self) -> Attributes {
         self.0
     }
@@ -187,7 +187,8 @@ impl Expressions {
         })
     }
 
-    /// The loaded concatenation, up to the set's key length, is in a set: `@SET`.
+    /// Matches if the fields that `together` loaded are in a set: `@SET`. The lookup reads as many
+    /// bytes as the set's key has.
     pub(crate) fn all_among(self, set: &str) -> Self {
         self.push("lookup", Attributes::default().text(1, set).number(2, FIRST_SMALL))
     }
@@ -370,13 +371,14 @@ impl Expressions {
     }
 }
 
-/// Appends the position of a port in the transport header.
+/// Appends the payload attributes that select the source or destination port: header, offset and
+/// length.
 fn port_field(before: Attributes, side: Side) -> Attributes {
     let offset = match side {
         Side::Source => 0,
         Side::Destination => 2,
     };
-    // Base: transport header.
+    // Attribute 2 is the payload base, and base 2 is the transport header.
     before.number(2, 2).number(3, offset).number(4, 2)
 }
 

@@ -1,5 +1,6 @@
-//! Detects firewalld. Its forward chain has an accept policy but ends in a reject rule, so the
-//! policy does not reveal it. Before version 1.0, it rejects new connections from links in no zone.
+//! Detects whether firewalld blocks egress. Before version 1.0, firewalld rejects new connections
+//! from links that are in no zone. Its forward chain has an accept policy and ends in a reject
+//! rule, so checking chain policies does not detect the block.
 
 use super::{FORWARD_HOOK, Firewall};
 use crate::netlink::error::NetlinkError;
@@ -9,7 +10,8 @@ const TABLE: &str = "firewalld";
 /// The prefix of per-zone inbound chains before 1.0. Later versions use one chain for both
 /// directions.
 const INTO_ZONE: &str = "filter_FWDI_";
-/// Exists while the zone that accepts everything has a source or an interface.
+/// A chain that exists only while firewalld's `trusted` zone, which accepts everything, has a
+/// source or an interface.
 const TRUSTED: &str = "filter_FWDI_trusted";
 
 /// Whether firewalld is active and rejects the networks' egress traffic.

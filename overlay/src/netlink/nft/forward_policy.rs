@@ -1,5 +1,6 @@
-//! The policy of Docker's FORWARD chain. Docker sets it to drop only if Docker enabled forwarding.
-//! If another program, such as Weft, did so first, the policy stays accept.
+//! Checks the policy of Docker's FORWARD chain. Docker sets the policy to drop only if Docker
+//! itself enabled IP forwarding. If another program, such as Weft, enabled forwarding first, the
+//! policy stays accept.
 
 use super::message::Family;
 use super::{DOCKER_USER, FORWARD, FORWARD_HOOK, Firewall};

@@ -1,6 +1,7 @@
 //! Rules that keep containers from forging source addresses and VXLAN packets.
 //!
-//! In a network's namespace, where a reload of the host's firewall does not reach:
+//! These rules are in a network's namespace, so a reload of the host's firewall does not affect
+//! them:
 //!
 //! ```text
 //! table inet weft-guard {
@@ -10,8 +11,8 @@
 //! }
 //! ```
 //! On the host, a table of the same name drops packets from container engines' bridges to the VXLAN
-//! port. Masquerading would give such packets a member's address. It also keeps Weft's containers
-//! out of Docker's user-defined bridge networks.
+//! port, because masquerading would give such packets a cluster member's address. The host's table
+//! also keeps Weft's containers out of Docker's user-defined bridge networks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -38,7 +39,9 @@ struct Chain {
     rules: Vec<(String, Expressions)>,
 }
 
-/// Whether an interface is named like an engine's bridge, but may carry traffic of other nodes.
+/// Whether an interface is exempt from the block, although it is named like a container engine's
+/// bridge. The uplink and the operator's own `br-` bridges are exempt, because they may carry other
+/// nodes' traffic.
 fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
     let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
     let is_operators = name.strip_prefix("br-").is_some_and(|id| !is_network_id(id));
@@ -59,7 +62,8 @@ fn leaving() -> Expressions {
     Expressions::default().group(Meta::OutGroup, Is::Equal, GROUP)
 }
 
-/// Docker isolates its bridge networks only from each other. Published ports stay reachable.
+/// The chain that blocks direct connections from Weft's containers to Docker's user-defined bridge
+/// networks, which Docker isolates only from each other. Published ports stay reachable.
 fn user_defined_bridges(links: &[&str], uplink: Option<&str>) -> Chain {
     let egress = || Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
     let exempt = links.iter().filter(|name| is_exempt(name, uplink)).map(|name| {
@@ -94,7 +98,7 @@ impl Firewall {
         self.ensure_guard(vec![Chain { name: MULTIHOMED, hook: None, rules }]).await
     }
 
-    /// In a network's namespace: nothing for the VXLAN port may leave for the host.
+    /// In a network's namespace: drops packets for the VXLAN port that would leave for the host.
     pub(crate) async fn guard_vxlan_port(&mut self, port: u16) -> Result<(), NetlinkError> {
         let vxlan = leaving().destination_port(Protocol::Udp as u8, port).counter();
         let rules = vec![(format!("weft vxlan {port}"), vxlan.verdict(Verdict::Drop))];
@@ -140,14 +144,15 @@ impl Firewall {
         self.ensure_guard(chains).await
     }
 
-    /// Removes the table if it exists.
+    /// Removes the table `weft-guard` if it exists.
     pub(crate) async fn remove_guard(&mut self) -> Result<(), NetlinkError> {
         let changes = vec![rule::delete_table(Family::Inet, TABLE)];
         let removed = self.transact(|| format!("remove table `{TABLE}`"), changes).await;
         removed.tolerate(&[Errno::ENOENT])
     }
 
-    /// Replaces the chains that differ, in one transaction.
+    /// Rewrites, in one transaction, each of these chains whose installed rules differ from the
+    /// desired rules.
     async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
         let mut changes = Vec::new();
         for Chain { name, hook, rules } in chains {

@@ -15,13 +15,15 @@ use crate::publish::Protocol;
 const NAME: &str = "half-closed";
 /// NFT_OBJECT_CT_TIMEOUT.
 const OBJECT_TYPE: u32 = 7;
-/// CTA_TIMEOUT_TCP_FIN_WAIT and CTA_TIMEOUT_TCP_CLOSE_WAIT.
+/// `CTA_TIMEOUT_TCP_FIN_WAIT`.
 const FIN_WAIT: u16 = 4;
+/// `CTA_TIMEOUT_TCP_CLOSE_WAIT`.
 const CLOSE_WAIT: u16 = 5;
 /// The conntrack timeout while a FIN has not been acknowledged.
 const FIN_WAIT_SECONDS: u32 = 300;
-/// The conntrack timeout of a half-closed connection. It exceeds TCP's default keepalive time, but
-/// is finite because clients that vanish without a FIN leave their entries in the host's table.
+/// The conntrack timeout of a half-closed connection. The timeout exceeds TCP's default keepalive
+/// time of two hours. It must be finite, because clients that vanish without a FIN leave their
+/// entries in the host's conntrack table.
 const CLOSE_WAIT_SECONDS: u32 = 7500;
 
 impl Firewall {

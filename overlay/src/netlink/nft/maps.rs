@@ -7,19 +7,23 @@ use netlink_packet_core::NLM_F_CREATE;
 use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::Change;
 
-/// Set flags: NFT_SET_MAP, NFT_SET_ANONYMOUS and NFT_SET_CONSTANT.
+/// `NFT_SET_MAP`: the set maps keys to values.
 const MAP: u32 = 8;
+/// `NFT_SET_ANONYMOUS`: the set belongs to one rule and is deleted with that rule.
 const ANONYMOUS: u32 = 1;
+/// `NFT_SET_CONSTANT`: the elements cannot change while a rule uses the set.
 const CONSTANT: u32 = 2;
 /// The template from which the kernel names anonymous maps.
 pub(super) const ANONYMOUS_NAME: &str = "__map%d";
-/// The verdict map's id in its transaction. Anonymous maps use the following ids.
+/// The id that identifies the verdict map within a transaction. Anonymous maps use higher ids.
 pub(super) const TO_CHAINS: u32 = 1;
 /// The data type of verdicts (NFT_DATA_VERDICT).
 const VERDICT: u32 = 0xffff_ff00;
-/// Types of keys and data, as `nft` lists them.
+/// The `nft` data type `integer`. `nft` uses these type numbers to print keys and values.
 const INTEGER: u32 = 4;
+/// The `nft` data type `ipv4_addr`.
 const IPV4_ADDRESS: u32 = 7;
+/// The `nft` data type `ipv6_addr`.
 const IPV6_ADDRESS: u32 = 8;
 /// Elements per message, limited by the 16-bit attribute length.
 const ELEMENTS_MAX: usize = 512;
@@ -32,12 +36,13 @@ pub(super) struct SetDefinition {
     pub(super) set: &'static str,
     /// The key type, which may be a concatenation.
     pub(super) kind: u32,
-    /// In octets.
+    /// The key's length in octets.
     pub(super) length: u32,
 }
 
 impl SetDefinition {
-    /// `nft add set FAMILY TABLE NAME { type KIND; }`, with its number in the transaction.
+    /// `nft add set FAMILY TABLE NAME { type KIND; }`. `number` identifies the set within the
+    /// transaction.
     pub(super) fn add(self, family: Family, table: &str, number: u32) -> Change {
         let attributes = Attributes::default()
             .text(1, table)
@@ -67,7 +72,8 @@ pub(super) fn members(
     keys.chunks(ELEMENTS_MAX).map(message).collect()
 }
 
-/// `nft add set inet TABLE NAME { type ipv4_addr; counter; }`, with its number in the transaction.
+/// `nft add set inet TABLE NAME { type ipv4_addr; counter; }`. `number` identifies the set within
+/// the transaction.
 pub(super) fn add_counting_set(family: Family, table: &str, name: &str, number: u32) -> Change {
     /// The per-element expression (NFTA_SET_EXPR).
     const EXPRESSION: u16 = 17;
@@ -97,8 +103,9 @@ pub(super) fn add_map_to_chains(family: Family, table: &str, name: &str) -> Chan
     (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE)
 }
 
-/// The anonymous map of a rule `dnat to numgen random mod 2 map { 0 : ADDRESS, 1 : … }`. The rule
-/// refers to it by its id in the transaction, and it is deleted with the rule.
+/// The changes that create the anonymous map of a rule
+/// `dnat to numgen random mod 2 map { 0 : ADDRESS, 1 : … }`. The rule refers to the map by
+/// `number`, the map's id within the transaction. The kernel deletes the map with the rule.
 pub(super) fn map_to_addresses(
     family: Family,
     table: &str,
@@ -133,7 +140,7 @@ const fn address_type(family: Family) -> (u32, u32) {
     }
 }
 
-/// `nft add element FAMILY TABLE MAP { ADDRESS : goto CHAIN }`, for each.
+/// `nft add element FAMILY TABLE MAP { ADDRESS : goto CHAIN }`, for each address and chain in `to`.
 pub(super) fn add_goto_elements<'a>(
     family: Family,
     table: &str,

@@ -3,11 +3,13 @@
 use super::expression::{Expressions, Is, Meta, REGISTER};
 use super::message::Attributes;
 
-/// NFT_CT_STATE and NFT_CT_STATUS.
+/// `NFT_CT_STATE`: the key of `ct state`.
 const STATE: u32 = 0;
+/// `NFT_CT_STATUS`: the key of `ct status`.
 const STATUS: u32 = 2;
-/// Bits of a connection's status (IPS_SRC_NAT, IPS_DST_NAT).
+/// `IPS_SRC_NAT`: the status bit of a connection with source NAT.
 const SNAT: u32 = 1 << 4;
+/// `IPS_DST_NAT`: the status bit of a connection with destination NAT.
 const DNAT: u32 = 1 << 5;
 pub(super) const TRANSLATED: u32 = SNAT | DNAT;
 

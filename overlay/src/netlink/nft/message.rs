@@ -9,7 +9,7 @@ const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 16;
 /// Commits a transaction (NFNL_MSG_BATCH_END).
 const BATCH_END: u16 = 17;
-/// Family, version, resource (struct nfgenmsg).
+/// The length in bytes of `struct nfgenmsg`, which holds the family, version and resource id.
 pub(super) const HEADER_LEN: usize = 4;
 /// Marks a nested attribute (NLA_F_NESTED).
 const NESTED: u16 = 1 << 15;
@@ -53,7 +53,7 @@ pub(crate) enum Tracked {
 /// The protocol a table is for (enum nf_inet family numbers).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Family {
-    /// All: for dumps.
+    /// Matches all families in a dump request.
     Any = 0,
     /// IPv4 and IPv6 in one table.
     Inet = 1,

@@ -1,7 +1,7 @@
 //! Drops TCP segments for published ports that conntrack rejects, such as those out of window.
 //!
-//! They skip DNAT and reach the host's own TCP stack, whose reset would end the client's
-//! connection. The endpoint itself would have ignored them.
+//! Such segments skip DNAT and reach the host's own TCP stack, which would send a reset and end the
+//! client's connection. The container itself would have ignored the segments.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use super::rule::{self, Change, Hook, Place};
 use super::{INPUT_HOOK, TABLE, ours};
 use crate::publish::{Protocol, PublishedPort};
 
-/// A set of type `inet_service`.
+/// The set of published TCP host ports. Type 13 is `inet_service`.
 const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: 13, length: 2 };
 const DESTINATION_PORT: Field = Field::transport(2, 2);
 
-/// Returns the changes that protect exactly these ports, regardless of the current ruleset. Without
-/// a TCP port, the chain and the set are removed.
+/// Returns the changes that drop invalid TCP segments for exactly these ports. The changes are
+/// valid whatever rules are installed. Without a TCP port, the chain and the set are removed.
 pub(super) fn protect(ports: impl Iterator<Item = PublishedPort>) -> Vec<Change> {
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ports: BTreeSet<u16> = tcp.map(|port| port.host_port).collect();

@@ -1,5 +1,6 @@
-//! Counts VXLAN packets on the bridge path per peer, before and after the host's firewall. The
-//! difference is the number of packets that the firewall dropped. Probes are not counted.
+//! Counts each peer's VXLAN packets that bypass the eBPF fast path, before and after the host's
+//! firewall. The difference is the number of packets that the firewall dropped. Tunnel probes are
+//! not counted.
 //!
 //! ```text
 //! table inet weft-peers {
@@ -110,7 +111,8 @@ impl Firewall {
         Ok(behind)
     }
 
-    /// `nft list set inet weft-peers NAME`; an absent one is empty.
+    /// Reads the counter of each host in a set: `nft list set inet weft-peers NAME`. A missing set
+    /// gives an empty result.
     async fn counters(&mut self, set: &str) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
         const ELEMENTS: u16 = 3;
         let named = Attributes::default().text(1, TABLE).text(2, set);
@@ -125,7 +127,8 @@ impl Firewall {
     }
 }
 
-/// Reads an element (enum nft_set_elem_attributes, nft_counter_attributes).
+/// Decodes a set element into a host's address and its counters (`enum nft_set_elem_attributes`,
+/// `enum nft_counter_attributes`).
 fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
     const KEY: u16 = 1;
     const EXPRESSION: u16 = 7;

@@ -24,9 +24,10 @@
 //! ```
 //! MARK sets our bits in the conntrack mark and the packet mark, see `nft`.
 //!
-//! Hairpin connections are masqueraded. Otherwise the endpoint would reply to its neighbour
-//! directly, from an address that the neighbour did not connect to. Connections from the host's
-//! loopback are masqueraded too, because endpoints cannot reply to that address.
+//! Connections from an endpoint to a published port (hairpin connections) are masqueraded.
+//! Otherwise the server would reply directly to the client endpoint, from an address that the
+//! client did not connect to. Connections from the host's loopback address are masqueraded too,
+//! because endpoints cannot reply to that address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,7 +45,7 @@ use crate::publish::PublishedPort;
 const POSTROUTING_HOOK: u32 = 4;
 /// The priority that iptables uses for DNAT.
 const DSTNAT: i32 = -100;
-/// Before egress masquerading.
+/// A chain priority that runs just before egress masquerading (priority 100).
 const BEFORE_SRCNAT: i32 = 99;
 const PREFIX: &str = "weft port ";
 
@@ -106,7 +107,8 @@ fn redirect(port: &PublishedPort) -> Expressions {
 }
 
 impl Firewall {
-    /// Adds the rules for an endpoint's ports, and removes the rules of its other ports.
+    /// Adds the DNAT rules for these ports of an endpoint, and removes the endpoint's rules for any
+    /// other ports.
     pub(crate) async fn publish(
         &mut self,
         endpoint: EndpointId,
@@ -152,8 +154,9 @@ impl Firewall {
         Ok(())
     }
 
-    /// Creates the `published` chain. If the base chains are incomplete, existing port rules may be
-    /// from an earlier release, with a different mark or none, so they are recreated.
+    /// Creates the `published` chain. Incomplete base chains indicate that the existing port rules
+    /// may be from an earlier release, which set a different mark or none. In that case the port
+    /// rules are recreated.
     async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
         let mut changes =
             vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
@@ -180,7 +183,8 @@ impl Firewall {
         Ok(true)
     }
 
-    /// Removes the rules of an endpoint's ports, and the chains with the last port.
+    /// Removes the rules of an endpoint's ports. If no published port remains, removes the chains
+    /// too.
     pub(crate) async fn unpublish(&mut self, endpoint: EndpointId) -> Result<(), NetlinkError> {
         let chains = self.chains().await?;
         let there = |id: &ChainId| chains.iter().any(|chain| chain.id == *id);

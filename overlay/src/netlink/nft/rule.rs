@@ -212,7 +212,9 @@ impl Firewall {
         messages.push((message_of(NftMessage::end(), 0), ReplyExpectation::NotExpected));
         let mut answers =
             self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
-        // A failed commit is reported for the first message, before each change is acknowledged.
+        // The kernel reports a failed commit as an error for the begin message, which expects no
+        // response. That error arrives before the acknowledgements of the changes, so it is already
+        // queued.
         answers.extend(self.0.unexpected_responses());
         let refusal = answers.iter().find_map(|answer| match &answer.payload {
             NetlinkPayload::Error(error) => Refusal::decode(error),
@@ -300,7 +302,8 @@ mod tests {
     async fn a_transaction_succeeds_only_if_it_is_committed_as_root() {
         let mut firewall = Firewall::open(&make_anonymous().unwrap()).await.unwrap();
         let mut changes = vec![add_table(Family::Inet, TABLE), add_called_chain(&ours("probe"))];
-        // Current kernels accept an anonymous map that no rule uses, and then fail the commit.
+        // Provoke a failed commit. Current kernels acknowledge an anonymous map that no rule uses,
+        // and then fail the commit.
         let addresses = [Ipv4Addr::LOCALHOST.into()].into_iter();
         changes.extend(maps::map_to_addresses(Family::Inet, TABLE, 1, addresses));
         let outcome = firewall.transact(String::new, changes).await;

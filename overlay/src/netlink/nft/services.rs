@@ -37,7 +37,7 @@ const SERVICES: &str = "services";
 const OUTPUT: &str = "output";
 /// The chain for connections that the sandbox forwards, for example as a VPN gateway.
 const FORWARDED: &str = "forwarded";
-/// Holds a rule that keeps conntrack enabled.
+/// The chain with a rule that is never evaluated, but whose presence keeps conntrack enabled.
 const CONNTRACK: &str = "conntrack";
 /// A chain priority that runs before the engines' rules for their embedded DNS server.
 const BEFORE_ENGINES: i32 = -110;
@@ -58,7 +58,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Opens a sandbox without changing it.
+    /// Opens an nftables socket in a sandbox, without changing any rules.
     ///
     /// # Errors
     /// The namespace cannot be entered.
@@ -133,7 +133,7 @@ impl Services {
             let changes = changes(family, before.as_ref(), &of);
             let doing = || "set virtual addresses".to_owned();
             if self.firewall.transact(doing, changes).await.is_err() {
-                // A process in the container may have deleted the table.
+                // Recreate the whole table, because a process in the container may have deleted it.
                 self.firewall.transact(doing, replace(family, &of)).await?;
             }
             // If an earlier process wrote the rules, its backends are unknown, so every virtual
@@ -164,14 +164,15 @@ impl Services {
         timeouts::renew(&mut self.firewall, &self.namespace, &backends, idle_seconds).await
     }
 
-    /// Whether flows may be stuck without a valid backend, because theirs was removed or none
-    /// existed when they started.
+    /// Whether some flows may be stuck without a valid backend: their backend was removed, or the
+    /// service had no backend when they started.
     pub fn any_waits(&self) -> bool {
         !self.moved.is_empty()
     }
 
-    /// Deletes the conntrack entries of stuck flows, so that their next packet selects a new
-    /// backend. This is the slowest step, so do urgent work first.
+    /// Deletes the conntrack entries of UDP flows and unanswered flows that have no valid backend,
+    /// so that their next packet selects a new backend. This is slower than changing the rules, so
+    /// do urgent work first.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -214,8 +215,9 @@ fn changes(family: Family, before: Option<&ServiceBackends>, now: &ServiceBacken
     changes.collect()
 }
 
-/// Recreates the table. Open connections need it even without backends: the kernel translates only
-/// while a NAT chain exists, and tracks connections only while some rule uses conntrack.
+/// The changes that recreate the table. The table stays even without backends, because open
+/// connections need it: the kernel applies NAT only while a NAT chain exists, and tracks
+/// connections only while some rule uses conntrack.
 fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
     let output = chain(family, OUTPUT);
     let conntrack = chain(family, CONNTRACK);

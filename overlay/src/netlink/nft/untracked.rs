@@ -24,17 +24,17 @@ use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::netlink::namespace::{Namespace, run_in};
 
 const TABLE: &str = "weft-tunnels";
-/// Before conntrack.
+/// The chain priority `raw`, which runs before conntrack.
 const RAW: i32 = -300;
 const UDP: u8 = 17;
 /// NFTA_RULE_EXPRESSIONS (linux/netfilter/nf_tables.h).
 const EXPRESSIONS: u16 = 4;
 /// Kernel names of the expressions and matches that use conntrack state.
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
-/// Expressions that apply DNAT.
+/// Byte patterns in an encoded rule that indicate an expression that may apply DNAT.
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
-/// Expressions that may drop a packet: the verdict `drop` as a nested attribute, rejections, and
-/// lookups, which can yield a verdict.
+/// Byte patterns in an encoded rule that indicate that it may drop a packet: the verdict `drop` as
+/// a nested attribute, rejections, and map lookups, which can yield a verdict.
 const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
@@ -96,8 +96,9 @@ impl Firewall {
 
     /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        // Count NAT rules only if they are directly in the output base chain, where a rule that
-        // redirects a peer's traffic would be. Engines keep their DNAT rules in regular chains.
+        // Count a DNAT rule only if it is directly in an output base chain, where a rule that
+        // redirects tunnel packets would be. Container engines keep their DNAT rules in regular
+        // chains, so those rules do not count.
         let predicate = |chain: &Chain, rule: &[u8]| {
             mentions_port(rule, port)
                 || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))
@@ -122,8 +123,8 @@ impl Firewall {
         self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await
     }
 
-    /// Searches the third-party IP rules that are reachable from these hooks, by their encoded
-    /// expressions.
+    /// Whether `predicate` matches any third-party IP rule that is reachable from these hooks. The
+    /// predicate receives the rule's chain and its encoded expressions.
     async fn any_rule(
         &mut self,
         hooks: &[u32],

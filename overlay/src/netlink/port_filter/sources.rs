@@ -6,7 +6,8 @@ use super::Source;
 use super::program::{ALLOCATED, Program};
 use crate::netlink::error::NetlinkError;
 
-/// Where an address was allocated. While an endpoint moves, its address has several owners.
+/// The reason why an address counts as allocated. While an endpoint moves between hosts, its
+/// address has several owners.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     /// A local endpoint, by the index of its port.

@@ -24,16 +24,20 @@ pub(super) const FROM_TUNNEL: &str = "from_tunnel";
 pub(super) const FROM_PORT: &str = "from_port";
 const FLOW_TABLES: [&str; 2] = ["connections_v1", "transient_v1"];
 
-/// `enum network_flags`.
+/// The network is exposed on this host (`enum network_flags` in `return_path.c`).
 pub(super) const EXPOSED: u32 = 1;
+/// kube-proxy on this host applies NAT to the connections of the network's pods.
 pub(super) const KUBERNETES: u32 = 2;
-/// `enum address_flags`.
+/// The address is in a pool of a Kubernetes network (`enum address_flags` in `return_path.c`).
 pub(super) const IN_POOL: u16 = 1;
+/// The address belongs to an endpoint on this host.
 pub(super) const LOCAL: u16 = 2;
+/// The address belongs to a container of a published service.
 pub(super) const BACKEND: u16 = 4;
+/// The address belongs to a Kubernetes node that pods reach without NAT.
 pub(super) const NODE: u16 = 8;
 
-/// `struct network`.
+/// One network's settings for the eBPF programs: `struct network` in `return_path.c`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) egress: u32,
@@ -42,7 +46,7 @@ pub(super) struct Settings {
     pub(super) own: Mac,
 }
 
-/// `struct address_info`.
+/// The eBPF map value for an address prefix: `struct address_info` in `return_path.c`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct AddressInfo {
     pub(super) flags: u16,
@@ -65,7 +69,8 @@ impl fmt::Debug for Program {
 }
 
 impl Program {
-    /// `previous` is the id of a program of the previous agent. `scratch` is a free path.
+    /// Loads the eBPF programs. `previous` is the id of a program of the previous agent, whose flow
+    /// tables are reused. `scratch` is an unused path for a temporary mount.
     pub(super) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
         let inherited = previous.and_then(|id| {
             let warn = |error: &NetlinkError| {
@@ -141,7 +146,8 @@ impl Program {
         self.connections.keys().nth(NEARLY_FULL).is_some()
     }
 
-    /// The values of `enum counter`.
+    /// Reads the counts of TCP segments without a flow and of client port conflicts, in the order
+    /// of `enum counter` in `return_path.c`.
     pub(super) fn counters(&self) -> [u64; 2] {
         [0, 1].map(|index| self.counters.get(&index, 0).unwrap_or_default())
     }
@@ -175,7 +181,7 @@ fn load_with_flows_of(program: u32, directory: &Path) -> Result<Ebpf, NetlinkErr
         }
         load(&mut loader)
     });
-    // A leftover mount would only keep the tables alive.
+    // Ignore cleanup errors. A leftover mount would only keep the flow tables in memory.
     let _ = umount2(directory, MntFlags::MNT_DETACH);
     let _ = fs::remove_dir(directory);
     loaded

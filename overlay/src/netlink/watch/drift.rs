@@ -34,7 +34,8 @@ const HEADER_LEN: usize = 16;
 pub struct Notification {
     /// The link that was deleted, set down or taken off its bridge; `None` for other changes.
     pub link: Option<String>,
-    /// The change is to the host's own configuration. It matters only to the fast path.
+    /// The change affects the host's own configuration and none of Weft's objects. It needs no
+    /// repair, but may change which packets can take the eBPF fast path.
     pub is_foreign: bool,
 }
 
@@ -51,7 +52,7 @@ pub(crate) enum Scope {
     Network,
 }
 
-/// A subscription. It keeps its namespace alive.
+/// A subscription to kernel notifications in one namespace. Its socket keeps the namespace alive.
 pub(crate) struct Monitor {
     socket: TokioSocket,
     scope: Scope,
@@ -70,7 +71,7 @@ impl Monitor {
             let _runtime = runtime.enter();
             let mut socket = TokioSocket::new(protocol)?;
             socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
-            // The default size works too, with more overflows.
+            // Ignore a failure. The default buffer size also works, but overflows more often.
             let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
             Ok(Self { socket, scope })
         });
@@ -128,7 +129,8 @@ impl Monitor {
             }
             // Only default routes matter. Byte 1 is the prefix length.
             (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
-            // IPv6 addresses are also removed when a link goes down, which is reported separately.
+            // Report only removed IPv4 addresses. The kernel also removes IPv6 addresses when a
+            // link goes down, and that event has its own notification.
             (Scope::Network, libc::RTM_DELADDR) => i32::from(*body.first()?) == libc::AF_INET,
             _ => false,
         };

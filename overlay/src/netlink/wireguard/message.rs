@@ -81,7 +81,8 @@ pub(super) enum PeerChange {
         peer: Peer,
         /// Set the peer's UDP endpoint to the address that its node advertises.
         seek: bool,
-        /// The kernel drops the peer's packets for a moment while it replaces the allowed address.
+        /// Replace the peer's allowed IP. While the kernel does so, it briefly drops the peer's
+        /// packets.
         replace_address: bool,
     },
 }
@@ -94,8 +95,8 @@ pub(super) struct Configurator {
 }
 
 impl Configurator {
-    /// The device must exist, because the netlink family is registered only while the module is
-    /// loaded.
+    /// Opens a WireGuard netlink socket in a namespace. The device must already exist, because the
+    /// WireGuard netlink family is registered only while the kernel module is loaded.
     pub(super) async fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
         let generic = NETLINK_GENERIC;
         let mut control =
@@ -160,8 +161,8 @@ impl Configurator {
                 WireguardAttribute::Peers(peers) => {
                     for (key, (state, preshared)) in peers.into_iter().filter_map(decode) {
                         match found.peers.get_mut(&key) {
-                            // A peer that was split across messages has its address in the later
-                            // part.
+                            // The kernel can split a peer across two messages. The second part then
+                            // holds the peer's allowed IP.
                             Some((known, _)) => known.vtep = state.vtep,
                             None => drop(found.peers.insert(key, (state, preshared))),
                         }
@@ -207,8 +208,8 @@ fn encode(change: PeerChange) -> WireguardPeer {
     }
 }
 
-/// A peer without exactly one allowed address is not Weft's. It gets the unspecified address, so it
-/// differs from the desired state.
+/// Decodes a peer. Weft gives each peer exactly one allowed IP. Any other peer gets the unspecified
+/// address as its `vtep`, so that it differs from the desired state.
 fn decode(peer: WireguardPeer) -> Option<(PublicKey, (PeerState, Secret))> {
     let (mut key, mut preshared) = (None, Secret::from_bytes([0; 32]));
     let mut state = PeerState {

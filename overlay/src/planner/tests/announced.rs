@@ -8,7 +8,7 @@ fn announcements(planner: &mut Planner) -> Vec<KernelOp> {
     ops
 }
 
-/// Joins a local endpoint to the open network.
+/// Joins a local endpoint to the test network `open_network`.
 fn join(planner: &mut Planner, n: u8, address: &str, mac: Mac) {
     let own = addresses(Some(address), None, mac);
     planner.create_endpoint(nid(1), eid(n), own).unwrap();
@@ -114,7 +114,8 @@ fn teardown_forgets_released_addresses() {
     assert_eq!(announcements(&mut planner), []);
 }
 
-/// The kernel state before a restart, with one neighbour in the open network's first segment.
+/// The kernel state before an agent restart, with one neighbour entry in the first segment of
+/// `open_network`.
 fn state_before_restart(address: &str, mac: Mac) -> Observed {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record(&format!("{address}/24"), mac, "192.0.2.5", 9));

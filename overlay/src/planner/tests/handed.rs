@@ -4,7 +4,8 @@ use crate::reconcile::{Drift, Kind};
 
 const ENGINES: &str = "/var/run/docker/netns/1a2b";
 
-/// Endpoint 1, handed over, with its container end still on the host.
+/// A planner and a kernel in which endpoint 1 was handed to a container engine, which has not moved
+/// the interface off the host yet.
 fn waiting() -> (Planner, FakeKernel) {
     let mut planner = known();
     let mut kernel = FakeKernel::new();
@@ -13,14 +14,15 @@ fn waiting() -> (Planner, FakeKernel) {
     (planner, kernel)
 }
 
-/// Endpoint 1, handed over, with its container end in the container.
+/// A planner and a kernel in which a container engine has moved the interface of endpoint 1 into
+/// its container.
 fn taken() -> (Planner, FakeKernel) {
     let (planner, mut kernel) = waiting();
     assert!(kernel.take(&names::handed(eid(1)), ENGINES.as_ref()));
     (planner, kernel)
 }
 
-/// The open network with endpoint 1, not joined.
+/// A planner with `open_network` and endpoint 1, which is created but not joined.
 fn known() -> Planner {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();

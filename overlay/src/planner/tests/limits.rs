@@ -6,7 +6,7 @@ fn both_ways() -> Limits {
     Limits { ingress: Limit::of_bits(8_000_000, 0), egress: Limit::of_bits(16_000_000, 0) }
 }
 
-/// The open network with a limited endpoint that is joined.
+/// A planner with `open_network` and a joined endpoint that has bandwidth limits.
 fn limited(kernel: &mut FakeKernel) -> Planner {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();

@@ -91,11 +91,12 @@ enum Far {
 struct Model {
     endpoints: BTreeMap<(u8, u8), (Addresses, Far)>,
     records: BTreeMap<(u8, u8), PeerRecord>,
-    /// Published ports in the open network. The closed one has no egress.
+    /// The published ports in `open_network`, by endpoint. `closed_network` has no egress, so it
+    /// cannot publish ports.
     published: BTreeMap<u8, BTreeSet<PublishedPort>>,
 }
 
-/// One claim, as the reference sees it.
+/// One endpoint's claim to its addresses and MAC, in the reference model.
 struct Claim {
     vni: u32,
     endpoint: u8,
@@ -123,7 +124,7 @@ impl Model {
         }
     }
 
-    /// Removes the handed-over endpoints whose ports were deleted.
+    /// Makes each endpoint leave whose veth pair was handed to a container engine and then deleted.
     fn vanish(&mut self, planner: &mut Planner, kernel: &mut FakeKernel) {
         for (network, endpoint) in planner.vanished(&kernel.observe()) {
             planner.leave(network, endpoint).unwrap();
@@ -137,7 +138,8 @@ impl Model {
                 self.published.remove(&endpoint);
             }
         }
-        // Other damage may make these fail. The next reconciliation repairs it.
+        // These operations may fail, because the test has damaged other kernel objects. The next
+        // reconciliation repairs the damage.
         let _ = kernel.apply_all(&drain(planner));
     }
 
@@ -223,8 +225,8 @@ impl Model {
         }
     }
 
-    /// Checks that all cached MACs are current, then fills each local endpoint's neighbour cache
-    /// with its whole segment.
+    /// Checks that all cached MACs are current. Then fills each local endpoint's neighbour cache
+    /// with all other addresses of its segment.
     fn check_neighbour_caches(&self, kernel: &mut FakeKernel) {
         for network in [1, 2] {
             let namespace = names::namespace(nid(network));

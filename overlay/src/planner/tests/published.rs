@@ -10,7 +10,7 @@ fn port(host_port: u16, to: &str) -> PublishedPort {
     PublishedPort { protocol: Protocol::Tcp, host, host_port, to, port: 80 }
 }
 
-/// Endpoint 1 with both families, publishing on both.
+/// A planner and a kernel in which the dual-stack endpoint 1 publishes a port on IPv4 and IPv6.
 fn publishing() -> (Planner, FakeKernel) {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();

@@ -1,8 +1,8 @@
 //! Keeps the conntrack entry of a TCP connection to a service for as long as its socket exists.
 //!
-//! Only that entry records the backend, so the connection breaks when the entry expires. An entry
-//! that outlives its socket does harm too: the next connection from the same source port inherits
-//! the backend, which may be gone.
+//! Only the conntrack entry records the connection's backend, so the connection breaks when the
+//! entry expires. An entry that outlives its socket does harm too: the next connection from the
+//! same source port inherits the backend, which may be gone.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,19 +17,25 @@ use crate::netlink::nft::message::{Attributes, Family, NftMessage, Tracked, find
 use crate::netlink::nft::rule::Firewall;
 use crate::netlink::{Namespace, NetlinkError, sysctl};
 
-/// Attributes of an entry (enum ctattr_type).
+/// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
 const TUPLE_ORIGINAL: u16 = 1;
+/// `CTA_TUPLE_REPLY`: the addresses and ports in the reply direction.
 const TUPLE_REPLY: u16 = 2;
+/// `CTA_PROTOINFO`: the protocol's state.
 const PROTOCOL_INFO: u16 = 4;
+/// `CTA_TIMEOUT`: the seconds until the entry expires.
 const TIMEOUT: u16 = 7;
-/// States of an entry (enum tcp_conntrack); FIN_WAIT lies between the two.
+/// The conntrack state of an open connection (`enum tcp_conntrack`).
 const ESTABLISHED: u8 = 3;
+/// The conntrack state of a half-closed connection. Only `FIN_WAIT` lies between `ESTABLISHED` and
+/// this state.
 const CLOSE_WAIT: u8 = 5;
 
 /// A conntrack timeout that outlasts two of TCP's longest retransmission intervals (120 s each).
 const RETRANSMITTING_SECONDS: u32 = 300;
-/// The timeout for a half-closed entry whose socket and backend are both gone. It lasts for several
-/// calls of `renew`, because /proc can omit a live socket while other sockets are being closed.
+/// The timeout for a half-closed conntrack entry whose socket and backend are both gone. The
+/// timeout spans several calls of `renew`, so that a later call can still rescue the entry: /proc
+/// can omit a live socket while other sockets are being closed.
 const ORPHAN_SECONDS: u32 = 15;
 /// The interval between calls of `renew` while connections to a removed backend remain.
 const DRAINING_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +53,8 @@ pub(super) fn configure(namespace: &Namespace) -> Result<u32, NetlinkError> {
     let fin_wait = read("fin_wait")?.max(RETRANSMITTING_SECONDS).to_string();
     let last_ack = read("last_ack")?.max(RETRANSMITTING_SECONDS).to_string();
     let settings = [
-        // Otherwise an out-of-window segment skips NAT, finds no socket and causes a reset.
+        // Accept out-of-window segments. Otherwise such a segment skips NAT, finds no socket and
+        // causes a reset.
         ("netfilter/nf_conntrack_tcp_be_liberal".to_owned(), "1"),
         (key("close_wait"), &half_closed),
         (key("fin_wait"), &fin_wait),
@@ -65,8 +72,8 @@ pub(super) async fn renew(
     backends: &ServiceBackends,
     idle_seconds: u32,
 ) -> Result<Duration, NetlinkError> {
-    // Renew well within the retransmission timeout too, because conntrack applies that timeout
-    // while a receive window is zero.
+    // Renew after a third of the idle timeout or of the retransmission timeout, whichever is
+    // shorter. Conntrack applies the retransmission timeout while a receive window is zero.
     let mut interval = Duration::from_secs((idle_seconds.min(RETRANSMITTING_SECONDS) / 3).into());
     let list = NftMessage::of_connections(Tracked::Get, Family::Any, Attributes::default());
     let listed = firewall.0.dump(|| "list conntrack entries".to_owned(), list).await?;
@@ -112,7 +119,8 @@ impl<'m> Entry<'m> {
         let tuple = message.attribute(TUPLE_ORIGINAL)?;
         let (client, service) = decode_tuple(tuple)?;
         let backend = decode_tuple(message.attribute(TUPLE_REPLY)?)?.0.ip();
-        // CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE
+        // Read `CTA_PROTOINFO_TCP_STATE` (type 1), which is nested in `CTA_PROTOINFO_TCP` (also
+        // type 1).
         let state = *find(find(message.attribute(PROTOCOL_INFO)?, 1)?, 1)?.first()?;
         let seconds_left = u32::from_be_bytes(message.attribute(TIMEOUT)?.try_into().ok()?);
         let entry = Self { tuple, client, service, backend, state, seconds_left };
