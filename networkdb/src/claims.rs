@@ -1,9 +1,9 @@
-//! Claims: the leaderless protocol that creates facts which must be unique.
+//! Claims: the leaderless protocol that creates facts (replicated records) which must be unique.
 //!
-//! A claim is fsynced and proposed to all peers. It takes effect once every required node has
-//! accepted it. An acceptor accepts the first claim for each subject (a name, overlapping pools, a
-//! network to delete, a node to forget), and refuses conflicting claims until the claimant reports
-//! the outcome.
+//! The proposing node (the claimant) fsyncs a claim and proposes it to all peers (the acceptors).
+//! The claim takes effect once every required node has accepted it. An acceptor accepts the first
+//! claim for each subject (a name, overlapping pools, a network to delete, a node to forget), and
+//! refuses conflicting claims until the claimant reports the outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -51,8 +51,8 @@ pub(crate) struct Timing {
     pub(crate) retransmit: Duration,
     /// Minimum backoff before a refused claim is retried. Default 10 ms.
     pub(crate) pause: Duration,
-    /// Delay before an acceptor first requests a claim's outcome; doubles up to 32 times this
-    /// value. Default 1 s.
+    /// Delay before a node that accepted a peer's claim first asks that peer for the outcome. The
+    /// delay doubles with each request, up to 32 times this value. Default 1 s.
     pub(crate) inquire: Duration,
 }
 
@@ -75,8 +75,8 @@ pub(crate) enum Output {
     Persist(Write),
     /// Sends a message, best effort. An unknown recipient is skipped.
     Send { to: NodeId, message: Message },
-    /// Sends this node's records of address ownership (ranges and allocations) to the node that
-    /// proposed a `Forget` claim, after this node has accepted that claim.
+    /// Sends this node's address ownership records (ranges and allocations) to a peer that proposed
+    /// to remove dead nodes with a `Forget` claim. Emitted after this node has accepted the claim.
     Cede { to: NodeId, claim: ClaimId, answer: u64 },
     /// Stores a fact. Its write is committed with the same batch of outputs.
     PutFact { kind: FactKind, subject: Vec<u8>, value: Vec<u8> },
@@ -84,7 +84,8 @@ pub(crate) enum Output {
     Decided { id: ClaimId, outcome: Outcome, asked: bool },
     /// Starts accepting this key for decryption.
     KeepKey(Fingerprint),
-    /// The rotation to this key was withdrawn or has completed.
+    /// The key is no longer needed for a pending rotation, because that rotation was withdrawn or
+    /// has completed.
     ReleaseKey(Fingerprint),
 }
 
@@ -110,16 +111,19 @@ pub(crate) struct Claims {
     meta: Meta,
     leaving: bool,
     own: BTreeMap<u64, Own>,
-    /// Claims that have taken effect, but whose facts are not in the view yet.
+    /// This node's claims that have taken effect, but whose resulting facts the database has not
+    /// reported through `View` yet.
     finished: BTreeMap<ClaimId, ClaimBody>,
     held: HeldClaims,
     outputs: VecDeque<Output>,
 }
 
 impl Claims {
-    /// Restores the state from the keys and values of `Space::Claims`. Acceptances remain valid.
-    /// This node's claims from an earlier boot are withdrawn, because their callers no longer wait.
-    /// Their acceptors learn this when they inquire.
+    /// Restores the state from the keys and values of `Space::Claims`.
+    ///
+    /// Peers' claims that this node accepted remain accepted. This node's own claims from before
+    /// the restart are withdrawn, because their callers no longer wait. Peers that accepted those
+    /// claims learn of the withdrawal when they request the outcome.
     ///
     /// # Errors
     /// [`RestoreError`] when a record is damaged.
@@ -184,7 +188,8 @@ impl Claims {
                 self.on_ceded(from, claim, (answer, part, parts), view, now);
             }
             Message::Pending { claims } => self.on_pending(claims, view, now),
-            // Only the claimant may propose or settle a claim, or receive replies to it.
+            // Ignore misdirected messages. Only the node that made a claim may propose it, report
+            // its outcome, or receive replies about it.
             Message::Propose { .. }
             | Message::Settled { .. }
             | Message::Accepted { .. }
@@ -208,7 +213,8 @@ impl Claims {
             }
             MemberChange::Left => self.release_of(node),
             MemberChange::Forgotten => self.complete_of(node, view),
-            // A failed claimant may have completed its claim, so the claim still blocks others.
+            // The failed node may have completed its claims before it failed, so they keep blocking
+            // conflicting claims.
             MemberChange::Failed => {}
         }
         self.release_forgotten(view);
@@ -247,8 +253,8 @@ impl Claims {
         self.outputs.pop_front()
     }
 
-    /// Returns whether a pending claim to delete `network`, local or accepted, blocks attachments
-    /// and allocations in it.
+    /// Returns whether a claim to delete `network` is pending, from this node or from a peer. Such
+    /// a claim blocks attachments and allocations in the network.
     pub(crate) fn is_barred(&self, network: NetworkId) -> bool {
         let held = self.held.values().map(|held| &held.record.body);
         self.open_claims()

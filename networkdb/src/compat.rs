@@ -1,4 +1,5 @@
-//! Released names of renamed items. Each is re-exported at its released path.
+//! Aliases that keep the released names of renamed items working. Each alias is re-exported at its
+//! released path.
 
 pub use crate::DurationHistogram as Times;
 

@@ -17,14 +17,15 @@ pub struct Config {
     pub cluster: ClusterId,
     /// This node.
     pub node: NodeId,
-    /// The current boot. The caller must fsync it before executing the first output.
+    /// Identifies this run of the process. The caller must fsync it before executing the first
+    /// output.
     pub boot: Boot,
     /// The node's label; at most 128 bytes.
     pub name: String,
     /// The address at which peers reach this node, for datagrams and streams.
     pub advertise: SocketAddr,
-    /// The key that the caller knows: the cluster's original key, a token's key, or the last
-    /// primary key. Keys from rotations are in the store.
+    /// The key to start with: the cluster's original key, a join token's key, or the last primary
+    /// key. Keys from rotations are restored from the stored records.
     pub keys: KeyRing,
     /// Seeds all random choices, so behaviour is deterministic. It must be fresh entropy at each
     /// start, because nonces are derived from it.
@@ -57,8 +58,10 @@ pub struct Limits {
     pub datagram_bytes: usize,
     /// Bytes of a stream frame; 1 MiB.
     pub frame_bytes: usize,
-    /// Live and failed nodes; 4096. The name and address of as many removed nodes are kept, and the
-    /// ids of all of them.
+    /// Maximum number of live and failed nodes; 4096.
+    ///
+    /// The same limit applies separately to removed nodes whose name and address are kept. The ids
+    /// of all removed nodes are kept.
     pub members: usize,
     /// Open streams above which an incoming stream is refused; 1024.
     pub incoming_streams: usize,
@@ -88,11 +91,12 @@ pub struct Timing {
     pub probe_period: Duration,
     /// Timeout for a direct reply, after which other peers are asked to probe; 500 ms.
     pub probe_rtt: Duration,
-    /// Time that a suspect has to refute the suspicion in a small cluster; 3.5 s.
+    /// Time that a node suspected of failure has to refute the suspicion; 3.5 s. The time is longer
+    /// in clusters of more than 10 nodes.
     pub suspicion: Duration,
-    /// Initial backoff between hellos to an unreachable peer; 500 ms.
+    /// Initial backoff between connection attempts to an unreachable peer; 500 ms.
     pub greet_first: Duration,
-    /// Maximum backoff between hellos; 4 s.
+    /// Maximum backoff between connection attempts to an unreachable peer; 4 s.
     pub greet_longest: Duration,
     /// Timeout for opening a stream and exchanging hellos; 10 s.
     pub stream_patience: Duration,
@@ -102,8 +106,8 @@ pub struct Timing {
     pub leave_patience: Duration,
     /// Time after which a claim that is not accepted is withdrawn; 5 s.
     pub claim_timeout: Duration,
-    /// Minimum time between key rotations; 2 s. It must exceed the time that a message encrypted
-    /// with the previous key can be in flight.
+    /// Minimum time between key rotations; 2 s. It must exceed the longest time for which a message
+    /// encrypted with the previous key can be in flight.
     pub key_rest: Duration,
     /// Timing of dissemination and anti-entropy.
     pub sync: sync::Timing,

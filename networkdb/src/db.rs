@@ -49,7 +49,7 @@ pub struct NetworkDb {
     dialer: Dialer,
     admission: Admission,
     fence: Fence,
-    /// Whether a join was requested in this boot.
+    /// Whether a join was requested since this process started.
     asked_to_join: bool,
     /// The peer that reported this node as forgotten or rolled back.
     told_by: Option<SocketAddr>,
@@ -61,7 +61,7 @@ pub struct NetworkDb {
     keyring: Keyring,
     /// Whether `Output::Outdated` was emitted for the current key ring.
     outdated: bool,
-    /// Whether a seed of the current join rejected all of this node's keys.
+    /// Whether a peer dialled for the current join rejected all of this node's keys.
     wrong_key: bool,
     definitions: Definitions,
     /// Networks in which this node has endpoints.
@@ -83,9 +83,9 @@ pub struct NetworkDb {
 enum Joining {
     /// No join is in progress.
     Idle,
-    /// Seeds are being tried.
+    /// The join addresses (seeds) are being dialled.
     Trying,
-    /// All seeds have failed once, and this was reported. Retries continue.
+    /// Every join address has failed at least once, and the failure was reported. Retries continue.
     Reported,
 }
 
@@ -128,9 +128,10 @@ fn seeds(seed: [u8; 32]) -> [[u8; 32]; 4] {
 }
 
 impl NetworkDb {
-    /// Creates a database from the records of an earlier boot, which are empty at the first start.
+    /// Creates a database from the records that an earlier run stored. There are none at the first
+    /// start.
     ///
-    /// A new database is a single-node cluster until [`NetworkDb::join`] joins another one.
+    /// A new database is a single-node cluster until [`NetworkDb::join`] joins another cluster.
     ///
     /// # Errors
     /// [`RestoreError`] if a stored record cannot be decoded.
@@ -330,7 +331,8 @@ impl NetworkDb {
         self.membership.roster().iter()
     }
 
-    /// Returns one node. For a node removed long ago, only [`NetworkDb::standing`] has data.
+    /// Returns a node's member record. A node that was removed long ago has no record, but
+    /// [`NetworkDb::standing`] still returns its state.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.membership.roster().get(node)
     }
@@ -369,8 +371,11 @@ impl NetworkDb {
     }
 
     /// Returns how long this node's writes took to be acknowledged by every node of their network.
-    /// Acknowledgements are requested after a delay ([`sync::Timing::confirm`]), and not for large
-    /// bursts or in networks of more than [`sync::Limits::push_to_all`] nodes.
+    ///
+    /// The times include the delay before acknowledgements are requested
+    /// ([`sync::Timing::confirm`]). Large bursts of writes, and networks of more than
+    /// [`sync::Limits::push_to_all`] nodes, are not measured, because they request no
+    /// acknowledgements.
     pub fn write_spread(&self) -> &DurationHistogram {
         self.sync.write_spread()
     }

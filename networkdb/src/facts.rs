@@ -6,14 +6,16 @@ pub(crate) mod store;
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 
-/// The kind of a fact. The numbers are sent and stored, so never change or reuse one.
+/// The kind of a fact. The numbers are part of the wire and disk formats, so never change or reuse
+/// a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FactKind(pub u8);
 
 impl FactKind {
     /// A network's definition; subject: the network's id.
     pub const DEFINITION: Self = Self(1);
-    /// A deleted network; subject: the network's id. It drops all other facts of the network.
+    /// A deleted network; subject: the network's id. Storing this fact drops all other facts of the
+    /// network.
     pub const DELETED: Self = Self(2);
     /// A node that left; subject: its NodeId.
     pub const LEFT: Self = Self(3);
@@ -21,11 +23,11 @@ impl FactKind {
     pub const FORGOTTEN: Self = Self(4);
     /// Ranges of addresses or VNIs and their owners (ipam).
     pub const RANGES: Self = Self(5);
-    /// An allocation without an endpoint (ipam).
+    /// An address allocation that belongs to no endpoint (ipam).
     pub const ALLOCATION: Self = Self(6);
     /// Routes and name servers of a host; subject: its NodeId.
     pub const HOST_ROUTES: Self = Self(7);
-    /// The fingerprints of the active keys; it has a single subject.
+    /// The fingerprints of the active cluster keys. The cluster has only one fact of this kind.
     pub const KEYS: Self = Self(8);
     /// The key that a node encrypts with; subject: its NodeId.
     pub const KEY_USE: Self = Self(9);
@@ -34,7 +36,8 @@ impl FactKind {
     /// An exposed network or a published service; the subject starts with the network's id.
     pub const ACCESS: Self = Self(13);
 
-    /// The ownership facts, which are sent to the successor of a forgotten node.
+    /// The kinds that record address ownership. When a node is forgotten, its peers send these
+    /// facts to the node that takes over its addresses.
     pub(crate) const CEDED: [Self; 2] = [Self::RANGES, Self::ALLOCATION];
 
     /// Facts that a node publishes about itself, which are obsolete once it is removed.
@@ -58,8 +61,8 @@ pub struct JoinError(pub String);
 
 /// The merge function of one kind of fact: stateless, commutative, associative and idempotent.
 ///
-/// A partial state (a delta) is itself a valid state. For the part that it covers, merging it must
-/// have the same effect as merging the whole state.
+/// A partial state (a delta) is itself a valid state. For the part of the fact that a delta covers,
+/// merging the delta must have the same effect as merging the whole state.
 pub trait Join: Send + std::marker::Sync {
     /// Merges `incoming` into `current`, if there is a current state.
     ///

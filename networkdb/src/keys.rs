@@ -49,7 +49,7 @@ impl Key {
     }
 
     /// Derives the shared secret of encrypted tunnels from a keystream that has no other use. The
-    /// key cannot be recovered from it.
+    /// cluster key cannot be recovered from the secret.
     pub fn tunnel_secret(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
         XChaCha20Poly1305::new((&self.0).into())
@@ -100,12 +100,14 @@ impl fmt::Debug for Fingerprint {
 struct Slot {
     /// The id that identifies the key in datagrams and handshakes.
     id: u8,
-    /// Whether the id is a guess, because tokens omit it. The key is then tried for every id.
+    /// Whether `id` is only a placeholder, because the key came from a join token, which omits the
+    /// id. The key is then tried on messages with any key id.
     guessed: bool,
     key: Key,
 }
 
-/// Up to three keys, each with a one-byte id. The first encrypts, and all of them decrypt.
+/// Up to three keys, each with a one-byte id. The first key is used to encrypt, and all keys are
+/// used to decrypt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRing {
     slots: Vec<Slot>,

@@ -41,7 +41,7 @@ use crate::membership::timers::Timers;
 use crate::output::{Bound, Member, MemberState};
 use crate::wire::codec::FocaCodec;
 
-/// Interval between notifications to a node that this node suspects, so that it refutes in time.
+/// Interval between notifications to a peer suspected of failure, so that it can refute in time.
 const BUDDY_PERIOD: Duration = Duration::from_millis(250);
 
 /// An action that the membership protocol requests.
@@ -56,7 +56,7 @@ pub(crate) enum Output {
     Persist(Write),
     /// A member changed.
     Changed(Change),
-    /// A peer knows a boot of this node that is missing from its disk.
+    /// A peer knows a run of this node that this disk lacks: the disk was rolled back or cloned.
     RolledBack(Boot),
     /// A limit was reached.
     Overflow(Bound),
@@ -72,8 +72,8 @@ pub(crate) struct Membership {
     health: Health,
     probing: Probing,
     confirmations: Confirmations,
-    /// Identifies the last suspicion of this node, by the renewal and incarnation numbers that this
-    /// node had then.
+    /// This node's renewal and incarnation numbers when a peer last suspected it of failure. They
+    /// identify that suspicion, so that it worsens the health score only once.
     suspected: Option<(u32, u16)>,
     buddy_at: Option<Instant>,
     /// Counts the notifications sent to nodes that peers suspect but this node does not. The count
@@ -189,8 +189,8 @@ impl Membership {
         }
     }
 
-    /// Returns the stored record of a peer not seen since startup. It is included in a hello to
-    /// that peer, to show that this node already knows the peer.
+    /// Returns the stored record of a peer not seen since startup. This node includes the record in
+    /// its hello to that peer, to show that it already knows the peer.
     pub(crate) fn unheard_record(&self, node: NodeId) -> Option<Record> {
         let member = self.roster.get(node).filter(|_| self.record(node).is_none())?;
         Some(Record { identity: identity_of(member), incarnation: 0, standing: Standing::Alive })
@@ -226,7 +226,7 @@ impl Membership {
             filtered = packet.write()?;
             &filtered
         };
-        // Any remaining error is a packet that foca ignores.
+        // Ignore errors: at this point, an error only means that foca ignored the packet.
         let _ = self.foca.handle_data(bytes, &mut self.outbox);
         self.after(now);
         Ok(())
@@ -240,10 +240,10 @@ impl Membership {
         let known = Known::new(self.foca.iter_membership_state());
         let mut useful = Vec::new();
         for record in admitted.into_iter().filter(|record| known.is_update(record)) {
-            // This check never matches this node, because foca keeps no record of it.
+            // A record about this node never matches here, because foca does not list this node.
             if known.is_false_death(&record) {
-                // `Down` is final for an identity, so send the record to the affected node instead
-                // of applying it. That node then increments its `renewal` number.
+                // The record marks a live peer as down. `Down` cannot be undone, so forward the
+                // record to that peer instead of applying it. The peer then renews its identity.
                 let to = record.identity.node;
                 let message = JoinMessage::Members(vec![record]);
                 self.outputs.push_back(Output::Send { to, message });
@@ -283,8 +283,8 @@ impl Membership {
         if node == self.identity().node {
             return;
         }
-        // Search foca's list only for nodes in the member table. foca knows no others, and there
-        // may be very many removed nodes.
+        // Skip the linear search of foca's list for a node that is not in the member table. foca
+        // does not know such a node either, and there may be very many removed nodes.
         let record = self.roster.get(node).and_then(|_| self.record(node));
         for change in self.roster.set_gone(node, gone) {
             self.changed(change);
@@ -309,7 +309,7 @@ impl Membership {
         for (at, timer) in self.timers.due(now) {
             if now.saturating_duration_since(at) > grace {
                 late = true;
-                // The process stalled, so unread replies may be queued in the socket.
+                // The timer is late, so the process stalled. Wait for replies still in the socket.
                 let waits = matches!(
                     timer,
                     Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }
@@ -370,8 +370,8 @@ impl Membership {
         &self.probing
     }
 
-    /// Declares a suspect down if foca has not. foca ignores timers from before this node's last
-    /// renewal, and timers that it did not set, so such a suspicion would never end.
+    /// Declares a suspect down if foca has not. foca ignores timers that it did not set, or that it
+    /// set before this node last renewed its identity, so the suspicion would never end.
     fn declare_down(&mut self, suspect: Identity, incarnation: u16) {
         if self.is_suspect(&suspect, incarnation) {
             let down = foca::Member::new(suspect, incarnation, foca::State::Down);
@@ -388,6 +388,7 @@ impl Membership {
     }
 
     /// Returns whether an expired suspicion may end, because it is confirmed or was refuted.
+    /// Otherwise, asks other peers about the suspect, to rule out that this node is isolated.
     fn is_dead(&mut self, suspect: &Identity, incarnation: u16, now: Instant) -> bool {
         if !self.is_suspect(suspect, incarnation) {
             self.confirmations.drop_suspect(suspect.node);
@@ -457,8 +458,9 @@ impl Membership {
                 | OwnedNotification::Active
                 | OwnedNotification::Idle => self.refresh(),
                 OwnedNotification::Rejoin(_) => {
-                    // After a renewal, foca stops probing until it receives a member update.
-                    // Restart it, because the known peers still exist.
+                    // After this node renews its identity, foca stops probing until it receives a
+                    // member update. The known peers still exist, so pass an empty update to
+                    // resume.
                     let none = std::iter::empty();
                     let _ = self.foca.apply_many(none, false, &mut self.outbox);
                     self.refresh();
@@ -469,8 +471,8 @@ impl Membership {
                 | OwnedNotification::DataSent(_) => {}
             }
         }
-        // Extend the timers by the health score from before this probe, because one dead peer does
-        // not indicate a problem on this node.
+        // Extend the timers by the health score before a failed probe worsens that score, because
+        // one dead peer does not indicate a problem on this node.
         while let Some((after, timer)) = self.outbox.timers.pop_front() {
             let after = match &timer {
                 Timer::ProbeRandomMember(_)
@@ -509,9 +511,10 @@ impl Membership {
         }
     }
 
-    /// Notifies one node that peers suspect but this node does not, in round-robin order, because
-    /// the peer that raised the suspicion may be gone. If the suspect is really dead, this node's
-    /// own probes detect that.
+    /// Notifies one node, in round-robin order, that other peers (not this node) suspect it.
+    ///
+    /// The peer that raised the suspicion may be gone, and then cannot send that notification. If
+    /// the suspect is really dead, this node's own probes detect that.
     fn remind_suspect(&mut self) {
         let waiting: Vec<&Identity> = self.timers.suspects().collect();
         let suspects: Vec<Record> = self
@@ -529,7 +532,7 @@ impl Membership {
         }
     }
 
-    /// Updates one record of the table. A full refresh is slow in a large cluster.
+    /// Updates one node in the member table, because a full refresh is slow in a large cluster.
     fn note(&mut self, identity: Identity, standing: Standing) {
         for change in self.roster.set(&Record { identity, incarnation: 0, standing }) {
             self.changed(change);

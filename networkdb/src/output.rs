@@ -38,8 +38,10 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// A stream event that the caller reports. A stream is an authenticated, encrypted, ordered channel
-/// of frames, whose handshake the caller has completed.
+/// A stream event that the caller reports.
+///
+/// A stream is an authenticated, encrypted, ordered channel of frames. The caller completes the
+/// cryptographic handshake before it reports a stream as open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamInput {
     /// A peer opened a stream to this node.
@@ -51,7 +53,7 @@ pub enum StreamInput {
     },
     /// A stream requested by [`Output::OpenStream`] is open.
     Connected {
-        /// The id from that output.
+        /// The id from the `OpenStream` output.
         stream: StreamId,
     },
     /// A complete frame arrived.
@@ -88,7 +90,7 @@ pub use weft_api::control::MemberState;
 pub struct Member {
     /// Its id.
     pub id: NodeId,
-    /// Its latest known boot.
+    /// The latest known run of the member's process.
     pub boot: Boot,
     /// Its label.
     pub name: String,
@@ -142,7 +144,8 @@ pub enum JoinRefusal {
     /// The member list is full.
     #[error("the cluster has reached its limit of {0} nodes")]
     Full(u64),
-    /// Peers know a newer boot of this NodeId, or a different boot with the same counter.
+    /// This node's disk was rolled back or cloned: peers know a later process start of this
+    /// `NodeId`, or a different start with the same counter.
     #[error("peers have already seen start number {} of this node: its disk was rolled back or \
          cloned", .0.counter)]
     RolledBack(Boot),
@@ -154,8 +157,8 @@ pub enum JoinRefusal {
 /// Which of two nodes missed a key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outdated {
-    /// This node missed the rotation, since no other peer responds to it. Contains the peer that
-    /// rejected its keys.
+    /// This node missed the rotation, since no other peer responds to this node either. Contains
+    /// the peer that rejected this node's keys.
     This(NodeId),
     /// The given peer missed the rotation, since other peers still respond to this node.
     Other(NodeId),
@@ -164,7 +167,7 @@ pub enum Outdated {
 /// How this node detected that it must stop using its NodeId.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RolledBackBy {
-    /// A peer knows a boot of this NodeId that is missing from this disk.
+    /// A peer knows a process start of this `NodeId` that is not recorded on this disk.
     Boot(Boot),
     /// A peer has a record that this NodeId wrote, but that is missing from this disk.
     Record,
@@ -183,7 +186,7 @@ pub enum Reason {
     Join,
     /// A leave is due for retransmission, or has timed out.
     Leave,
-    /// An idle stream is due to be closed.
+    /// A stream is due to be closed, because it is idle or its handshake has timed out.
     Streams,
     /// Dissemination or anti-entropy.
     Sync,
@@ -262,8 +265,8 @@ pub enum Output {
         /// The payload.
         bytes: Vec<u8>,
     },
-    /// An event for network drivers: the winning record for a key changed, or its owner failed or
-    /// returned.
+    /// An event for network drivers: the current value of a table key changed, or the node that
+    /// wrote the value failed or returned.
     Table(TableEvent),
     /// A visible entry that matches a watch changed.
     Watch {
@@ -287,14 +290,16 @@ pub enum Output {
         id: ClaimId,
         /// The outcome.
         outcome: Outcome,
-        /// Whether the claim was proposed to any peer. A peer that missed the withdrawal holds the
-        /// claim until it reaches this node again, and completes it if this node is forgotten
-        /// first. The claim's VNIs must therefore never be reused.
+        /// Whether the claim was proposed to any peer.
+        ///
+        /// If so, the claim's VNIs must never be reused, even after a refusal. A peer that missed
+        /// the withdrawal keeps the claim until the peer reaches this node again, and completes the
+        /// claim if this node is forgotten before that.
         asked: bool,
     },
-    /// A network is now defined on this node, by a local claim or by replication.
+    /// This node has learned of a new network, through its own claim or by replication.
     Defined(Definition),
-    /// A network is now permanently deleted on this node.
+    /// This node has learned that a network is permanently deleted.
     Deleted(NetworkId),
     /// A problem that needs an operator's attention.
     Alarm(sync::Alarm),
@@ -319,8 +324,9 @@ pub enum Output {
     /// The key ring changed. Open new streams with these keys, and close streams that were opened
     /// with any other key.
     Keys(KeyRing),
-    /// Two nodes share no key, because one was unreachable during rotations. That node must rejoin
-    /// with a token: [`NetworkDb::readmit`](crate::NetworkDb::readmit).
+    /// This node and a peer share no key, because one of the two was unreachable during key
+    /// rotations. The outdated node must rejoin with a token:
+    /// [`NetworkDb::readmit`](crate::NetworkDb::readmit).
     Outdated(Outdated),
     /// A limit was reached.
     Overflow(Bound),
@@ -347,7 +353,8 @@ pub struct Counters {
     pub bad_auth: u64,
     /// Datagrams that were replayed, or are older than the replay window.
     pub replayed: u64,
-    /// Datagrams from or for a boot other than the known one.
+    /// Authentic datagrams from an unknown node, or from a different run of the sender's process
+    /// than the one that this node knows.
     pub stale_boot: u64,
     /// Datagrams and frames that could not be decoded.
     pub undecodable: u64,
@@ -355,13 +362,15 @@ pub struct Counters {
     pub too_large: u64,
     /// Datagrams of another protocol version.
     pub other_version: u64,
-    /// Messages dropped because the peer's queue was full.
+    /// Outgoing messages dropped because the peer's queue was full, or because the peer was
+    /// unknown, unreachable or excluded by an eviction.
     pub dropped: u64,
     /// Joins refused.
     pub joins_refused: u64,
     /// Streams that could not be opened.
     pub streams_failed: u64,
-    /// Messages ignored because a pending claim would forget their sender.
+    /// Messages ignored because a pending claim would forget their sender, or an eviction excludes
+    /// their sender.
     pub from_named: u64,
 }
 

@@ -55,7 +55,8 @@ pub use settings::{Limits, SyncConfig, Timing};
 
 use peers::Peers;
 
-/// The zero id stands for the cluster-wide log of attachments.
+/// The reserved all-zero network id, under which the logs of node attachments are stored. All nodes
+/// replicate these logs.
 pub(crate) const ATTACHMENTS: NetworkId = NetworkId::from_bytes([0; 16]);
 
 /// Number of garbage collections per tombstone retention period.
@@ -67,24 +68,29 @@ pub struct Sync {
     limits: Limits,
     timing: Timing,
     peers: Peers,
-    /// The attachment logs, the logs of attached networks, and this node's logs of former networks.
+    /// The logs that this node stores, by network: all nodes' attachment logs, all logs of attached
+    /// networks, and this node's own logs of networks that it has detached from.
     replicas: BTreeMap<NetworkId, Replica>,
     attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
     facts: Store,
     watches: Watches,
     queue: push::Queue,
-    /// Networks being compared: the peer, and the time until which no other peer is asked.
+    /// The networks whose logs are being compared with a peer. Each has that peer, and the time
+    /// until which no other peer is asked.
     exchanges: BTreeMap<NetworkId, (NodeId, Instant)>,
     fact_exchange: Option<(NodeId, Instant)>,
-    /// Announced logs that have not arrived.
+    /// Logs for which a peer announced new records that have not arrived yet, by network and owner.
     pulls: BTreeMap<(NetworkId, NodeId), delta::Awaited>,
-    /// The heads of this node's logs that peers have acknowledged.
+    /// By network and peer: the sequence number up to which the peer has acknowledged this node's
+    /// log.
     confirmed: BTreeMap<(NetworkId, NodeId), u64>,
     ack_states: BTreeMap<NetworkId, confirm::AckState>,
     write_spread: DurationHistogram,
-    /// The networks that this node wrote to during the last round, and when.
+    /// The networks that this node wrote to within the last anti-entropy interval, with the time of
+    /// the last write.
     written: BTreeMap<NetworkId, Instant>,
-    /// Peers whose attachment to a network in `written` became known only after the write.
+    /// Peers that missed a recent write to a network, because this node learned of their attachment
+    /// only after the write.
     late: Vec<(NetworkId, NodeId)>,
     next_round: Instant,
     next_collection: Instant,
@@ -138,7 +144,8 @@ impl Sync {
         Ok(sync)
     }
 
-    /// Handles a membership change. A node's records are stored only after it was reported here.
+    /// Handles a membership change. Records written by a node are stored only after that node has
+    /// been passed to this method.
     pub fn on_member(&mut self, node: NodeId, change: MemberChange, now: Instant) {
         if node == self.node {
             return;
@@ -283,12 +290,13 @@ impl Sync {
         self.flush_queue(now);
     }
 
-    /// Stops writing under this NodeId: its disk was rolled back or cloned.
+    /// Stops writing under this `NodeId`, because the disk was rolled back or cloned, or the node
+    /// was forgotten.
     pub fn halt(&mut self) {
         self.rolled_back = true;
     }
 
-    /// Rule 3: collects tombstones that are old or too many.
+    /// Drops tombstones that are too old or exceed the limit (rule 3 in the module documentation).
     fn collect(&mut self, now: Instant) {
         self.next_collection = now + self.timing.keep_tombstones / COLLECTIONS;
         let since = now.checked_sub(self.timing.keep_tombstones);
@@ -310,7 +318,8 @@ impl Sync {
         self.drop_deleted_logs();
     }
 
-    /// Drops a deleted network's logs once their tombstones are collected. They get no more writes.
+    /// Drops a deleted network's logs once all their tombstones have been dropped. These logs
+    /// receive no more writes.
     fn drop_deleted_logs(&mut self) {
         let is_empty =
             |replica: &Replica| replica.logs().all(|(_, log)| log.iter().next().is_none());
@@ -323,7 +332,8 @@ impl Sync {
         if over.is_empty() {
             return;
         }
-        // Preserve the Lamport time that this node's logs had reached.
+        // Store this node's Lamport time with its attachment log first. Otherwise, dropping the
+        // logs below could make the Lamport time go backwards after a restart.
         let attachments =
             self.replicas.get(&ATTACHMENTS).and_then(|replica| replica.log(self.node));
         let none = Log::default();

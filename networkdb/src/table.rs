@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use weft_api::{NetworkId, NodeId};
 
-/// A visible entry: the winning record for its key.
+/// A table entry, as reads return it. If several nodes wrote the key, this is the winning record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The network whose table holds it.
@@ -25,7 +25,8 @@ pub struct Entry {
     pub owner: NodeId,
     /// Its sequence number in the owner's log.
     pub seq: u64,
-    /// Lamport time of the write. Among owners, the greatest (stamp, owner) wins.
+    /// Lamport time of the write. If several nodes wrote the key, the greatest (`stamp`, `owner`)
+    /// wins.
     pub stamp: u64,
 }
 
@@ -34,14 +35,15 @@ pub use weft_api::driver::EventType as Change;
 
 /// Why a key changed.
 ///
-/// Except for [`Cause::Hidden`] and [`Cause::Returned`], the events of `Output::Table` are exactly
-/// the changes of the winning record. The data path follows these, so it survives the failure of an
-/// owner's agent, and changes when the owner leaves, is forgotten or is superseded.
+/// [`Cause::Hidden`] and [`Cause::Returned`] only report that the entry's owner failed or returned.
+/// All other events of `Output::Table` are exactly the changes of a key's winning record. The data
+/// path follows only those changes. It therefore keeps forwarding when an owner's agent fails, and
+/// changes when the owner leaves, is forgotten or is superseded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// The owner wrote or deleted it.
     Written,
-    /// The owner failed; reads hide the key, nothing is lost.
+    /// The owner failed, so reads hide the key. The entry is still stored.
     Hidden,
     /// The failed owner returned, so the key is visible again.
     Returned,

@@ -21,8 +21,11 @@ use crate::Node;
 pub use desired::desired;
 pub use memory::{BackendMemory, PeerBackend};
 
-/// A subject is the network's id, one of these bytes, and the node's id or the service's name.
+/// The tag of an exposure record. A record's subject (key) is the network's id, this byte, and the
+/// node's id.
 const EXPOSURE: u8 = b'h';
+/// The tag of a published service's record. The subject is the network's id, this byte, and the
+/// service's name.
 const SERVICE: u8 = b's';
 const FACT_BYTES_MAX: usize = 16 << 10;
 
@@ -31,7 +34,7 @@ const FACT_BYTES_MAX: usize = 16 << 10;
 pub struct Exposure {
     /// The host is a Kubernetes node, and the network is its pod network.
     pub kubernetes: bool,
-    /// Behind NAT, the host's own address, which containers see as the client.
+    /// If the host is behind NAT, its own address, which containers see as the client's address.
     pub local_address: Option<IpAddr>,
 }
 
@@ -40,7 +43,8 @@ pub struct Exposure {
 pub struct Published {
     /// The ports and options.
     pub publication: Publication,
-    /// The endpoint of the container whose labels published the service. `None` if a command did.
+    /// The endpoint of the container whose labels published the service. `None` if a user published
+    /// the service with a command.
     pub labels_of: Option<EndpointId>,
 }
 
@@ -103,7 +107,8 @@ fn write<T: Serialize>(
     let subject = [network.as_bytes(), &[tag][..], key].concat();
     let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
     // Do not write a removal for a record that never existed. Nodes of earlier releases cannot
-    // store this kind of fact, so their facts would never match the cluster's again.
+    // store this kind of fact, so after any such write, their set of facts would differ from the
+    // other nodes' forever.
     if current.is_none() && value.is_none() {
         return Ok(());
     }

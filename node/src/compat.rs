@@ -21,7 +21,8 @@ pub(crate) mod endpoints {
     };
 }
 
-/// The released form of [`Effect`], which documents the variants.
+/// The form that [`Effect`] had in earlier releases, kept for compatibility. The variants are
+/// documented on `Effect`.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use weft_ipam::Ipam;
 use weft_networkdb::NetworkDb;
 
-/// Lists counters by name. Naming every field makes a new one a compile error here.
+/// Lists counters by name. The macro destructures the whole struct, so a counter that is missing
+/// from the list causes a compile error.
 macro_rules! named {
     ($prefix:literal, $counters:expr, $type:path { $($field:ident),+ $(,)? }) => {{
         let $type { $($field),+ } = $counters;

@@ -1,5 +1,8 @@
-//! Network creation. Unspecified fields of a request are filled in from the existing network of
-//! that name, or else from this node's blocks. The definition is then proposed to the cluster.
+//! Network creation.
+//!
+//! Unspecified fields of a request are filled in from the existing network of that name, or else
+//! with newly allocated blocks (subnet pools and VNIs). The definition is then proposed to the
+//! cluster.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -15,7 +18,7 @@ use crate::endpoints::{Call, Refusal, Reply, Requester};
 use crate::host_routes::{self, Reach};
 use crate::node::Node;
 
-/// A definition in progress, with the blocks allocated for it.
+/// A network definition that is being filled in, with the blocks (pools and VNIs) allocated for it.
 #[derive(Debug)]
 pub(crate) struct Draft {
     call: Call,
@@ -24,7 +27,7 @@ pub(crate) struct Draft {
     blocks: Vec<Block>,
     /// Subnets that are yet to be filled in.
     open: VecDeque<(Option<SubnetRequest>, BlockWant)>,
-    /// The pool of the first open subnet, once it is allocated.
+    /// The pool for the first subnet in `open`, once that pool is allocated.
     pool: Option<IpNetwork>,
     /// The explicitly requested VNIs.
     asked: Vec<Vni>,
@@ -35,9 +38,11 @@ pub(crate) struct Draft {
     existing: Option<Definition>,
 }
 
-/// A request to ipam for a block. A default pool avoids the members' on-link prefixes. It also
-/// avoids their routed prefixes, but only while such a block exists, so that one wide route cannot
-/// prevent the creation of networks.
+/// A request to ipam for a block: a subnet pool or a VNI.
+///
+/// A pool that Weft chooses never overlaps a prefix that is on-link on any member's host. The pool
+/// also avoids the hosts' routed prefixes, unless that leaves no free pool. One wide route
+/// therefore cannot prevent the creation of networks.
 #[derive(Debug)]
 pub(crate) struct BlockRequest {
     want: BlockWant,
@@ -62,8 +67,8 @@ impl BlockRequest {
 }
 
 impl Node {
-    /// Creates a network, or joins a compatible one with the same name. `vnis` are the requested
-    /// VNIs.
+    /// Creates a network, or returns the existing network if it has the same name and compatible
+    /// settings. `vnis` are the requested VNIs.
     pub fn define_network(
         &mut self,
         id: NetworkId,
@@ -110,7 +115,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Fills in open subnets until one needs a block from ipam. Makes the claim when none is left.
+    /// Fills in the draft's remaining subnets, and pauses when a subnet needs a pool or VNI from
+    /// ipam. Once all subnets are complete, proposes the network to the cluster.
     fn fill(&mut self, mut draft: Box<Draft>, now: Instant) {
         while let Some((subnet, want)) = draft.open.front() {
             let v6 = *want == BlockWant::Default6;
@@ -219,7 +225,7 @@ impl Node {
         }
     }
 
-    /// Handles the outcome of a definition's claim.
+    /// Handles the outcome of proposing a network to the cluster, and responds to the caller.
     pub(crate) fn defined(&mut self, draft: Draft, outcome: Outcome, asked: bool, now: Instant) {
         let fate = ReturnReason::of_refused(asked);
         let answer = match outcome {

@@ -21,7 +21,7 @@ impl Node {
     /// A network's name, or its short id if the network is unknown.
     pub fn network_name(&self, id: NetworkId) -> String {
         let known = self.db.definition(id).map(|definition| definition.name.clone());
-        // The endpoints of a deleted network still store its name.
+        // A deleted network has no definition, but its remaining endpoints still store its name.
         let endpoint = || self.endpoints.of(id).next().map(|one| one.network_name.clone());
         known.or_else(endpoint).unwrap_or_else(|| id.short())
     }
@@ -87,7 +87,7 @@ impl Node {
         }
     }
 
-    /// Describes the range that starts at `first` in a space.
+    /// Describes, for an operator, the range of addresses, VNIs or subnets that starts at `first`.
     fn place(&self, space: weft_ipam::Space, first: u128) -> String {
         match space {
             weft_ipam::Space::Subnet { network, pool } => format!(

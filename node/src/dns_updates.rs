@@ -22,8 +22,11 @@ pub fn present(node: &Node) -> Vec<Update> {
     present.collect()
 }
 
-/// Whether the records are known to be complete: each network's tables have arrived, with records
-/// of every peer that is attached to it. A peer without containers keeps this false.
+/// Returns whether the DNS records are known to be complete.
+///
+/// That requires the tables of each attached network to have arrived, with records from every peer
+/// that is attached to that network. An attached peer without containers has no records, so the
+/// result then stays false.
 pub fn is_complete(node: &Node, now: Instant) -> bool {
     let db = node.db();
     let has_all_owners = |network| {

@@ -14,7 +14,7 @@ use crate::endpoints::{Answer, Call, Operation, OperationId};
 #[must_use]
 #[non_exhaustive]
 pub enum Effect {
-    /// Commit this write before acting on the other effects of this drain.
+    /// Commit this write before acting on any other effect of the same batch from `poll_effect`.
     Persist(Write),
     /// Send a datagram.
     Datagram {
@@ -53,7 +53,7 @@ pub enum Effect {
     },
     /// A member changed.
     Member(MemberEvent),
-    /// A claim ended.
+    /// A claim (a cluster-wide operation that the peers must accept) succeeded or failed.
     Claim {
         /// The claim's id.
         id: weft_networkdb::ClaimId,
@@ -80,13 +80,14 @@ pub enum Effect {
     Joined,
     /// The requested join failed.
     JoinFailed(JoinRefusal),
-    /// All ranges were handed over. The listed members have not acknowledged the handover.
+    /// This node, which is leaving, has handed over all its address ranges. The listed members have
+    /// not acknowledged the handover.
     HandedOver(Vec<NodeId>),
     /// The leave has been announced to the cluster.
     Left,
-    /// Allocation may begin.
+    /// The node has synchronised with its peers, so it may allocate addresses.
     Ready,
-    /// This disk was rolled back or cloned.
+    /// This node's disk was rolled back or cloned, or the cluster forgot this node.
     RolledBack(RolledBackBy),
     /// The key ring changed. Use these keys for new streams.
     Keys(KeyRing),
@@ -99,7 +100,7 @@ pub enum Effect {
     },
     /// A condition to report to the operator.
     Alarm(String),
-    /// A limit was reached. It is counted, and reported once per drain.
+    /// The named limit was reached, so data was dropped. The agent logs and counts each such event.
     Overflow(String),
     /// An operation for a driver. Pass its outcome to [`Node::worked`](crate::Node::worked).
     Operation {

@@ -1,7 +1,9 @@
-//! This node's endpoints, and the networks and addresses that engines hold: data and invariants.
+//! The state of this node's endpoints, and of the networks and addresses that container engines
+//! such as Docker use on this node.
 //!
 //! An endpoint moves up from [`Stage`] to [`Stage`] when it is created, and down when it is deleted
-//! or a step fails. The steps are in `steps.rs`, and those for networks in `usage.rs`.
+//! or a step fails. The steps for endpoints are in `steps.rs`, and those for networks in
+//! `usage.rs`.
 
 mod addresses;
 mod container;
@@ -38,7 +40,8 @@ use crate::definitions::BlockRequest;
 use crate::reservations::Pending;
 use crate::restart::Resuming;
 
-/// The first ticket that this state machine uses. External callers use lower ones.
+/// The lowest ticket (request id) that this state machine uses for its own requests to ipam.
+/// External callers use lower tickets.
 const TICKETS: u64 = 1 << 63;
 
 /// The object of a driver operation.
@@ -59,27 +62,29 @@ pub(crate) enum Requester {
 /// A timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
-    /// An endpoint repeats a check.
+    /// An endpoint that is being created checks again for a conflicting MAC or address.
     Endpoint(EndpointId),
-    /// A network's linger time ends.
+    /// The time for which a network is kept after a container exits has ended.
     Network(NetworkId),
     /// The failed restore of an endpoint is retried.
     RetryRestore(EndpointId),
 }
 
-/// This node's endpoints, the engines' reservations and holds, and the operations in progress.
+/// This node's endpoints, the addresses and networks that container engines have reserved, and the
+/// operations in progress.
 #[derive(Debug, Default)]
 pub struct Endpoints {
     by_id: BTreeMap<EndpointId, Lifecycle>,
     /// The network and name of every endpoint.
     names: BTreeSet<(NetworkId, String, EndpointId)>,
-    /// The networks that engines hold, by the engine's network id.
+    /// The networks that container engines have created objects for, by the engine's network id.
     holds: BTreeMap<String, Hold>,
     bookings: BTreeMap<(NetworkId, IpAddr), Reservation>,
     pub(crate) usages: BTreeMap<NetworkId, Usage>,
-    /// The networks that this host forwards traffic into. They are derived from facts.
+    /// The networks that this host forwards traffic into. The set is derived from the replicated
+    /// records of exposed networks and published services.
     pub(crate) forwarded: BTreeSet<NetworkId>,
-    /// Endpoints that are ready to advance.
+    /// Endpoints that can take their next lifecycle step.
     pub(crate) runnable: VecDeque<EndpointId>,
     pub(crate) due: BTreeSet<(Instant, Due)>,
     pub(crate) operations: BTreeMap<OperationId, Subject>,
@@ -163,14 +168,16 @@ impl Endpoints {
             .filter(move |(_, sandbox)| sandbox.key == key)
     }
 
-    /// Whether an endpoint exists or is being created, and is not being deleted.
+    /// Whether the endpoint exists or is being created, and no deletion of it is in progress.
     pub fn is_wanted(&self, id: EndpointId) -> bool {
         let ends = |transition: &Transition| transition.goal == Stage::Gone;
         self.by_id.get(&id).is_some_and(|life| !life.transition.as_ref().is_some_and(ends))
     }
 
-    /// Whether the network has an endpoint, including one being created, an engine holds it, or
-    /// this host forwards traffic into it.
+    /// Whether this node needs the network.
+    ///
+    /// That is the case if the network has a local endpoint (even one being created), a container
+    /// engine keeps the node attached, or this host forwards traffic into the network.
     pub fn in_use(&self, network: NetworkId) -> bool {
         self.of_network(network).next().is_some()
             || self.is_held(network)
@@ -223,12 +230,12 @@ impl Endpoints {
             && self.asked.is_empty()
     }
 
-    /// Returns an engine's hold on a network.
+    /// Returns the record that a container engine uses a network, by the engine's network id.
     pub fn hold(&self, engine_network: &str) -> Option<&Hold> {
         self.holds.get(engine_network)
     }
 
-    /// Returns all holds of engines.
+    /// Returns the records of all networks that container engines use on this node.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.holds.values()
     }
@@ -243,7 +250,7 @@ impl Endpoints {
         self.bookings.values()
     }
 
-    // ---- for the state machine
+    // The remaining methods are used only by this crate's state machine.
 
     pub(crate) fn life(&self, id: EndpointId) -> Option<&Lifecycle> {
         self.by_id.get(&id)
@@ -308,7 +315,7 @@ impl Endpoints {
         self.bookings.remove(&(network, address))
     }
 
-    /// Allocates a ticket for a request to ipam.
+    /// Allocates a ticket (request id) for a request to ipam, and records who gets the response.
     pub(crate) fn next_ticket(&mut self, requester: Requester) -> Ticket {
         self.serial += 1;
         let ticket = Ticket(TICKETS | self.serial);
@@ -327,9 +334,11 @@ impl Endpoints {
         work
     }
 
-    /// Returns the sandbox's id if other endpoints are in it, and whether it still lacks default
-    /// routes. An endpoint that the driver placed counts only if its interface is present.
-    /// Otherwise, it may belong to an earlier namespace at the same path.
+    /// Looks at the endpoints that are already in a sandbox (network namespace). Returns the
+    /// sandbox's id if there are any, and whether the sandbox still lacks default routes.
+    ///
+    /// An endpoint whose interface the built-in driver moved counts only if that interface is
+    /// present. Otherwise, the endpoint may belong to an earlier namespace at the same path.
     pub(crate) fn place(
         &self,
         place: &Place,
@@ -358,7 +367,7 @@ fn is_engines(endpoint: &Endpoint, engine_endpoint: &str) -> bool {
     endpoint.engine.as_ref().is_some_and(|of| of.engine_endpoint == engine_endpoint)
 }
 
-/// Whether this state machine issued the ticket.
+/// Whether a ticket (ipam request id) comes from this state machine rather than an external caller.
 pub(crate) const fn is_own(ticket: Ticket) -> bool {
     ticket.0 & TICKETS != 0
 }

@@ -8,7 +8,8 @@ use weft_overlay::{PEER_TABLE, PeerRecord};
 
 use crate::{NAMES_TABLE, Node};
 
-/// Describes the endpoint on a live peer that has an address, including its node.
+/// If an endpoint on a live peer uses `address`, returns a description of that endpoint and its
+/// node.
 pub fn endpoint_elsewhere(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
     let (endpoint, owner) = elsewhere(node, network, |record| has(record, address))?;
     Some(describe(node, network, &endpoint, owner))
@@ -20,7 +21,8 @@ pub fn live_holder(node: &Node, network: NetworkId, address: IpAddr) -> Option<S
     Some(node.member_name(owner))
 }
 
-/// Describes the endpoint on a live peer that has a MAC in the same segment as `addresses`.
+/// If an endpoint on a live peer uses `mac` in the same segment (VNI) as `addresses`, returns a
+/// description of that endpoint and its node.
 pub fn mac_elsewhere(
     node: &Node,
     definition: &Definition,
@@ -57,7 +59,8 @@ fn elsewhere(
     })
 }
 
-/// Describes an endpoint for users. The names of container endpoints are known only on their node.
+/// Describes a remote endpoint for users. A container's endpoint is described only as "a
+/// container", because its name is not replicated to other nodes.
 fn describe(node: &Node, network: NetworkId, endpoint: &str, owner: NodeId) -> String {
     let mut names = node.db().walk(network, NAMES_TABLE);
     let name = names.find(|entry| *entry.value == *endpoint.as_bytes());

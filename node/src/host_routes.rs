@@ -13,7 +13,8 @@ use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 use crate::Node;
 use crate::codec;
 
-/// A host with more routes than this publishes only the widest.
+/// The maximum number of routes that a host publishes. A host with more publishes only the widest
+/// prefixes.
 const ROUTES_MAX: usize = 1024;
 /// The maximum size of the fact, in bytes.
 const FACT_BYTES_MAX: usize = 64 << 10;
@@ -21,15 +22,18 @@ const FACT_BYTES_MAX: usize = 64 << 10;
 /// One host's fact. The newest version wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct HostRoutes {
-    /// The boot counter, and a number that increases within the boot.
+    /// A major and a minor version. The first state is (1, 0), and each change increments the minor
+    /// version.
     version: (u64, u64),
     /// The on-link prefixes, then [`ROUTED_FOLLOW`], then the routed prefixes.
     routes: Vec<IpNetwork>,
 }
 
-/// Separates on-link from routed prefixes. Release 0.1.0 treats it as another prefix to avoid,
-/// which no network can use anyway. That release's facts have no separator, so all their prefixes
-/// count as on-link.
+/// A marker in the list of routes that separates on-link from routed prefixes.
+///
+/// Release 0.1.0 treats the marker (127.0.0.0/8) as another prefix to avoid, which is harmless
+/// because no network can use it. Facts written by that release have no marker, so all their
+/// prefixes count as on-link.
 const ROUTED_FOLLOW: IpNetwork = IpNetwork::V4(loopback());
 
 const fn loopback() -> ipnetwork::Ipv4Network {
@@ -81,7 +85,8 @@ fn decode(bytes: &[u8]) -> Result<HostRoutes, JoinError> {
         .map_err(|error| JoinError(format!("host routes: {error}")))
 }
 
-/// Arranges a host's prefixes in the order of its fact, with the on-link ones first.
+/// Builds the list of prefixes that a host publishes: the on-link prefixes, a separator, and the
+/// routed prefixes.
 pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Vec<IpNetwork> {
     let widest = |prefixes: BTreeSet<IpNetwork>, most: usize| {
         let mut prefixes: Vec<_> = prefixes.into_iter().filter(|one| one.prefix() > 0).collect();

@@ -62,8 +62,11 @@ impl Hostnames {
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
     }
 
-    /// Reads from an entry's value an id that all endpoints of one container share on their node.
-    /// For an entry of an earlier release this is the container's short id, if it has one.
+    /// Returns an id that all endpoints of one container share on their node, read from the value
+    /// of a table entry.
+    ///
+    /// This is the sandbox's id. An entry written by an earlier release has no sandbox id, so the
+    /// container's short id is returned if it is among the names.
     pub fn container_id(value: &[u8]) -> Option<String> {
         let Value { hostnames, sandbox } = serde_json::from_slice(value).ok()?;
         let is_id = |name: &String| name.len() == 12 && name.bytes().all(|c| c.is_ascii_hexdigit());
@@ -129,7 +132,8 @@ impl Node {
                 Ok(())
             }
         };
-        // The write fails if the network is deleted, which then needs no names.
+        // Ignore the result. The write fails if the network is deleted, and a deleted network needs
+        // no DNS names.
         drop::<Result<(), TableError>>(published);
         let endpoint = Endpoint { sandbox: Some(sandbox), ..endpoint };
         self.persist(endpoint.to_write());

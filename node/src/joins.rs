@@ -10,7 +10,7 @@ use crate::access::AccessJoin;
 use crate::host_routes::HostRoutesJoin;
 use crate::tunnel_ends::TunnelEndJoin;
 
-/// ipam's fact kinds, as networkdb's and ipam's types.
+/// The kinds of facts that ipam defines. Each pair has networkdb's and ipam's value for one kind.
 pub(crate) const IPAM_KINDS: [(FactKind, weft_ipam::FactKind); 2] = [
     (FactKind::RANGES, weft_ipam::FactKind::Ranges),
     (FactKind::ALLOCATION, weft_ipam::FactKind::Allocation),

@@ -40,10 +40,11 @@ pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
 pub use reservations::{Expired, ReservationRequest};
 
-/// The type of networks that the planner serves: the built-in driver's name.
+/// The built-in driver's name, which is the type of the networks whose data path Weft itself sets
+/// up.
 pub const NETWORK_TYPE: &str = Definition::OVERLAY;
 /// The built-in IPAM driver's name in a network's definition.
 pub const IPAM: &str = "weft";
-/// The table of endpoint names. Key: a name. Value: the endpoint's id as text. A name is refused
-/// while any node has an entry for it.
+/// The table of endpoint names. Key: a name. Value: the endpoint's id as text. A new endpoint
+/// cannot take a name while any node has an entry for that name.
 pub const NAMES_TABLE: &str = "endpoint_names";

@@ -28,7 +28,7 @@ pub struct NodeConfig {
     pub cluster: ClusterId,
     /// This node's id.
     pub node: NodeId,
-    /// The current boot, which must already be on disk.
+    /// Identifies this run of the process. The caller must already have stored it on disk.
     pub boot: Boot,
     /// This node's name.
     pub name: String,
@@ -51,7 +51,8 @@ pub enum RestoreError {
     /// ipam's state cannot be restored.
     #[error(transparent)]
     Ipam(#[from] weft_ipam::RestoreError),
-    /// The record of an endpoint, hold or reservation cannot be decoded.
+    /// The stored record of an endpoint, of a container engine's network, or of an address
+    /// reservation cannot be decoded.
     #[error("cannot decode a stored endpoint record: {0}")]
     Endpoints(#[from] serde_json::Error),
 }
@@ -118,7 +119,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Makes this node the owner of all VNIs and default pools. Call it only after `init`.
+    /// Makes this node the owner of all VNIs and default pools. Call this only on the node that has
+    /// just created a new cluster with `weft init`.
     pub fn found_cluster(&mut self, pools: &ClusterPools, now: Instant) {
         self.ipam.found_cluster(pools, now);
         self.settle(now);
@@ -158,8 +160,11 @@ impl Node {
         result
     }
 
-    /// Claims that members are permanently gone. The claim includes forgotten members that still
-    /// own ranges, because their successor is gone too and did not replicate its takeover.
+    /// Proposes to the cluster to forget (remove) members that are permanently down.
+    ///
+    /// The proposal also includes already forgotten members that still own address ranges. This
+    /// happens if the node that took over their ranges failed too, before it replicated the
+    /// takeover.
     pub fn forget(
         &mut self,
         mut victims: Vec<NodeId>,
@@ -172,8 +177,8 @@ impl Node {
         self.with_db(now, |db| db.forget(victims, reach, now))
     }
 
-    /// Whether some peers are unreachable and none is available. If this node then left, the data
-    /// that only it has would be lost.
+    /// Whether at least one peer is unreachable, and no peer is available to take over this node's
+    /// data. If this node left in that state, the data that only it has would be lost.
     pub fn is_cut_off(&self) -> bool {
         let others = || self.db.members().filter(|member| member.id != self.id());
         let is_unreachable = |member: &Member| match member.state {
@@ -189,9 +194,10 @@ impl Node {
         others().any(is_unreachable) && !others().any(is_available)
     }
 
-    /// Starts leaving the cluster. The node stops admitting members and hands over all its ranges,
-    /// including unused reservations. [`Effect::HandedOver`] signals when to call
-    /// [`NetworkDb::leave`].
+    /// Starts leaving the cluster.
+    ///
+    /// The node stops admitting members, releases its unused address reservations, and hands over
+    /// all its address ranges. [`Effect::HandedOver`] signals when to call [`NetworkDb::leave`].
     pub fn leave(&mut self, now: Instant) {
         self.endpoints.is_closed = true;
         self.drop_reservations(now);
@@ -247,7 +253,8 @@ impl Node {
         self.outputs.pop_front()
     }
 
-    /// Runs until no further progress is possible.
+    /// Passes outputs between networkdb and ipam, and advances the endpoints, until nothing is left
+    /// to do.
     pub(crate) fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
@@ -319,7 +326,8 @@ impl Node {
                 Effect::Claim { id, outcome, asked }
             }
             Db::Defined(definition) => {
-                // Apply the ranges that arrived with the definition before acting on it.
+                // Pass ipam the network's address ranges that have already arrived, before ipam
+                // acts on the definition.
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();

@@ -1,9 +1,9 @@
 //! Deletes the allocations, table entries and attachments that a crash left without an endpoint.
 //!
-//! Allocations are released immediately. Entries and attachments wait until the tables are synced.
-//! On a rolled-back disk they are not this node's latest writes, and new writes would be mistaken
-//! for the lost ones. After the sync, such a node has detected the rollback and is no longer a
-//! member.
+//! Allocations are released immediately. Entries and attachments are deleted only after the tables
+//! are synced with the peers. If the disk was rolled back, peers have later writes of this node
+//! that the disk lacks, and deletions would be mistaken for those lost writes. The sync detects
+//! such a rollback, after which the node is no longer a member and writes nothing.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -41,7 +41,8 @@ impl Node {
         }
     }
 
-    /// Whether this node wrote an entry for an endpoint that does not need it.
+    /// Whether this node wrote the entry for an endpoint that no longer exists or no longer needs
+    /// the entry.
     pub(crate) fn is_orphan(&self, entry: &Entry) -> bool {
         let is_named = &*entry.table == NAMES_TABLE;
         let id = if is_named {
@@ -51,7 +52,8 @@ impl Node {
         };
         let is_needed = |id: EndpointId| {
             self.endpoints.life(id).is_some_and(|life| {
-                // An endpoint that is joining reuses its entry.
+                // An endpoint with a transition in progress may be joining a sandbox, and then
+                // reuses its entry.
                 let joins = life.endpoint.sandbox.is_some() || life.transition.is_some();
                 is_named || joins
             })

@@ -1,6 +1,7 @@
-//! Addresses that engines reserve before creating endpoints. An engine may repeat a request,
-//! request an address again after an aborted call, or never release a reservation, which then
-//! expires.
+//! Addresses that container engines reserve before creating endpoints.
+//!
+//! An engine may repeat a request, or request an address again after an aborted call. An engine may
+//! also never release a reservation, so unused reservations expire.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,7 +31,7 @@ pub struct ReservationRequest {
     pub within: Option<IpNetwork>,
     /// The interface's MAC, which identifies a repeated request.
     pub mac: Option<Mac>,
-    /// The allocator. If that is a Swarm's leader, `address` is set.
+    /// Who allocates the address. If a Swarm's leader does, `address` is set.
     pub by: AllocatedBy,
     /// The future endpoint's id, unless an earlier request has already assigned one.
     pub endpoint: EndpointId,
@@ -116,7 +117,8 @@ impl Node {
         self.endpoints.bookings().filter(of).cloned().collect()
     }
 
-    /// The endpoint id in a pending ipam request for the same interface.
+    /// Returns the endpoint id of an earlier request for the same interface (MAC) that still waits
+    /// for ipam.
     fn awaited(&self, params: &ReservationRequest) -> Option<EndpointId> {
         let mac = params.mac?;
         self.endpoints.asked.values().find_map(|requester| match requester {
@@ -129,9 +131,11 @@ impl Node {
         })
     }
 
-    /// Gives this request an unused reservation that an aborted call made for the same explicit
-    /// address. An automatically assigned address is never taken over, because the engine that
-    /// received it does not expect to lose it.
+    /// If an aborted call left an unused reservation for the address that this request specifies,
+    /// transfers the reservation to this request.
+    ///
+    /// An automatically assigned address is never transferred, because the engine that received the
+    /// address does not expect to lose it.
     fn take_over(&mut self, params: &ReservationRequest) -> Option<Reservation> {
         let named = self.endpoints.booking(params.network, params.address?)?.clone();
         let is_free = named.choice == Choice::Named
@@ -157,7 +161,7 @@ impl Node {
     fn rebind(&mut self, booking: &Reservation, endpoint: EndpointId) -> bool {
         let address = booking.address.ip();
         match booking.by {
-            // The allocation is not bound to an endpoint id.
+            // A Swarm leader's allocation is not bound to an endpoint id, so ipam needs no update.
             AllocatedBy::SwarmLeader => true,
             AllocatedBy::ThisNode => {
                 let space = self.space_of(booking.network, address);
@@ -208,8 +212,10 @@ impl Node {
         self.answer(call, Ok(Reply::Address(address)));
     }
 
-    /// Finds the reservations of an endpoint that its engine is creating. The endpoint takes their
-    /// id. If they have different ids, they are moved to the endpoint instead.
+    /// Links the reservations for a new endpoint's addresses to that endpoint.
+    ///
+    /// If all reservations have the same unused endpoint id, the endpoint takes that id. Otherwise,
+    /// the reservations are moved to the endpoint's own id.
     pub(crate) fn adopt_reservations(&mut self, make: &mut Make) {
         let find = |address| self.endpoints.booking(make.network, address).cloned();
         let found: Vec<Reservation> = make.addresses.named().filter_map(find).collect();
@@ -237,9 +243,11 @@ impl Node {
         }
     }
 
-    /// Releases an unused reservation. A later explicit request can still get an address that this
-    /// node allocated. A Swarm leader's address lingers, because the caller may not be its last
-    /// requester, which may still create an endpoint.
+    /// Releases an unused reservation.
+    ///
+    /// An address that this node allocated is freed, and a later explicit request can still get it.
+    /// An address that a Swarm's leader allocated stays reserved briefly, because another caller
+    /// may have requested that address since, and may still create an endpoint with it.
     pub fn let_go(&mut self, network: NetworkId, address: IpAddr, now_s: u64, now: Instant) {
         let Some(booking) = self.endpoints.booking(network, address).cloned() else { return };
         if self.is_being_used(&booking) {
@@ -280,8 +288,10 @@ impl Node {
         }
     }
 
-    /// Releases unused reservations that have waited for `waiting_s_max` or lingered for
-    /// `lingering_s_max` seconds, or whose network is deleted.
+    /// Releases the unused reservations that have expired, or whose network is deleted.
+    ///
+    /// A reservation expires after waiting `waiting_s_max` seconds for its endpoint, or
+    /// `lingering_s_max` seconds after the engine released it.
     pub fn expire_bookings(
         &mut self,
         (waiting_s_max, lingering_s_max): (u64, u64),
@@ -292,7 +302,8 @@ impl Node {
         let bookings: Vec<Reservation> = self.endpoints.bookings().cloned().collect();
         for mut booking in bookings {
             if self.is_being_used(&booking) {
-                // The endpoint's creation may still fail.
+                // Check again in a second: if the endpoint's creation fails, the reservation
+                // becomes unused again.
                 expired.next_s = Some(1);
                 continue;
             }
@@ -304,8 +315,9 @@ impl Node {
             let age_s_max = match (booking.standing, booking.by) {
                 (ReservationState::Waiting, _) => waiting_s_max,
                 (ReservationState::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
-                // Only older releases created such a reservation. Drop it at once, because an
-                // explicit request can get the address without a reservation.
+                // Only older releases kept a released address from this node's allocator reserved.
+                // Drop the reservation at once, because an explicit request can get the address
+                // without it.
                 (ReservationState::Lingering, AllocatedBy::ThisNode) => 0,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);

@@ -20,7 +20,7 @@ const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(crate) struct Resuming {
     call: Call,
     endpoints: BTreeSet<EndpointId>,
-    /// Engine networks, by the engine's ids.
+    /// The container engines' networks that remain to be restored, by the engine's network id.
     engines: BTreeSet<String>,
     failed: Vec<(NetworkId, Option<EndpointId>, Refusal)>,
 }
@@ -88,7 +88,8 @@ impl Node {
         let goal = match (&there, is_known) {
             (Some(_), _) => Stage::Joined,
             (None, true) => Stage::Made,
-            // The network was deleted. The endpoint stays until it is deleted too.
+            // The network was deleted, so there is nothing to restore. The endpoint's record stays
+            // until the endpoint is deleted too.
             (None, false) => life.stage,
         };
         let mut transition = Transition::to(goal, Stage::Made, call);
@@ -97,7 +98,8 @@ impl Node {
         Some(transition)
     }
 
-    /// Completes an endpoint's restore, successful or not, by publishing its ports if it is joined.
+    /// Completes an endpoint's restore, whether it succeeded or failed. If the endpoint has
+    /// rejoined its sandbox, its ports are published first.
     pub(crate) fn endpoint_restored(
         &mut self,
         endpoint: Endpoint,
@@ -129,7 +131,8 @@ impl Node {
         self.end_resuming();
     }
 
-    /// Retries an endpoint's restore, unless its state has changed since.
+    /// Retries an endpoint's restore, unless the endpoint has since been restored, deleted or
+    /// removed from its sandbox.
     pub(crate) fn retry_restore(&mut self, id: EndpointId) {
         let is_unrestored =
             |life: &&Lifecycle| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
@@ -138,8 +141,9 @@ impl Node {
         }
     }
 
-    /// Detaches an endpoint that could not be restored from its sandbox, without the driver, which
-    /// does not know the endpoint. Returns `false` if there is no such sandbox.
+    /// Removes an endpoint whose restore failed from its sandbox. The driver is not called, because
+    /// it does not know the endpoint. Returns `false` if the endpoint was restored or has no
+    /// sandbox.
     pub(crate) fn leave_unrestored(&mut self, id: EndpointId, now: Instant) -> bool {
         let life = self.endpoints.life_mut(id).filter(|life| life.stage < Stage::Made);
         let Some((sandbox, life)) =

@@ -1,9 +1,9 @@
 //! Services: a virtual IP in a network that balances connections across all containers of one name.
 //!
-//! The address is reserved like a libnetwork auxiliary address, under a name that describes the
-//! service. It is therefore known to all members, and survives when any of them leaves. If two
-//! nodes create the same service concurrently, each may reserve an address, and both addresses
-//! work.
+//! The virtual IP is reserved like a libnetwork auxiliary address, under a name that describes the
+//! service. The reservation is therefore known to all members, and survives when any member leaves.
+//! If two nodes create the same service concurrently, each may reserve an address, and both
+//! addresses work.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,8 @@ use weft_ipam::{Purpose, Space};
 use crate::hostnames::is_hostname;
 use crate::node::Node;
 
-/// The prefix of a service's auxiliary name. No engine's auxiliary names start with it.
+/// The prefix of the name under which a service's virtual IP is reserved as an auxiliary address.
+/// The names that container engines give to auxiliary addresses never start with this prefix.
 const SERVICE: &str = "weft service ";
 /// The maximum length of a service's name in bytes, which is one DNS label.
 const NAME_BYTES_MAX: usize = 63;
@@ -41,17 +42,18 @@ pub struct Service {
 }
 
 impl ServiceName {
-    /// Whether the name is valid for containers.
+    /// Whether the name is a single valid DNS label, as required for the backend containers' name.
     pub fn is_valid(&self) -> bool {
         self.name.len() <= NAME_BYTES_MAX && !self.name.contains('.') && is_hostname(&self.name)
     }
 
-    /// The purpose under which the service's address is reserved.
+    /// Returns the label under which ipam reserves the service's virtual IP.
     pub fn purpose(&self) -> Purpose {
         Purpose::Auxiliary(self.to_string())
     }
 
-    /// Parses an address's purpose. `None` if it is not a service.
+    /// Parses the label under which ipam reserved an address. Returns `None` if the address does
+    /// not belong to a service.
     pub fn of(purpose: &Purpose) -> Option<Self> {
         let Purpose::Auxiliary(text) = purpose else { return None };
         let mut words = text.strip_prefix(SERVICE)?.split(' ');

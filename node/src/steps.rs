@@ -1,10 +1,11 @@
 //! The endpoint lifecycle.
 //!
 //! An [`EndpointCommand`] sets an endpoint's target stage. [`Node::advance`] takes steps until the
-//! endpoint reaches it, and waits for ipam, a driver or a peer where necessary. If a step fails,
-//! the earlier steps are undone in reverse. The record is written at the target stage, in one
-//! commit with the addresses, name and table entries. A crash before that leaves either nothing
-//! (see `orphans.rs`) or the previous state.
+//! endpoint reaches that stage, and waits for ipam, a driver or a peer where necessary. If a step
+//! fails, the earlier steps are undone in reverse. The endpoint's record is written at the target
+//! stage, in one commit with the addresses, name and table entries. A crash before that commit
+//! leaves the endpoint's previous state, or no endpoint if it was new. `orphans.rs` removes any
+//! leftovers.
 
 mod conflict;
 mod down;
@@ -50,8 +51,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Deletes the endpoint with this engine id, even while it is being created, if `ends` accepts
-    /// it. Does nothing if there is no such endpoint.
+    /// Deletes the endpoint that has this container engine's endpoint id, even while it is being
+    /// created. Does nothing if there is no such endpoint, or if `ends` returns false for it.
     pub fn end_known_by(
         &mut self,
         engine_endpoint: &str,
@@ -96,7 +97,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Records the MTU of local endpoints in networks that use each host's MTU.
+    /// Updates the recorded MTU of local endpoints whose network has no configured MTU, and so
+    /// follows the host's MTU. `of` returns the current MTU for such a network.
     pub fn note_mtu(&mut self, of: impl Fn(&Definition) -> u32, now: Instant) {
         let follows = |definition: &&Definition| {
             definition.mtu.is_none() && Definition::is_built_in(&definition.driver)
@@ -208,8 +210,10 @@ impl Node {
         Ok(make.id)
     }
 
-    /// Finds a name that is unused on this node. A container endpoint's name is local and only for
-    /// display, so on a conflict it is derived from the endpoint's id instead.
+    /// Finds an endpoint name that is unused on this node.
+    ///
+    /// A CNI container's endpoint name is local and only for display, so if that name is taken, a
+    /// name is derived from the endpoint's id. For other endpoints, a taken name is an error.
     fn free_name(&self, make: &Make) -> Result<String, Refusal> {
         let is_free = |name: &String| !self.endpoints.has_name(make.network, name);
         let own = || format!("ep-{}", make.id.short());
@@ -352,7 +356,8 @@ impl Node {
         transition
     }
 
-    /// Rolls an endpoint back to the stage at which its transition began.
+    /// Handles a failed step: sets the endpoint's target stage back to its transition's
+    /// `rollback_to`, so that the completed steps are undone.
     pub(crate) fn roll_back(&mut self, id: EndpointId, refusal: Refusal) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(transition) = &mut life.transition else { return };
@@ -363,7 +368,8 @@ impl Node {
                 Some(JoinTarget::Again(sandbox)) if life.stage < Stage::Made => {
                     life.endpoint.sandbox = Some(*sandbox);
                 }
-                // The endpoint was in a sandbox before the restart, and no longer is.
+                // If the restore failed to rejoin the sandbox that the endpoint had before the
+                // restart, mark the endpoint as stale.
                 _ => life.endpoint.stale |= transition.goal == Stage::Joined,
             }
         }
@@ -404,7 +410,8 @@ impl Node {
         }
         let answer = transition.refusal.map_or(Ok(Reply::Done), Err);
         let network = life.endpoint.network;
-        // Entries from a previous run still exist if the sandbox was gone at startup.
+        // Delete the table entries here too. If the sandbox was gone at startup, the endpoint never
+        // left it normally, so the entries from the previous run still exist.
         let entries = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
         self.unpublish(network, entries.into(), now);
         if life.endpoint.container.is_some() && self.linger(network, now) {
@@ -493,7 +500,8 @@ fn join(
             Err(Refusal::Joined(life.endpoint.name.clone(), sandbox.key.clone()))
         }
         Some(sandbox) if sandbox.key == place.key => Ok(None),
-        // The new sandbox replaces the current one.
+        // The engine specified a different sandbox. Leave the current sandbox first, then run the
+        // join again.
         Some(_) => {
             life.next.push_front((EndpointCommand::Join(place), call));
             Ok(Some(Transition::to(Stage::Made, Stage::Made, None)))

@@ -46,8 +46,9 @@ fn allocator_error(definition: &Definition) -> ControlError {
 }
 
 impl Node {
-    /// Accepts an address that the Swarm allocated for an endpoint of its network. Remote endpoints
-    /// are checked in a later step (`steps/conflict.rs`).
+    /// Validates an address that the Swarm allocated for an endpoint in a Swarm network, and checks
+    /// that no local endpoint uses it. A later step checks the endpoints on other nodes
+    /// (`steps/conflict.rs`).
     pub(crate) fn swarm_address(
         &self,
         id: EndpointId,

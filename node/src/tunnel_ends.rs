@@ -1,5 +1,8 @@
-//! Facts with each host's UDP ports for tunnels and its public key for encrypted tunnels. A host
-//! without this fact runs a release that neither answers probes nor supports encryption.
+//! Replicated facts with each host's UDP ports for tunnels and its public key for encrypted
+//! tunnels.
+//!
+//! A host without this fact runs an older release, which neither answers tunnel probes nor supports
+//! encryption.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -61,7 +64,8 @@ fn decode(bytes: &[u8]) -> Result<TunnelEnd, JoinError> {
         .map_err(|error| JoinError(format!("tunnel end: {error}")))
 }
 
-/// Decodes the fields that follow the part that every release reads.
+/// Decodes the encrypted tunnel endpoint that follows the `TunnelEnd` fields. Returns `None` if an
+/// older release wrote the fact without it.
 fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd)>(bytes);
     whole.ok().map(|(_, encrypted)| encrypted)
@@ -111,9 +115,11 @@ pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
     facts.filter_map(end).collect()
 }
 
-/// Returns the members that support encryption, by public key, for the planner. A host that lost
-/// its disk appears as two members with one address. The more reachable one wins, then the later
-/// one.
+/// Returns the members that support encryption, by public key, for the data path planner.
+///
+/// A host that lost its disk and rejoined appears as two members with the same address. Only one is
+/// returned: alive is preferred to suspect, and suspect to failed. In a tie, the member that
+/// published its key later is returned.
 pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let absence = |state: MemberState| match state {
         MemberState::Alive => Some(0),

@@ -1,7 +1,8 @@
-//! Tracks the networks that this node is attached to: for endpoints, for engines that hold them,
-//! and briefly after the last container exits. Runtimes often stop one container and start the
-//! next, and tearing down and detaching from the network in between would take far longer than
-//! either.
+//! Tracks the networks that this node is attached to: for endpoints, for container engines that use
+//! them, and briefly after the last container exits.
+//!
+//! Runtimes often stop one container and immediately start the next. Tearing down the network and
+//! detaching from it between the two containers would take far longer than the stop or the start.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +19,8 @@ use crate::node::Node;
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Adds an engine's hold, which keeps this node attached to the network until it is released.
+    /// Records that a container engine uses a network. This keeps the node attached to the network
+    /// until `release_hold`, unless the hold attaches only for endpoints.
     pub fn hold_network(&mut self, hold: Hold, call: Call, now: Instant) {
         let (network, engine_network) = (hold.network, hold.engine_network.clone());
         if self.endpoints.is_closed {
@@ -28,14 +30,16 @@ impl Node {
             self.endpoints.put_hold(hold);
             self.answer(Some(call), Ok(Reply::Done));
         } else {
-            // Store the hold first, so that the node is not detached in the meantime.
+            // Record the engine's use of the network first, so that the node is not detached while
+            // the driver creates the network.
             self.endpoints.put_hold(hold);
             self.ensure_known(network, User::Engine(engine_network, Some(call)), now);
         }
         self.settle(now);
     }
 
-    /// Updates an existing hold. Does nothing if the engine does not hold the network.
+    /// Updates the record that a container engine uses a network. Does nothing if there is no such
+    /// record.
     pub fn renew_hold(&mut self, hold: Hold) {
         let known = self.endpoints.hold(&hold.engine_network);
         if known.is_some_and(|known| known.network == hold.network) {
@@ -44,7 +48,8 @@ impl Node {
         }
     }
 
-    /// Releases an engine's hold, and detaches from the network if that was its last use.
+    /// Records that a container engine no longer uses a network, and detaches from the network if
+    /// nothing else on this node uses it.
     pub fn release_hold(&mut self, engine_network: &str, call: Call, now: Instant) {
         match self.endpoints.remove_hold(engine_network) {
             None => self.answer(Some(call), Ok(Reply::Done)),
@@ -56,8 +61,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Keeps this node attached to the networks that its host forwards traffic into, and retries
-    /// those that the driver could not create. The set is not stored.
+    /// Keeps this node attached to the networks that its host forwards traffic into. Also retries
+    /// any of these networks that the driver could not create. The set is not stored on disk.
     pub fn forward_into(&mut self, mut networks: BTreeSet<NetworkId>, now: Instant) {
         if self.endpoints.is_closed {
             networks.clear();
@@ -84,8 +89,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Detaches from a network if it is unused, for example after its last manually written entry
-    /// is deleted.
+    /// Detaches from a network if this node does not use it. Called, for example, after a user
+    /// deletes the last table entry that they wrote manually.
     pub fn spare_network(&mut self, network: NetworkId, now: Instant) {
         self.detach_if_unused(network, None, Ok(Reply::Done), now);
         self.settle(now);
@@ -124,7 +129,8 @@ impl Node {
         Ok(false)
     }
 
-    /// Keeps a network for the next container. Returns `false` if the driver has not created it.
+    /// Keeps a network for `LINGER_TIME` after a container exits, in case another container starts.
+    /// Returns `false` if the driver has not created the network.
     pub(crate) fn linger(&mut self, network: NetworkId, now: Instant) -> bool {
         let usage = self.endpoints.usages.get_mut(&network);
         let Some(usage) = usage.filter(|usage| usage.known == DriverState::Created) else {
@@ -176,7 +182,8 @@ impl Node {
             (DriverState::Creating, Ok(_)) => {
                 usage.known = DriverState::Created;
                 waiting.into_iter().for_each(|user| self.notify_user(user, Ok(()), now));
-                // The network's users may have gone in the meantime.
+                // The endpoints and engines that needed the network may have gone away while the
+                // driver was creating it.
                 self.detach_if_unused(network, None, Ok(Reply::Done), now);
             }
             (DriverState::Creating, Err(error)) => {
@@ -204,7 +211,8 @@ impl Node {
         }
     }
 
-    /// Notifies a waiting user of the result of the network's creation.
+    /// Reports the result of the driver's network creation to an endpoint or container engine that
+    /// waits for it.
     fn notify_user(&mut self, user: User, known: Result<(), Refusal>, now: Instant) {
         match user {
             User::Endpoint(id) => self.network_known(id, known),
@@ -214,8 +222,8 @@ impl Node {
                     return self.answer(call, Ok(Reply::Done));
                 };
                 match known {
-                    // A restored hold stays even on failure, because its engine still has the
-                    // network.
+                    // There is no call during a restore after a restart. Keep the engine's record
+                    // even if the driver failed, because the engine still has the network.
                     known if call.is_none() => self.hold_restored(&hold, known.err()),
                     Ok(()) => {
                         self.persist(hold.to_write());
@@ -237,7 +245,8 @@ impl Node {
         }
     }
 
-    /// Detaches from a network, unless manually written entries remain in it.
+    /// Detaches from a network, unless this node still has table entries in it, such as entries
+    /// that a user wrote manually.
     fn detach(&mut self, network: NetworkId, now: Instant) {
         if !self.db.has_own_entries(network) {
             // This fails only if the node is not attached.
@@ -245,7 +254,7 @@ impl Node {
         }
     }
 
-    /// Handles the end of a network's linger time.
+    /// Handles the end of the time for which a network is kept after a container exits.
     pub(crate) fn end_lingering(&mut self, network: NetworkId, now: Instant) {
         let Some(usage) = self.endpoints.usages.get_mut(&network) else { return };
         if usage.kept_until.take_if(|until| *until <= now).is_none() {

@@ -99,15 +99,15 @@ impl Host {
             default6: pool("fd00:1::/56", 64),
         };
         host.node.found_cluster(&pools, now);
-        // A new node becomes ready after waiting for peers in vain.
+        // Advance the clock until the new node, which has no peers to wait for, becomes ready.
         for _ in 0..20 {
             host.pass(SECOND / 10);
         }
         host
     }
 
-    /// Processes effects like the agent: all writes of a drain, then the others. Stops at
-    /// `dies_after` operations, to simulate a crash.
+    /// Processes effects like the agent: first all writes of a batch, then the other effects. Stops
+    /// after `dies_after` driver operations, to simulate a crash.
     fn drain(&mut self) {
         loop {
             let mut outputs = Vec::new();

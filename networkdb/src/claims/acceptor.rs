@@ -1,4 +1,5 @@
-//! The acceptor's side of the protocol: peers' claims that this node holds.
+//! The acceptor's side of the claim protocol: how this node answers peers' claims, and holds
+//! (stores) them until their outcome is known.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ pub(super) const MAX_HELD: usize = 1024;
 /// Bytes of claims per message to a joining node; well below the frame limit.
 const MAX_PENDING: usize = 256 * 1024;
 
-/// A peer's claim, accepted or received on joining, that blocks conflicting claims.
+/// A peer's pending claim, which blocks conflicting claims. This node either accepted the claim, or
+/// received it while joining the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
     pub(super) record: HeldRecord,
@@ -25,7 +27,7 @@ pub(super) struct Held {
     pub(super) backoff: Duration,
 }
 
-/// Claims held, by claimant and number.
+/// The peers' pending claims that this node stores, by claimant and attempt number.
 pub(super) type HeldClaims = BTreeMap<ClaimId, Held>;
 
 impl Claims {
@@ -37,15 +39,17 @@ impl Claims {
         view: &dyn View,
         now: Instant,
     ) {
-        // Ignore a proposal that is outdated or cannot be evaluated yet. By the next
-        // retransmission, the missing data may have arrived, or the claim may have ended.
+        // Ignore a proposal that the claimant's newer claim has replaced, or a key rotation that
+        // cannot be evaluated yet. By the next retransmission, the missing data may have arrived,
+        // or the claim may have ended.
         if self.is_overtaken(claim, &body) || rotate::is_early(&body, view, now) {
             return;
         }
         let refusal = if self.has_accepted(claim) {
-            // Check an accepted claim again, because a node attached to the network may have failed
-            // since. The acceptance remains until the claimant reports the outcome, because the
-            // claimant may already have counted it.
+            // Check an accepted claim again, because a node attached to the network to delete may
+            // have failed since, and then cannot refuse the deletion itself. Even if this node
+            // refuses here, its earlier acceptance stays stored until the claimant reports the
+            // outcome, because the claimant may already have counted that acceptance.
             self.fact_against(&body, view)
         } else {
             self.objection(claim, &body, view)
@@ -90,7 +94,8 @@ impl Claims {
         }
     }
 
-    /// Releases the claims whose fact for this network now exists.
+    /// Drops the peers' pending claims to define or delete `network` whose result is already stored
+    /// as a fact.
     pub(super) fn release_done(&mut self, network: NetworkId, view: &dyn View) {
         self.release_where(|_, held| {
             let subject = held.record.body.subject();
@@ -98,13 +103,13 @@ impl Claims {
         });
     }
 
-    /// Releases the claims of a node that left, which can never finish them.
+    /// Drops the pending claims of a node that left the cluster, and so can never finish them.
     pub(super) fn release_of(&mut self, claimant: NodeId) {
         self.release_where(|claim, _| claim.node == claimant);
     }
 
-    /// Requests the outcome of all held claims of a claimant that has returned or is about to
-    /// leave. Returns whether there are any.
+    /// Asks a peer for the outcome of all its pending claims that this node stores, when the peer
+    /// has returned or is about to leave. Returns whether there are any such claims.
     pub(crate) fn inquire_of(&mut self, claimant: NodeId, now: Instant) -> bool {
         let mut asked = Vec::new();
         for (claim, held) in self.held.iter_mut().filter(|(claim, _)| claim.node == claimant) {
@@ -135,7 +140,8 @@ impl Claims {
         }
     }
 
-    /// Returns the messages that send all open and held claims to a joining node.
+    /// Returns the messages that send all pending claims, this node's and its peers', to a joining
+    /// node.
     pub(crate) fn pending_for_joiner(&self) -> Vec<Message> {
         let own = self.open_claims().map(|(claim, body)| (claim, body.clone()));
         // Claims that just completed are omitted, because the joining node receives their facts.
@@ -189,9 +195,11 @@ impl Claims {
         }
     }
 
-    /// Returns the reason to refuse a network's deletion. Of the nodes that use the network, it
-    /// lists only this node and nodes that are not live. A live node sends its own reply, and the
-    /// local copy of its state may be stale.
+    /// Returns the reason to refuse a network's deletion.
+    ///
+    /// Of the nodes that use the network, the refusal lists only this node and nodes that are not
+    /// live. A live peer answers the claim itself, and this node's copy of that peer's attachments
+    /// may be stale.
     fn objection_to_delete(&self, network: NetworkId, view: &dyn View) -> Option<Refusal> {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
@@ -214,14 +222,15 @@ impl Claims {
         let own = self.open_claims().chain(self.finished.iter().map(|(id, body)| (*id, body)));
         let held = self.held.iter().map(|(other, held)| (*other, &held.record.body));
         own.chain(held.filter(|(other, _)| !replaces(claim, *other)))
-            // Ignore claims by the nodes to be forgotten, which would block this one forever.
+            // Ignore claims made by the nodes that `body` would forget. Those nodes are dead and
+            // never finish their claims, which would block `body` forever.
             .filter(|(other, _)| *other != claim && !forget::names(body, other.node))
             .find(|(_, other)| conflict::rivals(body, other))
             .map(|(claim, body)| Refusal::Pending { claim, body: body.clone() })
     }
 
-    /// Returns whether this node holds a newer, conflicting claim from the same claimant. A
-    /// claimant has one claim per subject at a time, so the lower-numbered claim is a delayed
+    /// Returns whether this node stores a newer, conflicting claim from the same claimant. A
+    /// claimant has one claim per subject at a time, so the proposal of `claim` is then a delayed
     /// message.
     fn is_overtaken(&self, claim: ClaimId, body: &ClaimBody) -> bool {
         self.held.iter().any(|(other, held)| {
@@ -289,7 +298,8 @@ fn objection_to_definition(definition: &Definition, view: &dyn View) -> Option<R
     if view.is_deleted(definition.id) || is_spent {
         return Some(Refusal::Deleted);
     }
-    // Prefer the network with the same name: it may satisfy the claimant's request.
+    // If several networks conflict, report the one with the same name, because the claimant may be
+    // able to use that network instead of creating a new one.
     view.definitions()
         .filter(|other| conflict::clash(definition, other).is_some())
         .min_by_key(|other| (other.name != definition.name, other.stamp, other.id))

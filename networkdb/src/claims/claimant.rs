@@ -34,11 +34,12 @@ pub(super) struct Own {
 pub(super) enum Phase {
     /// Proposed to all peers, and waiting for their replies.
     Proposed(Proposed),
-    /// Withdrawn because of a conflicting claim, and waiting for a retry.
+    /// Withdrawn because of a conflicting claim, and waiting for a retry. A key rotation also waits
+    /// in this phase until it may be proposed.
     Backoff { until: Instant, node: NodeId, what: String },
 }
 
-/// One attempt.
+/// The state of one attempt to get a claim accepted. Each retry is a new attempt.
 #[derive(Debug)]
 pub(super) struct Proposed {
     number: u64,
@@ -46,16 +47,20 @@ pub(super) struct Proposed {
     pub(super) resend_at: Instant,
     backoff: Duration,
     asked: BTreeSet<NodeId>,
-    /// For each acceptor, the round that it accepted and the nodes that it considered alive.
+    /// For each peer that accepted: the retransmission round that the peer answered, and the nodes
+    /// that the peer considered alive.
     accepted: BTreeMap<NodeId, (u32, Vec<NodeId>)>,
-    /// Progress of each acceptor's ownership facts, for a `Forget` claim.
+    /// For a `Forget` claim: which parts of each accepting peer's address ownership records have
+    /// arrived.
     ceded: BTreeMap<NodeId, Ceded>,
 }
 
 impl Proposed {
-    /// Returns the nodes that must accept: those that this node or an acceptor considers live. A
-    /// node declared failed locally counts only if a live acceptor lists it, or if the claim needs
-    /// all nodes.
+    /// Returns the nodes that must accept the claim: those that this node or an accepting peer
+    /// considers live.
+    ///
+    /// A node that this node has declared failed is required only if a live accepting peer lists it
+    /// as alive, or if the claim needs all nodes.
     fn required(&self, node: NodeId, body: &ClaimBody, view: &dyn View) -> BTreeSet<NodeId> {
         let mut required: BTreeSet<NodeId> = forget::asked(body, view).into_iter().collect();
         for (acceptor, (_, members)) in &self.accepted {
@@ -86,8 +91,8 @@ impl Proposed {
         }
     }
 
-    /// Returns the acceptors that reported a node as alive which this node has declared failed.
-    /// They must be asked again.
+    /// Returns the accepting peers that listed a node as alive although this node has declared that
+    /// node failed. The claim is proposed to these peers again, to get their current lists.
     fn outdated(&self, missing: &BTreeSet<NodeId>, view: &dyn View) -> Vec<NodeId> {
         let failed = |member: &NodeId| {
             missing.contains(member) && view.standing(*member) == Standing::Failed
@@ -160,8 +165,8 @@ impl Claims {
         body
     }
 
-    /// Starts an attempt. Each has its own number, so that a delayed reply to an earlier attempt is
-    /// not mistaken for a reply to this one.
+    /// Starts an attempt. Each attempt has its own number, so that a delayed reply to an earlier
+    /// attempt is not mistaken for a reply to the current attempt.
     fn propose(&mut self, ticket: u64, number: u64, view: &dyn View, now: Instant) {
         let Some(own) = self.own.get(&ticket) else { return };
         let body = own.body.clone();
@@ -241,7 +246,8 @@ impl Claims {
         self.advance(ticket, view, now);
     }
 
-    /// Records one part of an acceptor's ownership facts, which are already merged.
+    /// Records that one part of an accepting peer's address ownership records has arrived for a
+    /// `Forget` claim. The caller has already merged those records.
     pub(super) fn on_ceded(
         &mut self,
         from: NodeId,
@@ -285,14 +291,16 @@ impl Claims {
         self.send(to, Message::Settled { claim, verdict });
     }
 
-    /// Withdraws a refused claim, then joins the existing network, fails, or schedules a retry.
+    /// Withdraws a refused claim. Depending on the refusal, the claim then returns the existing
+    /// network of the same name, fails, or is retried later.
     fn refused(&mut self, ticket: u64, refusal: Refusal, view: &dyn View, now: Instant) {
         self.withdraw(ticket);
         let Some(own) = self.own.get(&ticket) else { return };
         let outcome = match (&own.body, refusal) {
             (ClaimBody::Define { definition, origins }, Refusal::InForce(other)) => {
                 if view.is_deleted(other.id) {
-                    // The refusing node has not received the deletion yet.
+                    // The peer refused because of a network that is already deleted. The peer has
+                    // not received that deletion yet, so retry later.
                     self.back_off(ticket, (other.stamp.node, other.name), 1, now);
                     return;
                 }
@@ -337,7 +345,8 @@ impl Claims {
         self.decide(ticket, outcome, asked);
     }
 
-    /// Stores the fact that decided a claim, which may not have been replicated here yet.
+    /// Stores the existing network, or the deletion, that a peer reported in its refusal of a
+    /// claim. Replication may not have delivered that fact to this node yet.
     fn adopt(&mut self, outcome: &Outcome, view: &dyn View) {
         match outcome {
             Outcome::Joined(definition) if !view.is_defined(definition.id) => {
@@ -353,8 +362,8 @@ impl Claims {
         }
     }
 
-    /// Waits a random time so that conflicting claims do not collide again. The claim with the
-    /// lower stamp waits less.
+    /// Schedules a retry after a random delay, so that conflicting claims do not collide again.
+    /// `factor` scales the delay: of two definitions, the one with the lower stamp waits less.
     fn back_off(&mut self, ticket: u64, (node, what): (NodeId, String), factor: u32, now: Instant) {
         let random = self.rng.next_u64();
         let Some(own) = self.own.get_mut(&ticket) else { return };
@@ -454,8 +463,8 @@ impl Claims {
         }
     }
 
-    /// Returns this node's currently proposed claims. Like held claims, they block conflicting
-    /// ones.
+    /// Returns this node's currently proposed claims. Like the peers' pending claims, they block
+    /// conflicting claims.
     pub(super) fn open_claims(&self) -> impl Iterator<Item = (ClaimId, &ClaimBody)> {
         self.own.values().filter_map(|own| match &own.phase {
             Phase::Proposed(proposed) => Some((self.claim(proposed.number), &own.body)),
@@ -542,8 +551,8 @@ fn invalid(definition: &Definition, what: &'static str) -> ClaimError {
     ClaimError::Invalid { name: definition.name.clone(), what }
 }
 
-/// Returns whether this node's claim retries sooner than the conflicting claim. Any rule works if
-/// both claimants compute the same order.
+/// Returns whether this node's claim retries sooner than the conflicting claim. The order is
+/// arbitrary, but both claimants must compute the same order.
 fn outranks((mine, ticket): (&ClaimBody, u64), (other, number): (&ClaimBody, u64)) -> bool {
     match (mine, other) {
         (

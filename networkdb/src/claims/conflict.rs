@@ -25,8 +25,8 @@ pub(super) enum Clash {
         mine: IpNetwork,
         other: IpNetwork,
     },
-    /// VNIs are allocated uniquely, but a disk rollback, or a refused claim that takes effect late,
-    /// can duplicate one. The two networks' packets would then mix.
+    /// Both networks use this VNI, so their packets would mix. VNIs are allocated uniquely, but a
+    /// disk rollback, or a refused claim that takes effect late, can duplicate a VNI.
     Vni(Vni),
 }
 
@@ -49,7 +49,7 @@ pub(super) fn clash(mine: &Definition, other: &Definition) -> Option<Clash> {
     by_pool.or(by_vni)
 }
 
-/// Returns whether at most one of two claims may succeed.
+/// Returns whether two claims conflict, so that at most one of them may succeed.
 pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
     match (a, b) {
         (ClaimBody::Define { definition: a, .. }, ClaimBody::Define { definition: b, .. }) => {
@@ -59,7 +59,7 @@ pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
         (ClaimBody::Forget { victims: a, .. }, ClaimBody::Forget { victims: b, .. }) => {
             a.iter().any(|victim| b.contains(victim))
         }
-        // A cluster has only one key ring.
+        // Any two key rotations conflict, because a cluster has only one key ring.
         (ClaimBody::Rotate { .. }, ClaimBody::Rotate { .. }) => true,
         (ClaimBody::Define { .. }, _)
         | (ClaimBody::Delete(_), _)
@@ -68,8 +68,8 @@ pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
     }
 }
 
-/// Returns whether `other`, which has the same name, satisfies the request for `mine`. Explicit
-/// settings must match; values that Weft chose are ignored.
+/// Returns whether the existing network `other` can serve a request to create network `mine` of the
+/// same name. Settings that the user gave must match; values that Weft chose are ignored.
 pub(super) fn same_shape(mine: &Definition, origins: &[Origin], other: &Definition) -> bool {
     let asked = |index: usize| match origins.get(index) {
         None | Some(Origin::Asked) => true,
@@ -141,7 +141,7 @@ fn overlap_within(subnets: &[Subnet]) -> bool {
         .any(|(index, a)| subnets[index + 1..].iter().any(|b| overlap(a.pool, b.pool)))
 }
 
-/// Ignores the VNI, which Weft chooses.
+/// Returns whether two subnets have the same settings. Ignores the VNI, which Weft chooses.
 fn same_subnet(a: &Subnet, b: &Subnet) -> bool {
     a.pool == b.pool && a.gateway == b.gateway && a.range == b.range && a.auxiliary == b.auxiliary
 }

@@ -7,8 +7,10 @@ use weft_api::{Definition, NetworkId, Vni};
 use super::{conflict, record};
 use crate::facts::{FactKind, Join, JoinError, Joined};
 
-/// The value that marks a deletion. For a network, its VNIs follow this byte in ascending order, as
-/// four big-endian bytes each. All other data of the network is dropped.
+/// The first byte of a fact that marks a deletion.
+///
+/// In a deleted network's fact, the network's VNIs follow this byte in ascending order, as four
+/// big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
 fn tombstone(vnis: &BTreeSet<Vni>) -> Vec<u8> {
@@ -24,8 +26,9 @@ fn vnis_of(tombstone: &[u8]) -> Result<BTreeSet<Vni>, JoinError> {
     vnis.iter().map(read).collect()
 }
 
-/// Merges two definitions with the same id. Definitions never change, so a difference is a fault.
-/// Every node keeps the lower one, so that all nodes converge.
+/// Merges two definitions with the same network id. Definitions never change, so a difference is a
+/// fault. Every node then keeps the definition with the lower (stamp, bytes), so that all nodes
+/// converge.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DefinitionJoin;
 
@@ -64,7 +67,7 @@ impl Join for DeletedJoin {
     }
 }
 
-/// Merges the facts of a removed node, which are set once and carry no data.
+/// Merges the facts that mark a node as left or forgotten. They are set once and carry no data.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GoneJoin;
 
@@ -89,7 +92,7 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
     defined: BTreeMap<NetworkId, Definition>,
-    /// Only the VNIs of deleted networks are kept.
+    /// The deleted networks. Only their VNIs are kept.
     deleted: BTreeMap<NetworkId, BTreeSet<Vni>>,
     /// The VNIs of all deleted networks.
     spent: BTreeSet<Vni>,
@@ -98,9 +101,9 @@ pub(crate) struct Definitions {
 /// The effect of a fact on [`Definitions`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// The network is now defined on this node.
+    /// This node has learned that the network exists.
     Defined(NetworkId),
-    /// The network is now deleted on this node.
+    /// This node has learned that the network was deleted.
     Deleted(NetworkId),
     /// Nothing changed, because the fact is of another kind or is malformed. All nodes ignore the
     /// same malformed facts.
@@ -171,17 +174,18 @@ impl Definitions {
         self.deleted.contains_key(&id)
     }
 
-    /// Finds a network by name. If both sides of a partition defined the name, the lowest stamp
-    /// wins, and the others are accessible only by id.
+    /// Finds a network by name. If both sides of a partition defined the name, the network with the
+    /// lowest stamp (Lamport time) is returned, and the others are accessible only by id.
     pub(crate) fn by_name(&self, name: &str) -> Option<&Definition> {
         self.iter().filter(|d| d.name == name).min_by_key(|d| (d.stamp, d.id))
     }
 
-    /// Finds a network with a lower stamp that has the same name or an overlapping pool.
+    /// Finds a network with a lower stamp (Lamport time) that has the same name or an overlapping
+    /// pool as network `id`.
     ///
-    /// Such a conflict freezes network `id`: it refuses new endpoints. The returned network counts
-    /// even if it is frozen itself, so a deletion can only unfreeze networks. A network becomes
-    /// frozen only when a partition heals.
+    /// Such a conflict freezes network `id`, which then refuses new endpoints. The returned network
+    /// may be frozen itself. Deleting a network can therefore unfreeze other networks, but never
+    /// freeze one. A network becomes frozen only when a partition heals.
     pub(crate) fn frozen_by(&self, id: NetworkId) -> Option<&Definition> {
         let mine = self.get(id)?;
         self.iter()

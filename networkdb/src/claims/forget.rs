@@ -1,8 +1,9 @@
-//! Claims that forget nodes, which an operator asserts have stopped permanently.
+//! Claims that forget nodes: they remove nodes that an operator asserts have stopped permanently.
 //!
-//! An acceptor ignores further messages from the targets, and then sends its ownership facts to the
-//! claimant. Once all have accepted, the claimant knows every range that a target transferred, and
-//! can take over the rest.
+//! A peer that accepts the claim ignores further messages from the nodes to forget (the targets),
+//! and then sends its address ownership records to the proposing node. Once all peers have
+//! accepted, the proposing node knows every address range that a target gave to another node, and
+//! can take over the targets' remaining ranges.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,11 @@ use super::view::{Standing, View};
 use super::{Claims, Output, definition_fact};
 use crate::facts::FactKind;
 
-/// A bit in a network definition's Lamport time. It is set when a peer completes the claim of a
-/// node that was forgotten, so that this definition sorts after all normally completed ones.
+/// A flag bit in the Lamport time of a network definition.
+///
+/// If a node is forgotten while its claim to define a network is pending, its peers complete the
+/// claim and set this bit. The definition then sorts after all normally completed definitions, and
+/// so loses any conflict with them.
 const LATE: u64 = 1 << 63;
 
 /// Returns the Lamport time without the `LATE` bit.
@@ -55,7 +59,8 @@ pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
     ClaimError::Named { named: nodes.len(), bound: MAX_VICTIMS }
 }
 
-/// The parts of one acceptor's reply that have arrived.
+/// The parts that have arrived of one peer's reply to a `Forget` claim. The reply carries the
+/// peer's address ownership records.
 #[derive(Debug, Default)]
 pub(super) struct Ceded {
     answer: u64,
@@ -65,8 +70,9 @@ pub(super) struct Ceded {
 }
 
 impl Ceded {
-    /// Records a part. Parts of different replies are not combined, because a fact could be missing
-    /// from both sets.
+    /// Records a received part of the reply with id `answer`. Parts of different replies are not
+    /// combined, because each reply may split the facts differently, so a mix of parts could omit a
+    /// fact.
     pub(super) fn take(&mut self, answer: u64, part: u32, parts: u32) {
         if (self.answer, self.parts) != (answer, parts) {
             (self.answer, self.parts) = (answer, parts);
@@ -78,32 +84,35 @@ impl Ceded {
         self.whole |= u32::try_from(self.taken.len()).is_ok_and(|taken| taken == parts);
     }
 
-    /// Returns whether all parts of one reply have arrived. Later replies only add facts.
+    /// Returns whether all parts of any one reply have arrived. The result then stays true, because
+    /// later replies only add facts.
     pub(super) fn is_whole(&self) -> bool {
         self.whole
     }
 }
 
 impl Claims {
-    /// Returns whether any node's claim to forget `node` is pending. No ranges are accepted from
-    /// `node` until that claim is withdrawn.
+    /// Returns whether any node's claim to forget `node` is pending. This node accepts no address
+    /// ranges from `node` until that claim is withdrawn.
     pub(crate) fn is_named(&self, node: NodeId) -> bool {
         self.is_own_victim(node) || self.claimants_targeting(node).next().is_some()
     }
 
-    /// Returns whether `node` is excluded from the claim protocol because a `Forget` claim targets
-    /// it. The node still takes part if all those claims come from peers that are being forgotten
-    /// themselves: forgetting those peers needs the node's acceptance, and ends their claims.
+    /// Returns whether to ignore claim messages from `node`, because a pending claim would forget
+    /// it.
+    ///
+    /// There is one exception: every claim to forget `node` comes from a peer that is itself being
+    /// forgotten. Forgetting those peers needs an acceptance from `node`, and ends their claims.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         self.is_own_victim(node) || !self.claimants_targeting(node).all(|by| self.is_named(by))
     }
 
-    /// Returns whether an open claim of this node targets `node`.
+    /// Returns whether this node has a pending claim to forget `node`.
     fn is_own_victim(&self, node: NodeId) -> bool {
         self.open_claims().any(|(_, body)| names(body, node))
     }
 
-    /// Returns the claimants of the held claims that target `node`.
+    /// Returns the peers that have a pending claim to forget `node`.
     fn claimants_targeting(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let naming = move |held: &super::acceptor::Held| names(&held.record.body, node);
         self.held.iter().filter(move |(_, held)| naming(held)).map(|(claim, _)| claim.node)
@@ -147,7 +156,8 @@ impl Claims {
         gone.then_some(Refusal::Gone)
     }
 
-    /// Sends the claimant of a `Forget` claim the ownership facts known after the acceptance.
+    /// After this node has accepted a `Forget` claim, sends its address ownership records to the
+    /// claimant. Does nothing for other claims.
     pub(super) fn cede(&mut self, claim: ClaimId, subject: &Subject) {
         match subject {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => {}
@@ -168,10 +178,12 @@ impl Claims {
         }
     }
 
-    /// Resolves the open claims of a forgotten claimant. An unreachable node may have seen these
-    /// claims take effect, so this node applies them too, with three exceptions. A network in use
-    /// is not deleted. A `Forget` claim is dropped, because its targets would have no successor. A
-    /// rotation is dropped, because no reachable node encrypts with its key.
+    /// Resolves the pending claims of a node that was forgotten.
+    ///
+    /// An unreachable node may have seen these claims take effect, so this node applies them too,
+    /// with three exceptions. A network in use is not deleted. A `Forget` claim is dropped, because
+    /// no node would take over the address ranges of the nodes that it names. A key rotation is
+    /// dropped, because no reachable node encrypts with the new key.
     pub(super) fn complete_of(&mut self, claimant: NodeId, view: &dyn View) {
         let open: Vec<ClaimId> =
             self.held.keys().filter(|claim| claim.node == claimant).copied().collect();
@@ -194,7 +206,7 @@ impl Claims {
         }
     }
 
-    /// Releases the claims whose targets are all removed.
+    /// Drops the pending `Forget` claims whose nodes have all been removed already.
     pub(super) fn release_forgotten(&mut self, view: &dyn View) {
         let done = |body: &ClaimBody| match body.subject() {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => false,

@@ -1,4 +1,5 @@
-//! Messages between claimants and acceptors.
+//! Messages between a node that proposes a claim (the claimant) and the peers that accept or refuse
+//! the claim (the acceptors).
 
 use std::fmt;
 
@@ -39,7 +40,7 @@ pub enum Origin {
 pub enum ClaimBody {
     /// Defines a network.
     Define {
-        /// The network. Its stamp is set by the claimant's node when the claim is submitted.
+        /// The network. Its stamp (Lamport time) is set when the claim is submitted.
         definition: Definition,
         /// The origin of each subnet, in the order of `definition.subnets`. A missing item counts
         /// as `Asked`.
@@ -54,11 +55,11 @@ pub enum ClaimBody {
         /// The nodes that must accept the claim.
         reach: Reach,
     },
-    /// Replaces the primary key. The claim contains only fingerprints.
+    /// Replaces the primary cluster key. The claim contains only key fingerprints, not the keys.
     Rotate {
         /// The new key.
         key: Fingerprint,
-        /// Counts the cluster's rotations.
+        /// The number of this rotation, which is one more than that of the previous rotation.
         rotation: u64,
         /// The current primary key.
         base: Fingerprint,
@@ -70,11 +71,15 @@ pub enum ClaimBody {
 /// The nodes that must accept a `Forget` or `Rotate` claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
-    /// All nodes, including failed ones, except removed nodes and the nodes to forget. No node can
-    /// then miss the new key, or own an unreported address range from a node to forget.
+    /// All nodes, including failed ones, except removed nodes and the nodes to forget.
+    ///
+    /// No node can then miss the new key. Every address range that a node to forget gave to another
+    /// node is also reported, because all possible recipients reply.
     Everyone,
-    /// The nodes that are not declared failed. Ranges that a target transferred to a failed node
-    /// are unknown, and a node that misses the new key may have to rejoin with a token.
+    /// Only the nodes that are not declared failed.
+    ///
+    /// Address ranges that a node to forget gave to a failed node then stay unknown, and a node
+    /// that misses the new key may have to rejoin with a token.
     Present,
 }
 
@@ -114,7 +119,8 @@ impl Subject {
 pub(crate) enum Refusal {
     /// An existing network has the name or an overlapping pool.
     InForce(Definition),
-    /// A previously accepted claim has the same name, pool or network.
+    /// Another pending claim, which the acceptor already stores, has the same name, pool or
+    /// network.
     Pending { claim: ClaimId, body: ClaimBody },
     /// The network was deleted; its id is never reused.
     Deleted,
@@ -123,11 +129,11 @@ pub(crate) enum Refusal {
     InUse(Vec<NodeId>),
     /// The acceptor holds the maximum number of claims.
     Full,
-    /// The definition is invalid, or the claimant is among its own targets.
+    /// The definition is invalid, or the claimant proposes to forget itself.
     Invalid,
-    /// These targets are alive according to the acceptor, or are the acceptor itself.
+    /// These nodes cannot be forgotten: the acceptor considers them alive, or is one of them.
     Answers(Vec<NodeId>),
-    /// All targets are already removed.
+    /// All nodes to forget are already removed.
     Gone,
     /// Another rotation took effect instead of this one.
     Rotated,
@@ -145,18 +151,21 @@ pub(crate) enum Verdict {
 pub(crate) enum Message {
     /// Claimant to all peers: proposes the claim. Retransmitted with a higher round until answered.
     Propose { claim: ClaimId, round: u32, body: ClaimBody },
-    /// Acceptor to claimant: accepted and fsynced. `members` lists the nodes it considers alive.
+    /// Acceptor to claimant: the claim is accepted and fsynced. `members` lists the nodes that the
+    /// acceptor considers alive.
     Accepted { claim: ClaimId, round: u32, subject: Subject, members: Vec<NodeId> },
-    /// Acceptor to claimant.
+    /// Acceptor to claimant: the claim is refused.
     Refused { claim: ClaimId, refusal: Refusal },
     /// Acceptor to claimant: requests the outcome.
     Inquire { claim: ClaimId, subject: Subject },
     /// Claimant to acceptor: reports the outcome.
     Settled { claim: ClaimId, verdict: Verdict },
-    /// Seed to joining node: the pending claims.
+    /// From the node that admits a new node, to the new node: all pending claims.
     Pending { claims: Vec<(ClaimId, ClaimBody)> },
-    /// Acceptor to the claimant of a `Forget` claim: its ownership facts after the acceptance. They
-    /// count only when all parts have arrived; `answer` identifies the reply that a part belongs
-    /// to.
+    /// Acceptor to the claimant of a `Forget` claim: one part of the acceptor's address ownership
+    /// records, read after the acceptance.
+    ///
+    /// The acceptance counts only when all parts have arrived. `answer` identifies the reply that a
+    /// part belongs to.
     Ceded { claim: ClaimId, answer: u64, part: u32, parts: u32, facts: Vec<WireFact> },
 }

@@ -14,11 +14,12 @@ pub enum Outcome {
     Joined(Definition),
     /// The network is deleted, in the whole cluster.
     Deleted(NetworkId),
-    /// These nodes are forgotten in the whole cluster, and this node is their successor.
+    /// These nodes are removed from the whole cluster, and this node takes over their address
+    /// ranges.
     Forgotten(Vec<NodeId>),
     /// Every required node has this key, and encrypts with it from now on.
     Rotated(Fingerprint),
-    /// Nothing changed.
+    /// The claim failed, and nothing changed.
     Refused(ClaimError),
 }
 
@@ -44,8 +45,8 @@ pub enum ClaimError {
         /// The name of the network that has the conflicting pool.
         other: String,
     },
-    /// An existing network has one of the VNIs, because this node's disk is older than that
-    /// network. The caller must choose another VNI.
+    /// An existing network has one of the VNIs. This happens if this node's disk was rolled back to
+    /// before that network was created. The caller must choose another VNI.
     #[error("VNI {vni} is used by network `{other}`")]
     VniTaken {
         /// The VNI.
@@ -64,13 +65,13 @@ pub enum ClaimError {
         /// The nodes that use it.
         nodes: Vec<NodeId>,
     },
-    /// Another node's conflicting claim did not end in time. If its claimant has failed, the claim
-    /// remains until that node returns.
+    /// Another node's conflicting claim did not end in time. If that node has failed, its claim
+    /// keeps blocking until the node returns.
     #[error("node {node} has a conflicting operation in progress on `{what}`")]
     Contended {
         /// The other claimant.
         node: NodeId,
-        /// The subject of its claim: a network's name or id.
+        /// The subject of the conflicting claim, such as a network's name or id.
         what: String,
     },
     /// Some nodes neither accepted nor refused in time.
@@ -99,29 +100,29 @@ pub enum ClaimError {
     /// The claim would forget half of the nodes or more, and the caller did not force it.
     #[error("cannot forget {named} of {members} nodes: the remaining nodes are not a majority")]
     Half {
-        /// The number of targets.
+        /// The number of nodes to forget.
         named: usize,
-        /// The number of nodes, including the targets.
+        /// The number of nodes in the cluster, including the nodes to forget.
         members: usize,
     },
     /// The node was never a member.
     #[error("node {0} is not a member")]
     NoSuchMember(NodeId),
-    /// All targets have already left or been forgotten.
+    /// All nodes to forget have already left or been forgotten.
     #[error("{} has already left or been forgotten", list(.nodes))]
     AlreadyGone {
-        /// The targets.
+        /// The nodes to forget.
         nodes: Vec<NodeId>,
     },
-    /// The claim has no targets, or too many.
+    /// The claim lists no nodes to forget, or too many.
     #[error("{named} nodes were given; expected 1 to {bound}")]
     Named {
-        /// The number of targets.
+        /// The number of nodes that the claim lists.
         named: usize,
-        /// The maximum number of targets.
+        /// The maximum number of nodes that one claim may forget.
         bound: usize,
     },
-    /// Another rotation took effect first. The caller decides whether that is sufficient.
+    /// Another key rotation took effect first. The caller decides whether to rotate again.
     #[error("another key rotation completed first")]
     Rotated,
     /// A rotation requested on this node is in progress.

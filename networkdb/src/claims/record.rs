@@ -23,12 +23,13 @@ pub(super) struct Meta {
     pub(super) lamport: u64,
 }
 
-/// Whether this node accepted a claim, or only received it on joining.
+/// Whether this node accepted a peer's claim, or only received it while joining the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Promise {
-    /// Accepted; the claimant may rely on it.
+    /// This node accepted the claim, and the claimant may rely on that acceptance.
     Accepted,
-    /// Received from the seed. It blocks conflicting claims, but is not an acceptance.
+    /// This node received the claim from the peer that admitted it to the cluster. The claim blocks
+    /// conflicting claims, but this node has not accepted it yet.
     Heard,
 }
 

@@ -1,9 +1,9 @@
 //! Claims that rotate the cluster key. The new key becomes primary once every required node has it.
 //!
-//! The claim contains only fingerprints; the key is sent on a stream before each proposal. An
-//! acceptor decrypts with the new key from then on, but encrypts with the old key until the fact
-//! makes the new one primary. In any order of events, no node encrypts with a key that an acceptor
-//! lacks.
+//! The claim contains only fingerprints; the key itself is sent on a stream before each proposal. A
+//! node that accepts the claim decrypts with the new key from then on, but keeps encrypting with
+//! the old key until the replicated key ring makes the new key primary. In any order of events, no
+//! node encrypts with a key that an accepting node lacks.
 
 use std::time::Instant;
 

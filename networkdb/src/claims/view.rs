@@ -22,11 +22,11 @@ pub(crate) enum Standing {
 /// How a proposed rotation relates to the local key ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RotationStatus {
-    /// It replaces the current primary key, and the new key is known.
+    /// The rotation replaces the current primary key, and this node has the new key.
     Ready,
-    /// This node does not know the base key yet, or has not received the new key.
+    /// This node does not know the key to be replaced yet, or has not received the new key.
     Early,
-    /// Its key is already in the ring.
+    /// The rotation's new key is already in the ring.
     Done,
     /// Another rotation took effect instead.
     Superseded,

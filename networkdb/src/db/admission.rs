@@ -1,9 +1,10 @@
 //! Address probes that run before a node is admitted.
 //!
-//! A node id that appears at a new address belongs to a host that moved, or to a cloned disk. It is
-//! a clone if another boot of that id still answers at the previous address. The newcomer checks
-//! this before it contacts any peer, and each peer checks again, because the newcomer may be unable
-//! to reach the original. Until then the new boot is not gossiped, so the original never sees it.
+//! A node id that appears at a new address belongs to a host that moved, or to a cloned disk. The
+//! newcomer is a clone if another process with that id still answers at the previous address. The
+//! newcomer checks this before it contacts any peer, and each peer checks again, because the
+//! newcomer may be unable to reach the original. Peers do not gossip about the newcomer until the
+//! check passes, so the original never learns of a clone.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ use crate::wire::streams::Phase;
 /// text is part of the wire protocol.
 const DIAL_BACK_FAILED: &str = "the cluster cannot connect to this node's advertised address";
 
-/// A hello that is not answered yet.
+/// A peer's `Hello` handshake message that this node has not answered yet.
 #[derive(Debug)]
 pub(super) struct Hello {
     pub(super) stream: StreamId,
@@ -33,9 +34,11 @@ pub(super) struct Hello {
 
 #[derive(Debug)]
 enum Probe {
-    /// Looks for another boot of this node at its previous address.
+    /// Checks whether another process with this node's id still runs at this node's previous
+    /// address.
     OwnPreviousAddress,
-    /// Looks for another boot of the sender at the sender's previous address.
+    /// Checks whether another process with the sender's node id still runs at the sender's previous
+    /// address.
     PreviousAddress(Hello),
     /// Checks that the sender accepts connections at the address that it advertises.
     DialBack(Hello),
@@ -46,9 +49,10 @@ pub(super) struct Admission {
     /// The running address probes. Each has a stream in [`Phase::Probing`], so the stream limit
     /// also limits this map.
     probes: BTreeMap<StreamId, Probe>,
-    /// This node's address in its previous boot, if it was different.
+    /// This node's address before the last restart, if the address has changed.
     moved_from: Option<SocketAddr>,
-    /// Whether this node may still be a clone of another node. While true, it exchanges no hellos.
+    /// Whether this node may still be a clone of another node. While true, this node neither dials
+    /// nor admits peers.
     unverified: bool,
     dial_back: bool,
 }
@@ -65,7 +69,8 @@ impl NetworkDb {
     /// Admits new and moved nodes only if a stream can be opened to their advertised address.
     ///
     /// A node that can only dial out, such as one behind NAT without port forwarding, keeps
-    /// refuting its failure but receives no proposals, and so blocks every claim.
+    /// reporting that it is alive, but receives no proposals. Claims wait for every live node, so
+    /// that node would block every claim.
     pub fn require_dial_back(&mut self) {
         self.admission.dial_back = true;
     }
@@ -83,8 +88,11 @@ impl NetworkDb {
         self.dial(now);
     }
 
-    /// Stores this node's address. If the address changed, this first checks that the original node
-    /// is not running at the old one, so that a clone that crashes meanwhile checks again.
+    /// Stores this node's address.
+    ///
+    /// If the address has changed, first checks that no node with this id still runs at the old
+    /// address. The new address is stored only after that check, so that a clone that crashes
+    /// during the check repeats it at the next start.
     pub(super) fn verify_own_address(&mut self, stored: Option<SocketAddr>, now: Instant) {
         self.admission.moved_from = stored.filter(|addr| *addr != self.config.advertise);
         match self.admission.moved_from {
@@ -126,7 +134,8 @@ impl NetworkDb {
         JoinRefusal::RolledBack(own)
     }
 
-    /// Returns the other address at which an earlier boot of this peer may still be running.
+    /// Returns a peer's previously known address, if the peer has a new address and a process with
+    /// its id may still run at the previous address.
     pub(super) fn previous_address(&self, peer: &Identity) -> Option<SocketAddr> {
         let roster = self.membership.roster();
         let known = roster.get(peer.node)?;
@@ -155,7 +164,8 @@ impl NetworkDb {
         }
     }
 
-    /// Judges the hello again, because membership may have changed during a probe.
+    /// Checks again whether to admit the sender, because membership may have changed during an
+    /// address probe, and then answers the hello.
     fn admit(&mut self, Hello { stream, identity, members }: Hello, now: Instant) {
         if self.streams.phase(stream).is_none() {
             return;
@@ -213,8 +223,9 @@ impl NetworkDb {
         now: Instant,
     ) {
         let responder = reply.unwrap_or_default().first().map(|record| &record.identity);
-        // Only a reply with the same node id and a different boot reveals a clone. A host with two
-        // addresses also answers at its previous address, but with the same boot.
+        // A reply reveals a clone only if it has the same node id but comes from another process (a
+        // different `boot`). A host with two addresses also answers at its previous address, but
+        // from the same process.
         let original_of = |newcomer: &Identity| {
             responder.filter(|other| other.node == newcomer.node && other.boot != newcomer.boot)
         };

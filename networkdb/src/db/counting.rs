@@ -1,4 +1,5 @@
-//! Queries for the data path, which needs the winning records even if their owners have failed.
+//! Queries for the data path, which also needs the table entries of failed nodes. Ordinary reads
+//! hide those entries.
 
 use weft_api::NetworkId;
 
@@ -6,8 +7,8 @@ use crate::db::NetworkDb;
 use crate::table::Entry;
 
 impl NetworkDb {
-    /// Returns the winning record for each key of a table, including those of failed owners,
-    /// because a stopped agent does not stop traffic.
+    /// Returns the current entry for each key of a table. Entries of failed nodes are included,
+    /// because a host keeps forwarding traffic while its agent is stopped.
     pub fn walk_counting(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         self.sync.walk_counting(network, table)
     }

@@ -26,8 +26,8 @@ pub(super) struct Channel {
 }
 
 impl NetworkDb {
-    /// Handles a datagram. One that is not authentic, is for another boot, or is replayed only
-    /// increments a counter.
+    /// Handles a received datagram. A datagram that fails authentication, is for an earlier run of
+    /// this process, or is replayed only increments a counter.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
         if self.leave == Leave::Done {
             return;
@@ -103,8 +103,8 @@ impl NetworkDb {
         None
     }
 
-    /// Returns whether an authenticated sender has the boot that this node knows. For a newer boot
-    /// or an unknown node, schedules a hello instead.
+    /// Returns whether an authenticated datagram comes from the run (`boot`) of the sender that
+    /// this node knows. If the sender has restarted or is unknown, schedules a handshake with it.
     fn knows(&mut self, sender: End, from: SocketAddr, now: Instant) -> bool {
         if sender.node == self.config.node {
             return false;
@@ -194,8 +194,8 @@ impl NetworkDb {
         }
     }
 
-    /// Sends a message to the same component on another node. Delivery is best effort, so the
-    /// caller must retry.
+    /// Sends a message to the component that `channel` identifies on another node. Delivery is best
+    /// effort, so the caller must retry.
     pub fn send(&mut self, to: NodeId, channel: u8, bytes: Vec<u8>, now: Instant) {
         self.post(to, &Message::App { channel, bytes }, Carrier::Datagram, now);
         self.dial(now);

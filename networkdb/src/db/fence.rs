@@ -1,7 +1,9 @@
-//! The fence: an allowlist of node ids that keeps a new cluster key from evicted hosts.
+//! The fence: an allowlist of node ids that prevents evicted hosts from receiving a new cluster
+//! key.
 //!
-//! A denylist would not work, because a host with a valid key can join under a new id and then
-//! receives all keys. The allowlist therefore applies until the old key is retired.
+//! A denylist would not work, because an evicted host still has a valid key. It could join under a
+//! new id, and would then receive all keys. The allowlist therefore applies until the old key is
+//! retired.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -48,7 +50,8 @@ impl Fence {
 }
 
 impl NetworkDb {
-    /// Plans an eviction that keeps all other live nodes. It includes any unfinished eviction.
+    /// Plans the eviction of the `evicted` nodes. This node and all other live nodes remain. Any
+    /// unfinished eviction is merged into the plan.
     pub fn plan_eviction(&mut self, evicted: BTreeSet<NodeId>) -> Eviction {
         let live = self.membership.alive().map(|member| member.id).chain([self.config.node]);
         let remaining = live.filter(|node| !evicted.contains(node)).collect();
@@ -60,8 +63,8 @@ impl NetworkDb {
         plan
     }
 
-    /// Sends a step to the remaining nodes that have not acknowledged it, and returns them.
-    /// Call it periodically until it returns none.
+    /// Sends an eviction step to the remaining nodes that have not acknowledged it, and returns
+    /// those nodes. Call this periodically until the list is empty.
     pub fn drive_eviction(
         &mut self,
         plan: &Eviction,
@@ -80,7 +83,8 @@ impl NetworkDb {
         waiting
     }
 
-    /// Returns the eviction whose fence is active on this node.
+    /// Returns the eviction that currently restricts this node to communicating with the nodes that
+    /// remain.
     pub fn unfinished_eviction(&self) -> Option<&Eviction> {
         let keys = self.keyring.state();
         self.fence.eviction.as_ref().filter(|eviction| !keys.is_retired(eviction.rotation))
@@ -104,7 +108,7 @@ impl NetworkDb {
         }
     }
 
-    /// Returns whether the step is complete on this node.
+    /// Applies an eviction step, and returns whether the step is complete on this node.
     fn apply_eviction_step(&mut self, mut plan: Eviction, step: EvictionStep) -> bool {
         let retired = self.keyring.state().is_retired(plan.rotation);
         match step {

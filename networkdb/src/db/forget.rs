@@ -1,5 +1,5 @@
-//! Forgetting nodes: the claim, the transfer of ownership facts to the successor, and the
-//! notification of forgotten nodes.
+//! Forgetting (removing) dead nodes: the claim, the transfer of address ownership records to the
+//! node that takes over, and the notification of forgotten nodes.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -23,10 +23,13 @@ use crate::wire::Message;
 const PART_BYTES: usize = 256 * 1024;
 
 impl NetworkDb {
-    /// Starts a claim that forgets nodes. Their ids are never admitted again, their entries and
-    /// attachments are dropped, and this node becomes their successor. Ends with
-    /// [`Output::Claim`](crate::Output::Claim). Every fact that an acceptor had from the targets is
-    /// output before [`Outcome::Forgotten`](crate::Outcome::Forgotten).
+    /// Starts a claim that forgets (removes) dead nodes. Ends with
+    /// [`Output::Claim`](crate::Output::Claim).
+    ///
+    /// The ids of these nodes are never admitted again, their entries and attachments are dropped,
+    /// and this node takes over their address ranges. Every fact that an accepting peer had
+    /// received from these nodes is output before
+    /// [`Outcome::Forgotten`](crate::Outcome::Forgotten).
     pub fn forget(&mut self, victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
         self.submit(ClaimBody::Forget { victims, reach }, now)
     }
@@ -46,7 +49,8 @@ impl NetworkDb {
         }
     }
 
-    /// Sends all ownership facts on a stream, in parts.
+    /// Sends all address ownership facts to the peer that proposed a `Forget` claim. They are sent
+    /// on a stream, in parts.
     pub(super) fn cede(&mut self, to: NodeId, claim: ClaimId, answer: u64, now: Instant) {
         let mut batches: Vec<Vec<WireFact>> = vec![Vec::new()];
         let mut bytes = 0;
@@ -83,16 +87,21 @@ impl NetworkDb {
         message
     }
 
-    /// Returns the last address of a forgotten node. Such a node usually learns of its removal when
-    /// a peer refuses its hello. If it knows no current member, it must be notified here.
+    /// Returns the last address of a forgotten node, so that this node can notify it of its
+    /// removal.
+    ///
+    /// A forgotten node usually learns of its removal when it dials a member and is refused. If it
+    /// knows no current member, a member must dial it instead.
     pub(super) fn address_of_forgotten(&self, node: NodeId) -> Option<SocketAddr> {
         let member = self.membership.roster().get(node)?;
         let known = member.state == MemberState::Forgotten && !member.addr.ip().is_unspecified();
         known.then_some(member.addr)
     }
 
-    /// Returns whether to dial the target now. Each of N nodes dials a forgotten node with
-    /// probability 1/N, and only while it could admit that node again.
+    /// Returns whether to dial the target now.
+    ///
+    /// Only forgotten nodes are ever skipped. Each of N live nodes dials a forgotten node with
+    /// probability 1/N, and only while the dialling node could accept a new join from that host.
     pub(super) fn should_dial(&mut self, target: Target) -> bool {
         if !target.is_forgotten() {
             return true;
@@ -101,8 +110,8 @@ impl NetworkDb {
         self.is_ready() && self.is_shut().is_none() && self.rng.random_range(0..members) == 0
     }
 
-    /// Notifies a forgotten node. It may ignore the message or crash before storing it, so this
-    /// repeats until another node uses the address.
+    /// Notifies a forgotten node of its removal. The node may ignore the message or crash before
+    /// storing it, so the notification is repeated until another node uses that address.
     pub(super) fn notify_forgotten(&mut self, stream: StreamId, node: NodeId) {
         let by = self.membership.identity().clone();
         let roster = self.membership.roster();
@@ -111,8 +120,11 @@ impl NetworkDb {
         self.put_frame(stream, &Message::Join(JoinMessage::Forgotten { by, node, members }));
     }
 
-    /// Handles a `Forgotten` message, which lists the nodes that the sender knows. The sides of a
-    /// partition that have forgotten each other ignore each other's messages.
+    /// Handles a notification that `node` was forgotten. `members` lists the nodes that the sender
+    /// knows.
+    ///
+    /// If this node has forgotten the sender or any listed node, it ignores its own removal.
+    /// Otherwise, two sides of a partition that forgot each other would remove each other's nodes.
     pub(super) fn on_forgotten_notice(
         &mut self,
         stream: StreamId,
@@ -123,8 +135,8 @@ impl NetworkDb {
     ) {
         if node != self.config.node {
             if self.join != Joining::Idle {
-                // This node is joining, and may be the forgotten node under a new id. Try to join
-                // through the sender.
+                // This node is joining a cluster, and may be the forgotten node's host under a new
+                // id. Try to join through the sender.
                 return self.dialer.want(Target::Seed(by.addr), now);
             }
             let refusal =
@@ -142,9 +154,10 @@ impl NetworkDb {
         self.membership.roster().gone(node) == Some(Gone::Forgotten)
     }
 
-    /// Returns the address of the peer that reported this node as forgotten. That peer is certainly
-    /// a member, so this node can rejoin through it. Other known peers may be forgotten too,
-    /// without knowing it.
+    /// Returns the address of the peer that reported this node as forgotten or rolled back.
+    ///
+    /// That peer is certainly a member, so this node can rejoin through it. The other peers that
+    /// this node knows may have been forgotten too, without having learned of it.
     pub fn told_by(&self) -> Option<SocketAddr> {
         self.told_by
     }

@@ -1,4 +1,5 @@
-//! Cluster keys: rotation by a claim, retirement by a fact, and distribution on streams.
+//! Cluster keys. A new key is agreed on with a claim, an old key is retired with a replicated fact,
+//! and the keys themselves are sent on streams.
 
 use std::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::sync::message::{Relay, WireFact};
 use crate::wire::Message;
 use crate::wire::streams::Phase;
 
-/// Number of peers that are asked for an active key that this node lacks.
+/// Number of peers that this node asks when it lacks an active key.
 const ASKED_FOR_KEYS: usize = 8;
 
 /// The role of a key in the ring.
@@ -43,8 +44,11 @@ pub struct KeyStatus {
     pub rotation: u64,
     /// For a pending key, the node that proposed it.
     pub claimant: Option<NodeId>,
-    /// For a pending key, on its claimant: the nodes that have not accepted it yet. For other keys:
-    /// the nodes that have not confirmed that they encrypt with the primary key. Sorted.
+    /// The nodes that still have to confirm, sorted.
+    ///
+    /// For a pending key, these are the nodes that have not accepted it yet, which only the
+    /// proposing node knows. For other keys, they are the nodes that have not confirmed that they
+    /// encrypt with the primary key.
     pub missing: Vec<NodeId>,
 }
 
@@ -54,13 +58,14 @@ pub enum RetireError {
     /// No key has this fingerprint.
     #[error("key {0} is not one of the cluster's keys")]
     Unknown(Fingerprint),
-    /// The key is the primary key. The caller must rotate it first.
+    /// The key is the primary key. The caller must rotate to a new key first.
     #[error("key {0} is the primary key")]
     Primary(Fingerprint),
     /// The key's rotation is still in progress.
     #[error("key {0} is not active yet")]
     Pending(Fingerprint),
-    /// These nodes have not confirmed that they encrypt with the primary key, and would be cut off.
+    /// These nodes have not confirmed that they encrypt with the primary key, so retiring the old
+    /// key could disconnect them.
     #[error("{} nodes have not confirmed the primary key", .0.len())]
     Unconfirmed(Vec<NodeId>),
 }
@@ -169,8 +174,10 @@ impl NetworkDb {
         members
     }
 
-    /// Sends the new key before a rotation proposal. Returns the transport for the proposal, which
-    /// is then the same stream.
+    /// If `message` proposes a key rotation, first sends the new key on the stream to the peer.
+    ///
+    /// Returns the transport for `message`: a rotation proposal follows its key on that stream, and
+    /// any other message uses a datagram.
     pub(super) fn send_key_ahead(
         &mut self,
         to: NodeId,
@@ -219,9 +226,10 @@ impl NetworkDb {
                 if filled
                     || after != before && peer_ring.is_some_and(|peer_ring| peer_ring != after)
                 {
-                    // Send the keys to all peers in two cases. Either the sides of a partition
-                    // rotated separately, so peers lack the merged primary key, or a missing key
-                    // arrived that peers may have requested.
+                    // Send the keys to all peers in two cases. First, a key that this node lacked
+                    // has arrived, and peers may have requested that key. Second, the sides of a
+                    // partition rotated separately, so some peers lack the primary key of the
+                    // merged ring.
                     self.send_ring_to_peers(usize::MAX, now);
                 } else if let Some(from) = from
                     && self.keyring.has_more_than(&peer_keys)
@@ -279,7 +287,8 @@ impl NetworkDb {
         let _ = self.sync.put_fact(FactKind::KEY_USE, own.as_bytes(), &state, now);
     }
 
-    /// Activates the restored keys, and discards those that no claim needs.
+    /// At startup, activates the stored keys, and deletes those that are neither active nor needed
+    /// by a pending rotation.
     pub(super) fn start_keys(&mut self, now: Instant) {
         self.keyring.refresh();
         if !self.keyring.is_unrotated() {
@@ -296,11 +305,11 @@ impl NetworkDb {
     pub(super) fn on_key_refused(&mut self, stream: StreamId, now: Instant) {
         self.counters.streams_failed += 1;
         match self.streams.phase(stream) {
-            // The rejection proves that an agent of this cluster listens at the address, which is
-            // all that the probe checks. A node that missed a rotation rejects the current key
-            // until it has been admitted.
+            // Count the probe as answered. The rejection proves that an agent of this cluster
+            // listens at the address, which is all that the probe checks. A node that missed a key
+            // rotation rejects the current key until it has been admitted.
             Some(Phase::Probing) => return self.on_probe_reply(stream, &[], now),
-            // Another seed may have the key.
+            // Do not fail the join yet, because a peer at another join address may accept the key.
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,
             Some(Phase::Opening(Target::Node(node))) if !self.outdated => {
                 self.outdated = true;

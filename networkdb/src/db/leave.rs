@@ -23,8 +23,9 @@ const LEFT: [u8; 1] = [1];
 pub(super) enum Leave {
     None,
     Notifying {
-        /// When to send `Leaving` again. `until` is when to stop waiting for acknowledgements.
+        /// When to send `Leaving` again.
         again: Instant,
+        /// When to stop waiting for acknowledgements.
         until: Instant,
         waiting: BTreeSet<NodeId>,
     },
@@ -41,23 +42,25 @@ impl Leave {
 }
 
 impl NetworkDb {
-    /// Refuses new nodes from now on, because this node is about to leave. Call it before handing
-    /// over ranges.
+    /// Refuses joins from now on, because this node is about to leave. Call this before handing
+    /// over the address ranges.
     pub fn shut(&mut self) {
         self.shut = true;
     }
 
-    /// Leaves the cluster; this node id can never return. Ends with [`Output::LeftCluster`] when
-    /// every live peer has acknowledged, or after
-    /// [`Timing::leave_patience`](crate::Timing::leave_patience). The caller must hand over its
-    /// ranges first.
+    /// Leaves the cluster; this node id can never return. The caller must hand over the node's
+    /// address ranges first.
+    ///
+    /// Ends with [`Output::LeftCluster`] when every live peer has acknowledged, or after
+    /// [`Timing::leave_patience`](crate::Timing::leave_patience).
     pub fn leave(&mut self, now: Instant) {
         if self.leave != Leave::None {
             return;
         }
         self.claims.leave();
-        // Storing this fact cannot fail. It is sent only at the end of the leave, because peers
-        // that receive it drop this node's claims, and may need to request their outcome first.
+        // Store the `Left` fact, which cannot fail, but send it only at the end of the leave. A
+        // peer drops this node's pending claims when it receives the fact, and may need to request
+        // their outcome before that.
         let _ = self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT);
         let waiting: BTreeSet<NodeId> = self.membership.alive().map(|member| member.id).collect();
         let until = now + self.config.timing.leave_patience;
@@ -85,11 +88,15 @@ impl NetworkDb {
         }
     }
 
-    /// Handles a peer's `Leaving` message, which is authenticated, so no other node can send it.
+    /// Handles a peer's `Leaving` message. The message is authenticated, so no other node can send
+    /// it on the peer's behalf.
+    ///
     /// The peer may have data that no other node has, so this node first requests any missing claim
-    /// outcomes and facts. In that case it acknowledges only a later retransmission.
+    /// outcomes and facts. If anything is missing, this node does not acknowledge yet, and waits
+    /// for the peer to retransmit `Leaving`.
     pub(super) fn on_leaving(&mut self, from: NodeId, now: Instant) {
-        // Nothing more is accepted from the target of a `Forget` claim.
+        // Request nothing from a peer that is removed or about to be forgotten, because its replies
+        // would be ignored.
         if !self.membership.roster().is_gone(from) && !self.claims.is_named(from) {
             let asks = self.claims.inquire_of(from, now);
             let lacks = !self.sync.facts_synced(from);
@@ -100,7 +107,8 @@ impl NetworkDb {
                 return self.settle(now);
             }
         }
-        // Only the departing node pushes the fact, because other peers may still need to query it.
+        // Store the `Left` fact without pushing it. Peers that receive the fact stop querying the
+        // departing node, and some may still need to, so only that node pushes the fact.
         let _ = self.sync.keep_fact(FactKind::LEFT, from.as_bytes(), &LEFT);
         self.post(from, &Message::Join(JoinMessage::LeaveNoted), Carrier::Datagram, now);
     }

@@ -1,4 +1,5 @@
-//! Networks: defined and deleted by claims, read from facts.
+//! The API for networks. Creating or deleting a network needs a claim that the peers accept. Reads
+//! use this node's copy of the replicated facts.
 
 use std::time::Instant;
 
@@ -8,8 +9,9 @@ use crate::claims::{ClaimBody, ClaimId, Origin};
 use crate::db::{NetworkDb, parts};
 
 impl NetworkDb {
-    /// Starts a claim that defines a network, and sets its stamp. `origins` marks the subnets that
-    /// the user specified. Ends with [`Output::Claim`](crate::Output::Claim).
+    /// Starts a claim that defines a network, and sets the definition's stamp (Lamport time).
+    /// `origins` marks the subnets that the user specified. Ends with
+    /// [`Output::Claim`](crate::Output::Claim).
     pub fn define(
         &mut self,
         definition: Definition,
@@ -70,7 +72,8 @@ impl NetworkDb {
         self.definitions.is_frozen(network)
     }
 
-    /// Returns the network that keeps the name or pool of a frozen network.
+    /// If `network` is frozen (refuses new endpoints), returns the conflicting network that has
+    /// priority for the name or pool.
     pub fn frozen_by(&self, network: NetworkId) -> Option<&Definition> {
         self.definitions.frozen_by(network)
     }

@@ -280,7 +280,8 @@ impl NetworkDb {
         } else if gone == Gone::Forgotten {
             self.roll_back(RolledBackBy::Forgotten);
         } else if self.leave == Leave::None {
-            // This node left in an earlier boot, so it is no longer a member.
+            // The `Left` fact is about this node itself: it left before the last restart, so it is
+            // no longer a member.
             self.leave = Leave::Done;
             self.outputs.push_back(Output::LeftCluster);
         }
@@ -303,8 +304,8 @@ impl NetworkDb {
                     }
                     Ok(_) | Err(_) => value,
                 };
-                // Claims produce only valid facts, and the fact store itself reports an exceeded
-                // limit.
+                // Ignore the result. Claims produce only valid facts, and the fact store itself
+                // reports an exceeded limit.
                 let _ = self.sync.put_fact(kind, &subject, &value, now);
             }
             claims::Output::Decided { id, outcome, asked } => {
@@ -323,8 +324,8 @@ impl NetworkDb {
         }
     }
 
-    /// Emits `Output::Ready` once facts are synchronised with every live peer. It does not wait for
-    /// peers that are being forgotten, because their facts are ignored.
+    /// Emits `Output::Ready` once facts are synchronised with every live peer. Peers that a pending
+    /// claim would forget are not waited for, because their facts are ignored.
     fn check_ready(&mut self) {
         let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
         let waits = self.ready != Readiness::Waiting

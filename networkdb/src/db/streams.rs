@@ -147,7 +147,8 @@ impl NetworkDb {
                 self.drop_stream(stream, "received a `Forgotten` notification", now);
             }
             (Phase::Greeting(Target::Forgotten(node)), Message::Join(JoinMessage::Refused(_))) => {
-                // Another node uses that address now.
+                // The refusal shows that a different node uses the forgotten node's address, so
+                // stop dialling that address.
                 self.dialer.drop_target(Target::Forgotten(node));
                 let _ = self.streams.remove(stream);
                 self.outputs.push_back(Output::CloseStream { stream });
@@ -228,8 +229,10 @@ impl NetworkDb {
         !self.asked_to_join && self.membership.roster().is_alone()
     }
 
-    /// Handles a peer that knows this node although this node has no record of any peer. That shows
-    /// that this node's disk was rolled back to before its first peer was admitted.
+    /// Refuses a peer that knows this node although this node has no record of any peer.
+    ///
+    /// The mismatch shows that this node's disk was rolled back to before its first peer was
+    /// admitted, so this node also stops writing under its id.
     fn met_before(&mut self, by: &Identity) -> JoinRefusal {
         self.told_by = Some(by.addr);
         self.roll_back(RolledBackBy::Record);
@@ -238,8 +241,9 @@ impl NetworkDb {
         )
     }
 
-    /// Returns the reason to refuse new nodes, if any. A seed must remain a member until its peers
-    /// know the new node, which would otherwise be isolated forever.
+    /// Returns the reason to refuse new nodes, if any. The node that admits a new node must remain
+    /// a member until its peers know the new node. Otherwise the new node would be isolated
+    /// forever.
     pub(super) fn is_shut(&self) -> Option<&'static str> {
         if self.join != Joining::Idle {
             return Some("the node at the join address is itself still joining a cluster");
@@ -259,7 +263,8 @@ impl NetworkDb {
         let joins = members.is_empty() && self.membership.roster().get(node).is_none();
         members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
         self.membership.handle_records(node, members, now);
-        // The ring must precede any message encrypted with a key that the initiator lacks.
+        // Send the key ring first, because later messages may be encrypted with a key that the
+        // dialling peer lacks.
         self.send_ring(stream);
         let welcome = JoinMessage::Welcome {
             identity: self.membership.identity().clone(),
@@ -277,8 +282,8 @@ impl NetworkDb {
         }
     }
 
-    /// Announces a new node to all peers before it contacts them. Otherwise each peer would open a
-    /// stream to it and exchange whole member lists.
+    /// Announces a new node to all peers before the new node contacts them. Otherwise each peer
+    /// would see an unknown sender, open a stream to it, and exchange whole member lists.
     fn introduce(&mut self, node: NodeId, now: Instant) {
         let Some(record) = self.membership.record(node) else { return };
         let alive = self.membership.alive().map(|member| member.id);
@@ -308,13 +313,15 @@ impl NetworkDb {
         if unexpected && self.previous_address(&identity).is_some() {
             return self.drop_stream(stream, "the peer is known at another address", now);
         }
-        // A node that never had peers sends a hello only to a node that contacted it first. That
-        // peer already knew this node, so this node's disk was rolled back.
+        // A node that never had peers, and never requested a join, dials only in response to a
+        // datagram. The sender of that datagram already knew this node, so this node's disk must
+        // have been rolled back.
         if self.never_had_peers() {
             let _ = self.met_before(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
         }
-        // A routine stream to a live peer does not complete a join.
+        // A stream that was dialled to an already live peer is ordinary traffic, so its handshake
+        // does not complete a pending join.
         let routine = target == Target::Node(node) && self.membership.roster().answers(node);
         let sent_identity = self.membership.identity().clone();
         let was_lost = self.dialer.failed_before(Target::Node(node));
@@ -346,8 +353,8 @@ impl NetworkDb {
         }
     }
 
-    /// Closes a stream that may use a retired key. The peer may be an evicted host, so it must
-    /// neither receive the current key nor supply one.
+    /// Closes a stream that may be encrypted with a retired key. The peer may be an evicted host,
+    /// so it must neither receive the current key nor supply a key to this node.
     fn refuse_retired_key(&mut self, stream: StreamId, now: Instant) {
         self.wrong_key = true;
         self.drop_stream(stream, "the join token's key is no longer in use in the cluster", now);
@@ -375,8 +382,8 @@ impl NetworkDb {
             | JoinRefusal::Full(_) => {}
         }
         if self.join == Joining::Idle {
-            // Keep retrying a peer that refuses this node, because an operator may fix the cause.
-            // Permanent refusals are reported to the caller.
+            // Keep retrying a peer that refuses this node, because an operator may fix the cause. A
+            // refusal because this node has left is permanent, so also report it to the caller.
             if matches!(refusal, JoinRefusal::Left(_)) {
                 self.outputs.push_back(Output::JoinFailed { reason: refusal });
             }
@@ -394,7 +401,8 @@ impl NetworkDb {
         }
     }
 
-    /// Handles the end of a stream. Its target is retried later.
+    /// Handles the end of a stream. If this node dialled the stream and the handshake had not
+    /// finished, that counts as a failed connection attempt.
     pub(super) fn on_broken(&mut self, stream: StreamId, reason: &str, now: Instant) {
         match self.streams.remove(stream) {
             Some(Phase::Opening(target) | Phase::Greeting(target)) => {
@@ -433,7 +441,8 @@ impl NetworkDb {
                 if let Some(change) = self.membership.set_unreachable(node) {
                     self.on_member(change, now);
                 } else if self.membership.roster().answers(node) {
-                    // The stream was needed only for queued messages. The next message dials again.
+                    // The peer is alive, so stop dialling it. The stream was needed only for the
+                    // queued messages that were just dropped, and the next message dials again.
                     self.dialer.drop_target(target);
                 }
             }
@@ -448,8 +457,10 @@ impl NetworkDb {
         self.dialer.failed(target, Duration::from_millis(jitter), now);
     }
 
-    /// Sends `node` the addresses of unresponsive and forgotten nodes. This node may fail before it
-    /// reaches the peers that it knows only from disk, so a new node must be able to find them.
+    /// Sends `node` the addresses of unresponsive and forgotten nodes, which the member list omits.
+    ///
+    /// This node may fail before it reaches the peers that it knows only from disk, so a new node
+    /// must be able to find those peers by itself.
     fn send_silent(&mut self, node: NodeId, now: Instant) {
         let mut silent = self.membership.silent();
         silent.retain(|identity| identity.node != node);

@@ -104,7 +104,7 @@ impl NetworkDb {
         self.with_sync(now, |sync| sync.delete_entry(network, table, key, now))
     }
 
-    /// Returns the visible entry for a key.
+    /// Returns the entry for a key. Entries of failed nodes are hidden.
     pub fn entry(&self, network: NetworkId, table: &str, key: &str) -> Option<Entry> {
         self.sync.entry(network, table, key)
     }

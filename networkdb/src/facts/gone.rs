@@ -1,5 +1,5 @@
-//! The facts of removed nodes, which contain only a NodeId. They accumulate for the lifetime of the
-//! cluster, so each is stored as just the id.
+//! Compact storage for the facts that mark nodes as left or forgotten. These facts accumulate for
+//! the lifetime of the cluster and carry no data, so each is stored as just the node id.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ pub(crate) struct Gone {
 }
 
 impl Gone {
-    /// Returns whether a fact has this compact form. Other facts are stored unchanged.
+    /// Returns whether a fact marks a node as removed, and so can be stored here as just a node id.
+    /// Other facts are stored in full.
     pub(crate) fn takes(kind: FactKind, subject: &[u8], state: &[u8]) -> bool {
         let of_gone = kind == FactKind::LEFT || kind == FactKind::FORGOTTEN;
         of_gone && subject.len() == size_of::<Id>() && state == TOMBSTONE

@@ -72,7 +72,8 @@ impl Store {
             return Ok(None);
         }
         let current = self.get(*kind, subject);
-        // The tombstone of a known network frees space, so the limit does not apply.
+        // Deleting a known network drops its other facts, so the limit on the number of facts does
+        // not apply to the tombstone.
         let makes_room =
             *kind == FactKind::DELETED && self.get(FactKind::DEFINITION, subject).is_some();
         if current.is_none() && Gone::takes(*kind, subject, state) {
@@ -98,10 +99,12 @@ impl Store {
             || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
     }
 
-    /// Drops the facts that a removed node published about itself, and returns the writes. This
-    /// happens only once the number of removed nodes exceeds the node limit. Nodes that run the
-    /// first release never drop these facts, so dropping them earlier would make the fact hashes
-    /// differ forever. Above the limit, that release admits no new nodes anyway.
+    /// Drops the facts that a removed node published about itself, and returns the writes.
+    ///
+    /// This happens only once the number of removed nodes exceeds the node limit. The first release
+    /// never drops these facts, so in a mixed-version cluster, dropping them earlier would make the
+    /// nodes' fact hashes differ forever. Above the limit, the first release admits no new nodes
+    /// anyway.
     pub(crate) fn drop_of_gone(&mut self, node: NodeId, limits: &Limits) -> Vec<Write> {
         match self.gone.len().cmp(&(limits.owners + 1)) {
             Ordering::Less => Vec::new(),
@@ -223,8 +226,8 @@ impl Store {
     }
 }
 
-/// Omits buckets from a digest that has too many items for a frame. Buckets are kept in circular
-/// order, starting at index `first`.
+/// Shortens a digest (a list of fact hashes) to about `most` items, so that it fits in a frame.
+/// Whole buckets are kept or omitted, and are considered in circular order from index `first`.
 pub(crate) fn cut_digest(
     buckets: &mut Vec<u8>,
     items: &mut Vec<(u64, u64)>,

@@ -13,16 +13,16 @@ pub(crate) const RING_SUBJECT: &[u8] = b"ring";
 /// Number of active keys: the primary key and its predecessor.
 const IN_FORCE: usize = 2;
 
-/// Maximum jump in the rotation number. Without it, a malicious node could use the highest number
-/// and prevent further rotations.
+/// Maximum jump in the rotation number. Without this limit, a malicious node could use the highest
+/// possible number and so prevent further rotations.
 const LEAP_MAX: u64 = 1 << 16;
 
-/// The active keys.
+/// The active cluster keys, as a replicated fact.
 ///
-/// The merge keeps the two greatest (rotation, key) pairs at or above the greater floor. It uses
-/// only maxima of total orders, so it is commutative, associative and idempotent, and all nodes
-/// select the same primary key. The state with the greater floor has a key at or above that floor,
-/// so the result is never empty.
+/// A merge takes the greater `floor` of the two states, and keeps the two greatest (rotation, key)
+/// pairs at or above that floor. The merge uses only maxima of total orders, so it is commutative,
+/// associative and idempotent, and all nodes select the same primary key. The state with the
+/// greater floor has a key at or above that floor, so the result is never empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RingState {
     /// Keys from rotations below this number are permanently retired.
@@ -37,7 +37,7 @@ impl RingState {
         Self { floor: 0, keys: vec![(0, key)] }
     }
 
-    /// The ring after a rotation away from `base`.
+    /// Returns the ring after a rotation in which `key` replaces `base` as the primary key.
     pub(crate) fn rotated((rotation, key): (u64, Fingerprint), base: Fingerprint) -> Self {
         let keys = vec![(rotation.saturating_sub(1), base), (rotation, key)];
         Self { floor: 0, keys }
@@ -48,7 +48,7 @@ impl RingState {
         *self.keys.last().expect("a state has one key at least")
     }
 
-    /// Rotation and key, ascending.
+    /// Returns the active keys with their rotation numbers, in ascending order.
     pub(crate) fn keys(&self) -> &[(u64, Fingerprint)] {
         &self.keys
     }
@@ -57,7 +57,8 @@ impl RingState {
         self.keys.iter().any(|(_, known)| *known == key)
     }
 
-    /// Whether the keys up to this rotation were retired explicitly, not just rotated out.
+    /// Returns whether the keys up to this rotation were retired explicitly, rather than only
+    /// displaced by newer keys.
     pub(crate) fn is_retired(&self, rotation: u64) -> bool {
         rotation < self.floor
     }

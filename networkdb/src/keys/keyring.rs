@@ -28,18 +28,20 @@ pub(crate) enum Output {
 
 /// The keys of this node.
 pub(crate) struct Keyring {
-    /// The key ring fact. A cluster that has never rotated has no fact, and uses its original key.
+    /// The replicated list of active keys. A cluster that has never rotated its key replicates no
+    /// list, and this then holds only the original key.
     state: RingState,
     is_fact: bool,
     /// The active keys whose bytes are known.
     held: BTreeMap<Fingerprint, NamedKey>,
     /// The keys of pending rotations.
     pending: BTreeMap<Fingerprint, NamedKey>,
-    /// Keys that claims need but that have not arrived.
+    /// Keys that pending rotations need, but whose bytes this node has not received.
     wanted: BTreeSet<Fingerprint>,
     /// The key of the last rotation that this node requested.
     candidate: Option<NamedKey>,
-    /// Received keys that no ring or claim refers to yet. The oldest is evicted first.
+    /// Received keys that are neither active nor part of a pending rotation yet. When the queue is
+    /// full, the oldest key is dropped.
     offers: VecDeque<NamedKey>,
     /// An unverified key that an operator supplied.
     spare: Option<Key>,
@@ -62,8 +64,10 @@ impl std::fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// Restores the keys. `ring` is the key that the caller knows without the store: the original
-    /// key or a token's. `state` is the fact, and `rest` is the minimum time between rotations.
+    /// Restores the keys.
+    ///
+    /// `ring` holds the key to start with: the cluster's original key or a join token's key.
+    /// `state` is the key ring fact, if any. `min_interval` is the minimum time between rotations.
     pub(crate) fn new(
         ring: &KeyRing,
         restored: &[(Space, Vec<u8>, Vec<u8>)],
@@ -91,7 +95,8 @@ impl Keyring {
             persisted: BTreeSet::new(),
             ring: ring.clone(),
             min_interval,
-            // Messages that an earlier boot encrypted with another key may still be in flight.
+            // Delay the first rotation after a restart, because messages that the previous process
+            // encrypted with an older key may still be in flight.
             replaceable_at: is_fact.then(|| now + min_interval),
             outputs: VecDeque::new(),
         };
@@ -173,7 +178,7 @@ impl Keyring {
             self.held.values().chain(self.pending.values()).map(|named| named.id).collect();
         let [first, ..] = *key.fingerprint().as_bytes();
         let ids = (0..=u8::MAX).map(|step| first.wrapping_add(step));
-        // Earlier formats and tokens use 0 and 1 when the id is unknown.
+        // Skip ids 0 and 1, which earlier formats and join tokens use for an unknown id.
         let id = ids.filter(|id| *id > 1).find(|id| !used.contains(id)).unwrap_or(first);
         NamedKey { id, key }
     }
@@ -194,7 +199,8 @@ impl Keyring {
     fn offer(&mut self, named: NamedKey) {
         let key = named.key.fingerprint();
         if let Some(held) = self.held.get_mut(&key) {
-            // Tokens omit the key id, so use the peer's.
+            // Take the id that the peer sent. The local id may be a placeholder, because join
+            // tokens omit the key id.
             held.id = named.id;
         } else if self.wanted.remove(&key) {
             self.pending.insert(key, named);
@@ -207,7 +213,8 @@ impl Keyring {
         }
     }
 
-    /// Retains a key that an open or held claim needs.
+    /// Retains a key that a pending rotation needs. If the key has not arrived yet, it is retained
+    /// when it arrives.
     pub(crate) fn keep(&mut self, key: Fingerprint) {
         match self.named(key).cloned() {
             Some(named) => drop(self.pending.insert(key, named)),
@@ -216,7 +223,7 @@ impl Keyring {
         self.refresh();
     }
 
-    /// Releases a key that no claim needs. It is kept if it has become active.
+    /// Releases a key that no pending rotation needs. The key is kept if it has become active.
     pub(crate) fn release(&mut self, key: Fingerprint) {
         self.wanted.remove(&key);
         if let Some(named) = self.pending.remove(&key) {
@@ -242,15 +249,19 @@ impl Keyring {
         self.refresh();
     }
 
-    /// Returns whether the key that an operator supplied may be one that this cluster has retired.
-    /// If a peer has a newer key ring, that ring clears the supplied key before `Welcome` arrives.
+    /// Returns whether the key that an operator supplied may be a key that this cluster has
+    /// retired.
+    ///
+    /// A supplied key that is newer than this node's keys does not match. In that case the peer
+    /// sends its newer key ring before `Welcome`, which clears the supplied key.
     pub(crate) fn lends_retired_key(&self) -> bool {
         let is_unknown = |key: &Key| !self.state.contains(key.fingerprint());
         self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
     }
 
-    /// Returns whether a peer's key ring shows that the key that an operator supplied belongs to a
-    /// rotation that this cluster has retired.
+    /// Returns whether the key that an operator supplied is retired. The peer's key ring in
+    /// `message` gives the key's rotation number, which is compared with the rotations retired on
+    /// this node.
     pub(crate) fn dates_lent_key_as_retired(&self, message: &KeysMessage) -> bool {
         let (Some(lent), KeysMessage::Ring { state, .. }) = (&self.spare, message) else {
             return false;
@@ -261,7 +272,8 @@ impl Keyring {
         RingState::decode(state).is_ok_and(|ring| ring.keys().iter().any(is_retired))
     }
 
-    /// Reconciles the held keys, the stored keys and the ring with the fact.
+    /// Updates the keys in memory, the keys on disk and the ring in use to match the replicated
+    /// list of active keys.
     pub(crate) fn refresh(&mut self) {
         self.take_offers();
         self.write();
@@ -306,8 +318,8 @@ impl Keyring {
         };
         slots.for_each(|slot| ring.push(slot));
         if !self.is_fact {
-            // Without a key ring fact, the key id is still the caller's, so keep its `guessed`
-            // flag.
+            // The cluster has never rotated its key, so the key's id is still the one from the
+            // configuration. Keep the flag that marks that id as a placeholder.
             for slot in &mut ring.slots {
                 let same = last.slots.iter().find(|other| other.key == slot.key);
                 slot.guessed = same.is_some_and(|other| other.guessed && other.id == slot.id);

@@ -14,8 +14,9 @@ pub(crate) struct NamedKey {
 /// A key distribution message. The order of the variants is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeysMessage {
-    /// Sent by the responder before `Welcome`, and by the initiator after it. Contains the ring
-    /// fact (empty if never rotated) and the keys, including those of pending rotations.
+    /// The sender's key ring fact (empty if the key was never rotated) and its keys, including
+    /// those of pending rotations. The dialled node sends this before `Welcome`, and the dialling
+    /// node after `Welcome`.
     Ring { state: Vec<u8>, keys: Vec<NamedKey> },
     /// The new key, which the claimant of a rotation sends just before its proposal.
     Next(NamedKey),

@@ -112,7 +112,7 @@ fn keys_survive_a_restart() {
     }
     let lines: Vec<_> =
         disk.into_iter().map(|(key, value)| (weft_api::Space::Keys, key, value)).collect();
-    // The caller knows the last primary key, or an older one.
+    // Restart once with an older key in the configuration, and once with the last primary key.
     for known in [1, 2] {
         let ring = KeyRing::new(known, key(known));
         let state = fact(1, 2, 1);
@@ -212,7 +212,8 @@ proptest! {
         let ring = |rotation| RingState::of(0, vec![(rotation, key(1).fingerprint())]).encode();
         let joined = RingJoin.join(Some(&ring(first)), &ring(first + ahead));
         prop_assert_eq!(joined.is_ok(), ahead <= 1 << 16);
-        // A cluster that has never rotated has no fact.
+        // Check the same limit without a current state, as in a cluster that has never rotated its
+        // key.
         prop_assert_eq!(RingJoin.join(None, &ring(ahead)).is_ok(), ahead <= 1 << 16);
     }
 

@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum number of concurrent attempts.
 const MAX_CONCURRENT: usize = 16;
-/// A separate limit for forgotten nodes, so that they do not delay other targets.
+/// Maximum number of concurrent attempts to forgotten (removed) nodes. The limit is separate, so
+/// that these attempts do not delay other targets.
 const MAX_FORGOTTEN: usize = 2;
 /// Multiplies the maximum backoff for forgotten nodes, which are unlikely to return.
 const FORGOTTEN_BACKOFF: u32 = 5;
@@ -24,7 +25,7 @@ pub(crate) enum Target {
     Seed(SocketAddr),
     /// A peer, at its last known address.
     Node(NodeId),
-    /// A forgotten node, which is dialled to notify it.
+    /// A node that was removed with `weft forget`. It is dialled to notify it of its removal.
     Forgotten(NodeId),
 }
 
@@ -42,7 +43,7 @@ struct Attempt {
     failures: u32,
 }
 
-/// The waiting attempts of one kind, sorted by deadline to avoid scanning all targets.
+/// The connection attempts that wait to start, sorted by deadline to avoid scanning all targets.
 #[derive(Debug)]
 struct Queue {
     waiting: BTreeSet<(Instant, Option<u64>, Target)>,
@@ -105,7 +106,8 @@ impl Dialer {
         self.attempts.get(&target).is_some_and(|attempt| attempt.failures > 0)
     }
 
-    /// Retries all failed peers now. When one returns, the others may be reachable too.
+    /// Retries all unreachable peers immediately. Called when one peer returns, because the others
+    /// may then be reachable too.
     pub(crate) fn hurry(&mut self, now: Instant) {
         let first = self.first;
         let lost = self.attempts.iter_mut().filter(|(target, _)| !target.is_forgotten());
@@ -157,8 +159,10 @@ impl Dialer {
         Some(attempt)
     }
 
-    /// Orders targets that are due at the same time. The order differs per node. Otherwise nodes
-    /// that start together would all dial the same few peers, which send each a whole member list.
+    /// Orders targets that are due at the same time.
+    ///
+    /// The order differs per node. Otherwise, nodes that start together would all dial the same few
+    /// peers first, and those peers would have to send a whole member list to every node at once.
     fn rank(&self, target: Target) -> Option<u64> {
         match target {
             Target::Seed(_) => None,

@@ -1,9 +1,10 @@
-//! Confirms that this node is not isolated before it declares a suspect down.
+//! Confirms that this node is not isolated before it declares a suspected peer down.
 //!
-//! When a suspicion expires, the node repeatedly asks three peers for their record of the suspect,
-//! until one replies. A reply proves connectivity in both directions, and its records are merged as
-//! usual. A stalled or isolated node therefore delays declaring peers down. A suspicion lasts at
-//! most eight times its timeout, as with the worst local health score.
+//! When a suspicion expires, this node repeatedly asks three peers for their record of the suspect,
+//! until one peer replies. A reply proves connectivity in both directions, and its records are
+//! merged as usual. A stalled or isolated node gets no reply, and therefore delays declaring peers
+//! down. A suspicion lasts at most eight times its timeout, which is also the longest extension
+//! that the local health score (`health.rs`) can cause.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ pub(crate) const ASK_PERIOD: Duration = Duration::from_millis(200);
 pub(crate) enum Decision {
     /// Declare the suspect down.
     Dead,
-    /// Ask these peers, and extend the suspicion by [`ASK_PERIOD`].
+    /// Ask these peers for their record of the suspect, and extend the suspicion by [`ASK_PERIOD`].
     Ask(Vec<NodeId>),
 }
 
@@ -63,7 +64,8 @@ impl Confirmations {
         Decision::Ask(asked.take(ASKED.min(others.len())).copied().collect())
     }
 
-    /// Counts records from a peer as replies about the nodes that they describe.
+    /// Marks a suspicion as answered if a peer sent a record about the suspect. Records that the
+    /// suspect sent about itself do not count.
     pub(crate) fn on_records(&mut self, from: NodeId, records: &[Record]) {
         for record in records.iter().filter(|record| record.identity.node != from) {
             if let Some(doubt) = self.confirmations.get_mut(&record.identity.node) {
@@ -72,7 +74,7 @@ impl Confirmations {
         }
     }
 
-    /// Drops the confirmation of a node that is no longer a suspect.
+    /// Stops waiting for replies about a node that is no longer suspected.
     pub(crate) fn drop_suspect(&mut self, node: NodeId) {
         self.confirmations.remove(&node);
     }

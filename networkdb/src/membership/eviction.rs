@@ -8,9 +8,9 @@ use weft_api::NodeId;
 /// One attempt to evict nodes, from [`NetworkDb::plan_eviction`](crate::NetworkDb::plan_eviction).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Eviction {
-    /// Random; distinguishes acknowledgements of different attempts.
+    /// A random id, which distinguishes the acknowledgements of different eviction attempts.
     pub(crate) id: u64,
-    /// The newest key that the evicted nodes may have.
+    /// The rotation number of the newest cluster key that the evicted nodes may have.
     pub(crate) rotation: u64,
     pub(crate) evicted: BTreeSet<NodeId>,
     pub(crate) remaining: BTreeSet<NodeId>,
@@ -22,7 +22,7 @@ impl Eviction {
         &self.evicted
     }
 
-    /// Returns the only nodes that receive the new key.
+    /// Returns the nodes that stay in the cluster. Only they receive the new key.
     pub fn remaining(&self) -> &BTreeSet<NodeId> {
         &self.remaining
     }
@@ -39,10 +39,10 @@ impl Eviction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum EvictionStep {
-    /// The node supports evictions. Nothing changes.
+    /// The node confirms that its release supports evictions. Nothing changes.
     Prepare,
     /// The node communicates only with the remaining nodes, also after a restart.
     Fence,
-    /// The node has retired the old keys, which lifts the fence.
+    /// The node has retired the old keys, and so may communicate with any node again.
     Finish,
 }

@@ -22,7 +22,7 @@ pub(crate) enum Probe {
 }
 
 impl Health {
-    /// The worst score, as in memberlist.
+    /// The worst score, which is the same as in the Go library `memberlist`.
     pub(crate) const WORST: u32 = 7;
 
     /// Records the result of a probe.

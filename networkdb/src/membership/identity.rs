@@ -8,8 +8,8 @@ use weft_api::{Boot, NodeId};
 /// Maximum length of a node's name, in bytes.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// One boot of a node. `renewal` increases each time the node learns that it was declared down,
-/// because `Down` is final for an identity.
+/// One run of a node's process, as SWIM identifies it. `renewal` increases each time the node
+/// learns that it was declared down, because an identity that is `Down` can never be alive again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
@@ -20,8 +20,8 @@ pub(crate) struct Identity {
     pub(crate) name: String,
 }
 
-/// Returns whether a node's disk was rolled back or cloned. `own` is the latest boot on that disk,
-/// and `reported` is the boot that another node knows.
+/// Returns whether a node's disk was rolled back or cloned. `own` is the latest process start
+/// recorded on that disk, and `reported` is the start of the same node that a peer knows.
 pub(crate) fn contradicts(reported: Boot, own: Boot) -> bool {
     reported.counter > own.counter
         || (reported.counter == own.counter && reported.nonce != own.nonce)
@@ -36,7 +36,7 @@ fn bounded_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D:
 }
 
 impl foca::Identity for Identity {
-    /// Liveness is per NodeId, wherever the node runs.
+    /// foca tracks liveness per `NodeId` rather than per socket address, so a node can move.
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
@@ -47,8 +47,11 @@ impl foca::Identity for Identity {
         self.node
     }
 
-    /// A total order, so that all nodes select the same identity: the newer boot, then the newer
-    /// renewal. A `Down` record of an older boot therefore never affects a newer one.
+    /// Selects between two identities of one node: the later process start wins, then the higher
+    /// `renewal`.
+    ///
+    /// This is a total order, so all nodes select the same identity. A `Down` record from before a
+    /// restart therefore never affects the restarted node.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         let rank = |id: &Self| (id.boot, id.renewal, id.addr, id.name.clone());
         rank(self) > rank(adversary)
@@ -82,7 +85,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Identifies a suspicion by renewal and incarnation. A refutation increments one of them.
+    /// Returns the renewal and incarnation numbers, which identify one suspicion of the node. The
+    /// node increments one of these numbers when it refutes the suspicion.
     pub(crate) fn suspicion(&self) -> (u32, u16) {
         (self.identity.renewal, self.incarnation)
     }

@@ -18,7 +18,7 @@ pub(crate) enum JoinMessage {
         /// The sender's member list.
         members: Vec<Record>,
     },
-    /// Accepts a hello. From then on, both sides know each other's boot.
+    /// Accepts a hello. From then on, each side knows the other's current process run (`Boot`).
     Welcome {
         /// The sender's current identity.
         identity: Identity,
@@ -30,18 +30,22 @@ pub(crate) enum JoinMessage {
     /// Member records that the receiver needs: a `Suspect` or `Down` record about itself, a
     /// refutation, or the reply to `WhoIs`.
     Members(Vec<Record>),
-    /// Requests the member record of a node that the sender has records from but does not know. As
-    /// the first frame of a stream it is an address probe, and the receiver returns its own record.
+    /// Requests the member record of a node, for example after data from an unknown node arrived.
+    ///
+    /// As the first frame of a stream, the message instead asks which node runs at the dialled
+    /// address, and the receiver returns its own record.
     WhoIs(NodeId),
     /// The sender is leaving the cluster permanently.
     Leaving,
     /// The sender has durably stored that the receiver left.
     LeaveNoted,
-    /// Unresponsive nodes that the sender knows only from disk, and that its member list omits. A
-    /// receiver that does not know them tries to contact them too.
+    /// Unresponsive nodes that the sender knows only from disk, and therefore omits from its member
+    /// list. A receiver that does not know these nodes also tries to contact them.
     Silent(Vec<Identity>),
-    /// The first frame on a stream to a forgotten node, which then closes the stream. If another
-    /// node uses the address, it replies with [`JoinMessage::Refused`].
+    /// Notifies a node that it was forgotten (removed).
+    ///
+    /// This is the first frame on a stream, and the receiver then closes the stream. If a different
+    /// node uses the address, that node replies with [`JoinMessage::Refused`].
     Forgotten {
         /// The sender, through which the node may join again.
         by: Identity,
@@ -50,9 +54,11 @@ pub(crate) enum JoinMessage {
         /// The nodes that the sender knows and has not forgotten.
         members: Vec<NodeId>,
     },
-    /// Forgotten nodes with their last addresses, which a new node cannot learn from the facts.
+    /// Forgotten nodes with their last addresses. The replicated facts contain only the ids, so a
+    /// new node learns the addresses from this message.
     Former(Vec<Identity>),
-    /// From the node that coordinates an eviction to each remaining node, until acknowledged.
+    /// An eviction step. The coordinating node resends it to each node that stays in the cluster,
+    /// until that node acknowledges it.
     Evict { plan: Eviction, step: EvictionStep },
     /// The step is complete and durable at the sender.
     EvictAck { id: u64, step: EvictionStep },

@@ -1,5 +1,7 @@
-//! Filters a member list down to its new records. Most records of a long list are known, and foca
-//! would search its whole list for each one.
+//! Filters a received member list down to the records that foca (the SWIM library) does not have.
+//!
+//! foca searches its whole list for each record that it is given, and most records of a long list
+//! are already known.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +30,7 @@ impl<'a> Known<'a> {
         record.standing == Standing::Down && self.same(record).is_some_and(is_up)
     }
 
-    /// Returns foca's record with the same identity.
+    /// Returns foca's record that has exactly the same identity as `record`.
     fn same(&self, record: &Record) -> Option<&'a foca::Member<Identity>> {
         let member = self.0.get(&record.identity.node).copied();
         member.filter(|member| *member.id() == record.identity)

@@ -21,7 +21,7 @@ impl From<CodecError> for PacketError {
     }
 }
 
-/// Header and updates.
+/// A decoded foca packet: its header, and the member updates that it carries.
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub(crate) header: foca::Header<Identity>,

@@ -14,7 +14,7 @@ use crate::wire::codec;
 /// A change of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// Alive, for the first time, again, or in another boot.
+    /// The node is alive: it was seen for the first time, returned after a failure, or restarted.
     Up(NodeId, Boot),
     Failed(NodeId),
     Gone(NodeId, Gone),
@@ -60,11 +60,14 @@ pub(crate) struct Roster {
     gone: BTreeMap<NodeId, Gone>,
     /// Removed nodes that still have a record, oldest first.
     last_gone: VecDeque<NodeId>,
-    /// The node limit, which also limits the records of removed nodes.
+    /// The maximum number of nodes. The same limit applies separately to the records of removed
+    /// nodes.
     limit: usize,
-    /// Restored nodes not seen since startup. Claims and readiness count them as live.
+    /// Nodes loaded from disk and not seen since startup. Claims and the readiness check wait for
+    /// them as for live nodes, until the first attempt to contact them fails.
     unheard: BTreeMap<NodeId, ()>,
-    /// The last identities of nodes reported as forgotten, until their facts arrive.
+    /// The last identities of nodes that a peer reported as forgotten, kept until the replicated
+    /// `Forgotten` fact confirms the removal.
     former: BTreeMap<NodeId, Identity>,
 }
 
@@ -91,7 +94,8 @@ impl Roster {
         roster
     }
 
-    /// Reads the stored nodes. None counts as alive until it has been seen.
+    /// Reads the stored nodes. Every node that is not removed starts in state `Failed`, until it is
+    /// seen again.
     pub(crate) fn restore(
         records: &[(Space, Vec<u8>, Vec<u8>)],
     ) -> Result<BTreeMap<NodeId, Member>, RestoreError> {
@@ -252,7 +256,8 @@ impl Roster {
         changes
     }
 
-    /// Adds a node from a peer's `Silent` message as failed.
+    /// Adds an unresponsive node that a peer reported in a `Silent` message. The node starts in
+    /// state `Failed`.
     pub(crate) fn adopt(&mut self, silent: Identity) -> Option<Change> {
         let Identity { node: id, boot, addr, name, .. } = silent;
         if self.knows(id) {
@@ -262,7 +267,8 @@ impl Roster {
         Some(Change::Failed(id))
     }
 
-    /// Removes a node permanently. For an unknown node, the id is enough to refuse it later.
+    /// Removes a node permanently. If the node is unknown, only its id is stored, which is enough
+    /// to refuse the node later.
     pub(crate) fn set_gone(&mut self, node: NodeId, gone: Gone) -> Vec<Change> {
         self.unheard.remove(&node);
         if let Some(Identity { boot, addr, name, .. }) = self.former.remove(&node) {
@@ -295,8 +301,8 @@ impl Roster {
         over.into_iter().map(Change::RecordDropped).collect()
     }
 
-    /// Records a forgotten node's last address. If its fact has not arrived, the address is kept
-    /// until it does.
+    /// Records a forgotten node's last address. If the node's `Forgotten` fact has not arrived yet,
+    /// the address is set aside until the fact arrives.
     pub(crate) fn note_former(&mut self, identity: Identity) -> Vec<Change> {
         let Identity { node: id, boot, addr, name, .. } = identity.clone();
         if !self.knows(id) {

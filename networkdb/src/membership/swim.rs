@@ -1,4 +1,4 @@
-//! foca's settings, and the outbox that is its runtime.
+//! The settings of foca (the SWIM library), and the outbox that collects foca's output.
 
 use std::collections::VecDeque;
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -15,8 +15,8 @@ const LOSS: f64 = 0.3;
 /// The probability that an update misses some node at that loss rate.
 const MISS: f64 = 1e-3;
 
-/// How often an update is sent: `(ln N + ln(1/p)) / (1 - loss)`, rounded up. foca's own presets
-/// miss members in small clusters.
+/// Returns how many times a member update is gossiped: `(ln N + ln(1/MISS)) / (1 - LOSS)` for N
+/// members, rounded up. With foca's own presets, updates miss members in small clusters.
 pub(crate) fn max_transmissions(members: usize) -> NonZeroU8 {
     let n = f64::from(u32::try_from(members.max(1)).unwrap_or(u32::MAX));
     let wanted = ((n.ln() + (1.0 / MISS).ln()) / (1.0 - LOSS)).ceil();
@@ -46,7 +46,8 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
         num_indirect_probes: count(3),
         max_transmissions: max_transmissions(members),
         suspect_to_down_after: suspicion(timing, members),
-        // A `Down` record is kept until the process exits; a returning node has a new renewal.
+        // Keep `Down` records until the process exits. They do not block a returning node, because
+        // that node uses a renewed identity.
         remove_down_after: None,
         max_packet_size: count(packet),
         notify_down_members: true,
@@ -54,9 +55,10 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
             frequency: Duration::from_secs(30),
             num_members: count(1),
         }),
-        // Failed peers are retried on streams, because their boot may have changed.
+        // Weft redials failed peers on streams instead. A failed peer may have restarted, and then
+        // cannot decrypt datagrams addressed to its previous run.
         periodic_announce_to_down_members: None,
-        // Sends only while there are updates, so an idle cluster pays nothing.
+        // foca gossips only while it has updates, so this causes no traffic in an idle cluster.
         periodic_gossip: Some(PeriodicParams {
             frequency: Duration::from_millis(200),
             num_members: count(3),

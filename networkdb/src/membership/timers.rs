@@ -27,7 +27,7 @@ impl Timers {
     }
 
     /// Removes and returns the expired timers with their deadlines. They are sorted by deadline and
-    /// then by kind, as the protocol requires.
+    /// then by timer type, which is the order in which foca must handle them.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<(Instant, Timer<Identity>)> {
         let mut due = Vec::new();
         while let Some(entry) = self.queue.first_entry() {

@@ -1,11 +1,11 @@
-//! Dissemination in large groups, along arcs of the ring of receivers.
+//! Dissemination of changes in large groups of nodes.
 //!
-//! The receivers, sorted by id, form a ring. The owner divides it into a few arcs, and sends the
-//! change to the first node of each arc, together with the id of the last. Each receiver divides
-//! the rest of its arc in the same way, using its own member list. A thousand nodes are reached in
-//! two steps, with one copy each. Arcs only shrink, so forwarding terminates even if member lists
-//! differ. Relays, announcements and anti-entropy cover lost packets and dead nodes, as in small
-//! groups.
+//! The receivers, sorted by id, form a ring. The node that made a change divides the ring into a
+//! few contiguous sections (arcs). It sends the change to the first node of each arc, together with
+//! the id of the arc's last node. Each receiver divides the rest of its arc in the same way, using
+//! its own member list. A thousand nodes are reached in two steps, with one copy each. Arcs only
+//! shrink, so forwarding terminates even if member lists differ. As in small groups, relays,
+//! announcements and anti-entropy make up for lost packets and dead nodes.
 
 use std::time::Instant;
 
@@ -41,8 +41,8 @@ impl Sync {
         }
     }
 
-    /// Returns the last node that a received push must be forwarded to. Returns `None` if the push
-    /// has no arc, or if this node is the last of the arc.
+    /// Returns the last node, in id order, that a received push must be forwarded to. Returns
+    /// `None` if the push needs no such forwarding, or if this node is that last node.
     pub(crate) fn arc_of(&self, relay: Relay) -> Option<NodeId> {
         match relay {
             Relay::Arc { until } => (until != self.node).then_some(until),
@@ -50,7 +50,8 @@ impl Sync {
         }
     }
 
-    /// Returns the group's nodes after this one, up to `until`, in ring order.
+    /// Returns the nodes of `group` that follow this node in id order, up to and including `until`.
+    /// The order wraps around after the highest id.
     pub(crate) fn rest_of_arc(&self, group: Vec<NodeId>, until: NodeId) -> Vec<NodeId> {
         let mut rest: Vec<NodeId> =
             group.into_iter().filter(|node| within(self.node, *node, until)).collect();
@@ -59,7 +60,8 @@ impl Sync {
         rest
     }
 
-    /// Rotates a group to a random start, so that no node is always first.
+    /// Rotates a list of recipients to a random start, so that the same nodes do not always have to
+    /// forward the changes.
     pub(crate) fn whole_ring(&mut self, mut group: Vec<NodeId>) -> Vec<NodeId> {
         let begin = self.peers.random(group.len() as u64);
         group.rotate_left(usize::try_from(begin).unwrap_or(0));

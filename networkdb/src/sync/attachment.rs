@@ -1,4 +1,5 @@
-//! Attachments of nodes to networks (rule 7). Each node has one log of them, which all replicate.
+//! Attachments of nodes to networks (rule 7 in `sync.rs`). Each node records its attachments in one
+//! log, which all nodes replicate.
 
 use std::time::Instant;
 

@@ -1,8 +1,9 @@
 //! Acknowledgement of this node's records, which repairs lost pushes.
 //!
-//! Shortly after a push, the owner announces its head to all peers that have not acknowledged it. A
-//! peer pulls any missing records, or acknowledges. This repeats with a backoff until all peers
-//! have acknowledged or a retry limit is reached. Anti-entropy then takes over.
+//! Shortly after a push, this node announces its log's head (latest sequence number) to all peers
+//! that have not acknowledged that head. A peer pulls any missing records, or acknowledges. The
+//! announcement repeats with a backoff until all peers have acknowledged or a retry limit is
+//! reached. Anti-entropy repairs any loss that remains.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::times::DurationHistogram;
 
-/// The maximum interval between announcements, as a multiple of the first.
+/// The maximum interval between requests for acknowledgement, as a multiple of the first interval.
 const PAUSE_MAX: u32 = 2;
 /// Maximum number of consecutive announcements without an acknowledgement.
 const TRIES_MAX: u32 = 32;
@@ -31,12 +32,12 @@ pub(crate) const SPREAD_BOUNDS: &[Duration] = &[
     Duration::from_secs(30),
 ];
 
-/// Announcements of this node's log in one network.
+/// The progress of collecting acknowledgements for this node's log in one network.
 #[derive(Debug)]
 pub(crate) struct AckState {
     pub(crate) due: Instant,
     pause: Duration,
-    /// The head that was announced last.
+    /// The log's latest sequence number (head) at the last announcement.
     announced: u64,
     /// Number of peers that had not acknowledged the head at the last announcement.
     behind: usize,
@@ -46,7 +47,7 @@ pub(crate) struct AckState {
     since: Instant,
     /// When the head was announced last.
     asked: Instant,
-    /// The peers that have not acknowledged it yet.
+    /// The peers that have not acknowledged the announced sequence number yet.
     awaited: BTreeSet<NodeId>,
 }
 
@@ -96,7 +97,8 @@ impl Sync {
             return;
         }
         if acks.announced > 0 {
-            // If nothing was lost and there are only newer records, wait longer.
+            // If all peers acknowledged the previous announcement, nothing was lost and only newer
+            // records are outstanding, so use a long interval. Otherwise, double the interval.
             let longer = if lost == 0 { self.timing.soon } else { acks.pause * 2 };
             acks.pause = longer.min(self.timing.confirm * PAUSE_MAX);
         }
@@ -114,8 +116,8 @@ impl Sync {
         );
     }
 
-    /// Schedules announcements to peers whose attachments just became known. They missed this
-    /// node's recent pushes, which is common right after a join.
+    /// Schedules an announcement of this node's log to peers that it has just learned are attached.
+    /// Those peers missed this node's recent pushes, which is common right after a join.
     pub(crate) fn welcome_late(&mut self, now: Instant) {
         if !self.late.is_empty() {
             self.queue.call_at(now + self.timing.coalesce);
@@ -137,7 +139,7 @@ impl Sync {
         self.replicas.get(&network).map_or(0, |replica| replica.extent(self.node).head)
     }
 
-    /// Returns the head of this node's log that a peer has acknowledged.
+    /// Returns the sequence number up to which a peer has acknowledged this node's log.
     pub(crate) fn confirmed_head(&self, network: NetworkId, peer: NodeId) -> u64 {
         self.confirmed.get(&(network, peer)).copied().unwrap_or(0)
     }
@@ -169,13 +171,17 @@ impl Sync {
         &self.write_spread
     }
 
-    /// Discards acknowledgements after a peer restarted or a network was attached again.
+    /// Discards the acknowledgements for the (network, peer) pairs that `of` selects, for example
+    /// after a peer restarted or this node attached to a network again.
     pub(crate) fn forget_confirmed(&mut self, of: impl Fn(NetworkId, NodeId) -> bool) {
         self.confirmed.retain(|(network, peer), _| !of(*network, *peer));
     }
 
-    /// Announces this node's head in detached networks until each attached peer acknowledges it.
-    /// Anti-entropy no longer compares those logs, but their final deletes must still arrive.
+    /// For networks that this node has detached from, announces its latest sequence number until
+    /// each attached peer acknowledges it.
+    ///
+    /// Anti-entropy does not cover those networks, but the peers must still receive the deletions
+    /// that this node wrote when it detached.
     pub(crate) fn announce_detached(&mut self, most: usize) {
         let mut due = Vec::new();
         for (network, replica) in &self.replicas {

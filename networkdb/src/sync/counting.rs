@@ -1,4 +1,5 @@
-//! Queries for the data path, which needs the winning records even if their owners have failed.
+//! Queries for the data path, which also needs the table entries of failed nodes. Ordinary reads
+//! hide those entries.
 
 use weft_api::{NetworkId, NodeId};
 
@@ -7,7 +8,7 @@ use super::entries::to_entry;
 use crate::table::Entry;
 
 impl Sync {
-    /// Returns the winning record for each key of a table, including those of failed owners.
+    /// Returns the current entry for each key of a table, including entries of failed nodes.
     pub fn walk_counting(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         let Some(replica) = self.readable(network) else { return Vec::new() };
         replica
@@ -16,7 +17,8 @@ impl Sync {
             .collect()
     }
 
-    /// Returns whether this node has live entries in a network, including superseded ones.
+    /// Returns whether this node has undeleted entries in a network, including entries that another
+    /// node's write to the same key has superseded.
     pub fn has_own_entries(&self, network: NetworkId) -> bool {
         let log = self.replicas.get(&network).and_then(|replica| replica.log(self.node));
         log.is_some_and(|log| log.live_entries() > 0)

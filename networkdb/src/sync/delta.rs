@@ -12,17 +12,18 @@ use crate::table::log::{Extent, Log};
 use crate::table::record::Record;
 use crate::table::replica::Replica;
 
-/// Maximum number of pulls for an announced log. Anti-entropy then takes over.
+/// Maximum number of requests for records that were announced but have not arrived. After that,
+/// anti-entropy delivers the records.
 const PULLS_MAX: u32 = 5;
 
-/// A log that was announced and has not arrived.
+/// A log for which a peer announced new records that have not arrived.
 #[derive(Debug)]
 pub(crate) struct Awaited {
     /// The peer that announced it.
     pub(crate) from: NodeId,
-    /// The announced head.
+    /// The announced sequence number, up to which this node expects records.
     pub(crate) head: u64,
-    /// When to pull.
+    /// When to request the missing records.
     pub(crate) due: Instant,
     pause: Duration,
     pulled: u32,
@@ -65,7 +66,8 @@ impl Sync {
         }
     }
 
-    /// Handles announced heads. The records may be in flight, so they are pulled after a delay.
+    /// Handles a peer's announcement of the latest sequence numbers (heads) of logs. Missing
+    /// records may still be in flight, so they are requested only after a delay.
     pub(crate) fn take_announce(
         &mut self,
         from: NodeId,
@@ -151,7 +153,8 @@ impl Sync {
         if self.exchanges.get(&network).is_some_and(|(peer, _)| *peer == from) {
             self.exchanges.remove(&network);
         }
-        // Without progress (an unknown owner, a full log), asking again would loop forever.
+        // Request the rest of a truncated reply only if this part changed something. If nothing
+        // could be stored (an unknown owner, a full log), asking again would loop forever.
         if rest == Rest::More && progress && self.holds(network) {
             self.exchange(network, from, now);
         }
@@ -188,9 +191,11 @@ impl Sync {
         }
     }
 
-    /// Sends the records that these extents lack, in messages of bounded size.
+    /// Sends a peer the records that it lacks, in messages of bounded size. `asked` has the
+    /// sequence numbers that the peer has received of each log.
     fn serve(&mut self, to: NodeId, network: NetworkId, asked: Vec<(NodeId, Extent)>) {
-        // After a detach, serve only this node's log, so that a peer never gets partial tables.
+        // After a detach, this node has dropped its peers' logs. Serve only this node's own log, so
+        // that a peer never gets partial tables.
         let own_only = network != ATTACHMENTS && !self.is_attached(network);
         let piece = self.limits.stream_bytes;
         let mut batches = vec![(Vec::new(), 0)];

@@ -1,4 +1,4 @@
-//! Anti-entropy, first phase: detecting differences (rule 9).
+//! Anti-entropy, first phase: detecting differences by comparing hashes (rule 9 in `sync.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,11 +10,13 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::table::replica::Replica;
 
-/// Maximum number of extra checks or announcements per round.
+/// Limits two kinds of extra messages per anti-entropy round, each separately: checks of peers
+/// whose facts are not synchronised yet, and announcements for detached networks.
 const EXTRA_CHECKS: usize = 16;
 
 impl Sync {
-    /// Runs one round, which checks each shared network with some peer.
+    /// Runs one anti-entropy round. Sends hashes to enough random peers that each network shared
+    /// with a live peer is compared at least once.
     pub(crate) fn round(&mut self, now: Instant) {
         let tenth = self.timing.round / 10;
         let jitter = self.peers.random(201);
@@ -54,7 +56,8 @@ impl Sync {
 
     pub(crate) fn take_check(&mut self, from: NodeId, hash: u64, wish: ReplyMode, now: Instant) {
         if hash != self.shared_hash(from) {
-            // The exchange takes four datagrams. Run the next round soon in case one is lost.
+            // The hashes differ, and the repair takes four datagrams. Run the next round soon, in
+            // case one of those datagrams is lost.
             self.round_soon(now);
             let hash_of = |network: &NetworkId| {
                 (*network, self.replicas.get(network).map_or(0, |replica| replica.hash()))
@@ -101,8 +104,8 @@ impl Sync {
         self.exchanges.get(&network).is_some_and(|(_, until)| *until > now)
     }
 
-    /// Requests the tables of attached networks for which this node has no records from peers. At
-    /// startup, this node may have known no peer to ask.
+    /// Requests the tables of attached networks for which this node has no records from peers. An
+    /// earlier request may have been impossible, because at startup this node knew no peer to ask.
     pub(crate) fn fetch_unheard(&mut self, now: Instant) {
         for network in self.attachments(self.node) {
             let own_only = |replica: &Replica| replica.logs().all(|(owner, _)| owner == self.node);
@@ -122,7 +125,8 @@ impl Sync {
         self.send(vec![peer], Message::Heads { network, extents }, carrier);
     }
 
-    /// Returns the networks that this node and a peer share, sorted, including the attachments.
+    /// Returns the networks that both this node and a peer are attached to, sorted. The list starts
+    /// with `ATTACHMENTS`, which all nodes share.
     fn shared(&self, peer: NodeId) -> Vec<NetworkId> {
         let both = |(_, nodes): &(&NetworkId, &BTreeSet<NodeId>)| {
             nodes.contains(&peer) && nodes.contains(&self.node)

@@ -33,7 +33,8 @@ impl Sync {
         self.write(network, at, Some(value.into()), now)
     }
 
-    /// Updates an entry. This node takes over a peer's entry, and the peer deletes its own record.
+    /// Updates an entry. If a peer owns the entry, this node becomes its owner, and the peer
+    /// deletes its own record.
     ///
     /// # Errors
     /// [`TableError`]: not attached, the key is absent, or a limit would be exceeded.
@@ -74,7 +75,7 @@ impl Sync {
         }
     }
 
-    /// Returns the visible entry for a key.
+    /// Returns the entry for a key. Entries of failed nodes are hidden.
     pub fn entry(&self, network: NetworkId, table: &str, key: &str) -> Option<Entry> {
         let at = EntryKey::new(table, key);
         self.readable(network)?;
@@ -102,7 +103,8 @@ impl Sync {
         names
     }
 
-    /// Appends a record to this node's log (rule 1). It is durable before it is sent.
+    /// Appends a record to this node's log. The record is durable before it is sent (rule 1 in
+    /// `sync.rs`).
     pub(crate) fn write(
         &mut self,
         network: NetworkId,
@@ -136,7 +138,8 @@ impl Sync {
         Ok(())
     }
 
-    /// Deletes this node's entries for the keys where another node's record wins (rule 5).
+    /// Deletes this node's entries for the keys where another node's record wins (rule 5 in
+    /// `sync.rs`).
     pub(crate) fn yield_superseded(
         &mut self,
         network: NetworkId,
@@ -163,7 +166,8 @@ impl Sync {
         log.and_then(|log| log.held(at)).is_some_and(|held| held.value.is_some())
     }
 
-    /// Returns the winning record, unless its owner is hidden.
+    /// Returns the winning record for a key, unless the node that wrote it has failed and its
+    /// entries are hidden.
     fn shown(&self, network: NetworkId, at: &EntryKey) -> Option<Winner> {
         let counted = self.replicas.get(&network)?.counted(at)?;
         (!self.peers.is_hidden(counted.owner)).then_some(counted)

@@ -9,7 +9,7 @@ use crate::table::replica::{Effect, Winner};
 use crate::table::{Cause, Change, TableEvent};
 
 impl Sync {
-    /// Emits the events for these effects, in order.
+    /// Emits the driver events and watch events for these changes of keys, in order.
     pub(crate) fn emit_events(&mut self, network: NetworkId, effects: &[Effect]) {
         if network == ATTACHMENTS {
             return;
@@ -35,7 +35,7 @@ impl Sync {
     }
 
     /// Hides a failed node's entries from reads. Other nodes' older records for the same keys do
-    /// not become visible instead (rule 5).
+    /// not become visible instead (rule 5 in `sync.rs`).
     pub(crate) fn hide(&mut self, owner: NodeId) {
         if let Some(peer) = self.peers.get_mut(owner) {
             peer.hidden = true;
@@ -44,7 +44,8 @@ impl Sync {
         self.emit_all(owner, Cause::Hidden);
     }
 
-    /// Shows the keys of a returning owner immediately (rule 6).
+    /// Makes a failed node's entries visible again as soon as the node returns (rule 6 in
+    /// `sync.rs`).
     pub(crate) fn unhide(&mut self, owner: NodeId) {
         self.peers.hide_never(owner);
         let peer = self.peers.get_mut(owner);

@@ -11,8 +11,8 @@ use super::push::cut;
 use crate::facts::store::{BUCKETS, cut_digest};
 use crate::facts::{FactError, FactKind};
 
-/// Ends a digest's bucket list if more buckets differ than fit in a frame. No bucket has this
-/// number, so nodes of the first release ignore it.
+/// A marker appended to a digest's bucket list if more buckets differ than fit in a frame. No
+/// bucket has this number, so nodes of the first release ignore the marker.
 const PART: u8 = u8::MAX;
 
 /// Maximum number of unrequested facts per reply. Requested facts are all sent.
@@ -113,12 +113,14 @@ impl Sync {
         Ok(MergeResult::Changed)
     }
 
-    /// Compares a peer's root hash of the facts, after the combined hash differed.
+    /// Compares a peer's hash of all facts with this node's, after the combined hash of facts and
+    /// logs differed. Starts a comparison by bucket if the facts differ.
     pub(crate) fn compare_facts(&mut self, from: NodeId, root: u64, now: Instant) {
         if root == self.facts.root() {
             return self.mark_synced(from);
         }
-        // Run one exchange at a time: afterwards, most other peers turn out to match.
+        // Compare facts with one peer at a time. After one exchange, most other peers turn out to
+        // have the same facts as this node.
         if self.fact_exchange.is_some_and(|(_, until)| until > now) {
             return;
         }
@@ -142,7 +144,8 @@ impl Sync {
         }
         let mut items = self.facts.digest(&buckets);
         if items.len() > self.limits.facts {
-            // Start at a random bucket, so that a permanent difference does not hide the others.
+            // The digest is too large for one frame. Keep buckets from a random start, so that
+            // buckets that always differ do not crowd out the other buckets forever.
             let first = self.peers.random(buckets.len() as u64);
             let first = usize::try_from(first).unwrap_or(0);
             cut_digest(&mut buckets, &mut items, first, self.limits.facts);
@@ -152,7 +155,8 @@ impl Sync {
         self.send(vec![from], Message::FactDigest { buckets, items }, carrier);
     }
 
-    /// Sends the facts that the peer lacks or has in another state, and requests the reverse.
+    /// Handles a peer's list of fact hashes. Sends the facts that the peer lacks or has in another
+    /// state, and requests the facts that this node lacks or has in another state.
     pub(crate) fn take_digest(&mut self, from: NodeId, buckets: &[u8], theirs: &[(u64, u64)]) {
         let ascending = theirs.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !ascending || buckets.windows(2).any(|pair| pair[0] >= pair[1]) {
@@ -173,8 +177,11 @@ impl Sync {
         self.send_facts(from, &give, pull, rest);
     }
 
-    /// Reduces a long list of facts to a random slice, and returns whether the list is complete.
-    /// All peers send facts to a new node at once, and that node fetches most from a single peer.
+    /// Reduces a long list of facts to send to a random slice, and returns whether the list is
+    /// still complete.
+    ///
+    /// All peers send facts to a new node at once, so complete lists would mostly be duplicates.
+    /// The new node fetches most facts from a single peer anyway.
     fn share(&mut self, give: &mut Vec<u64>) -> bool {
         if give.len() <= UNREQUESTED_MAX {
             return true;
@@ -210,7 +217,8 @@ impl Sync {
     /// the remaining buckets.
     fn send_facts(&mut self, to: NodeId, keys: &[u64], pull: Vec<u64>, rest: Rest) {
         let mut facts = self.facts.pick(keys);
-        // Send removal facts last, because the receiver accepts nothing more from a removed node.
+        // Send the facts that remove nodes last. Such a fact may remove this node, and the receiver
+        // then accepts nothing more from it.
         facts.sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
         if rest == Rest::More {
             facts.retain(|fact| member_gone(fact.kind, &fact.subject) != Some(self.node));

@@ -27,45 +27,49 @@ pub enum Message {
         /// The facts, or the parts of them that are new.
         facts: Vec<WireFact>,
     },
-    /// One hash of the facts and all shared logs. It is answered if it differs, or on request.
+    /// An anti-entropy check: one hash of the facts and of all logs that both nodes replicate. The
+    /// receiver replies if its own hash differs, or if `wish` requests a reply.
     Check {
-        /// The sum of `facts` and of the hashes of the shared networks.
+        /// The sum of the hash of all facts and the hashes of the shared networks.
         hash: u64,
-        /// Whether to reply to a match too.
+        /// Whether the receiver also replies when the hashes match.
         wish: ReplyMode,
     },
     /// The reply to a check that matched.
     Same,
-    /// The reply to a check that differed, with separate hashes.
+    /// The reply to a check that differed. It has separate hashes for the facts and for each
+    /// network.
     Hashes {
         /// Root hash of the facts.
         facts: u64,
-        /// Hash of each network the two share.
+        /// The hash of each network that both nodes replicate.
         networks: Vec<(NetworkId, u64)>,
     },
-    /// The sequence numbers that the sender has received of each log of one network. The receiver
-    /// replies with the records that the sender lacks ([`Message::Deltas`]), and a
-    /// [`Message::Pull`] for those that it lacks itself.
+    /// The sequence numbers that the sender has received of each log of one network.
+    ///
+    /// The receiver replies with the records that the sender lacks ([`Message::Deltas`]), and with
+    /// a [`Message::Pull`] for the records that the receiver lacks.
     Heads {
         /// The network; zero for attachments.
         network: NetworkId,
-        /// Sorted by owner.
+        /// Each log's owner and received sequence numbers, sorted by owner.
         extents: Vec<(NodeId, Extent)>,
     },
-    /// The heads of logs that have grown. A receiver that lacks the records pulls them.
+    /// The latest sequence numbers (heads) of logs that have grown. A receiver that lacks the
+    /// records requests them.
     Announce {
         /// The network; zero for attachments.
         network: NetworkId,
-        /// Owner and head.
+        /// Each log's owner, and the sequence number up to which the sender has the log.
         heads: Vec<(NodeId, u64)>,
         /// Whether a receiver that has the records replies with [`Message::Held`].
         wish: ReplyMode,
     },
-    /// Acknowledges announced heads that the sender already has.
+    /// Acknowledges an `Announce`: the sender already has the announced records.
     Held {
         /// The network.
         network: NetworkId,
-        /// Owner and head.
+        /// Each log's owner, and the announced sequence number that is acknowledged.
         heads: Vec<(NodeId, u64)>,
     },
     /// Requests the parts of these logs that the sender lacks.
@@ -75,11 +79,11 @@ pub enum Message {
         /// For each log, the sequence numbers that the sender has already received.
         extents: Vec<(NodeId, Extent)>,
     },
-    /// Parts of logs, each complete for its interval.
+    /// Parts of logs. Each part has all current records in an interval of sequence numbers.
     Deltas {
         /// The network; zero for attachments.
         network: NetworkId,
-        /// In the order to apply them.
+        /// The parts, in the order in which to apply them.
         deltas: Vec<Delta>,
         /// Whether the reply was truncated, so that the receiver must ask again.
         rest: Rest,
@@ -89,7 +93,7 @@ pub enum Message {
         /// One hash for each bucket.
         buckets: Vec<u64>,
     },
-    /// The facts of the buckets that differ, by hash.
+    /// The hashes of the individual facts in the buckets that differ.
     FactDigest {
         /// The buckets, ascending.
         buckets: Vec<u8>,
@@ -100,7 +104,7 @@ pub enum Message {
     Facts {
         /// Whole states.
         facts: Vec<WireFact>,
-        /// Whether more of them follow.
+        /// Whether more facts follow, or remain to be compared.
         rest: Rest,
         /// The key hashes of the facts that the sender requests.
         pull: Vec<u64>,
@@ -114,10 +118,12 @@ pub enum Relay {
     New,
     /// Do not relay.
     Never,
-    /// Relay new items. Also divide the rest of the arc, and forward all items, new or not, to the
-    /// first node of each part.
+    /// For large groups: relay new items, and also forward all items, new or not, to the nodes that
+    /// follow the receiver in id order (its arc).
+    ///
+    /// The receiver divides that arc into parts, and sends to the first node of each part.
     Arc {
-        /// The last member of the arc, in the order of the ring of ids.
+        /// The last node to forward to, in id order. The order wraps around after the highest id.
         until: NodeId,
     },
 }
@@ -149,14 +155,15 @@ pub struct Pushed {
     pub records: Vec<Record>,
 }
 
-/// A complete interval (from, to] of a log. Records that it omits are superseded in the log.
+/// All current records of a log whose sequence numbers are in the interval (`from`, `to`]. Records
+/// that the delta omits have been superseded in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The log's owner.
     pub owner: NodeId,
-    /// The sender's head.
+    /// The sequence number up to which the sender has received the log without gaps.
     pub head: u64,
-    /// The sender's gc floor.
+    /// The highest sequence number whose tombstone the sender may have garbage collected.
     pub floor: u64,
     /// The start of the interval, exclusive.
     pub from: u64,

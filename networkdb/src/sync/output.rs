@@ -22,9 +22,10 @@ pub enum Output {
     },
     /// Make a change durable before executing later outputs.
     Persist(Write),
-    /// The winning record for a key changed, or its owner failed or returned. For drivers.
+    /// An event for network drivers: the winning record for a key changed, or the node that wrote
+    /// the record failed or returned.
     Table(TableEvent),
-    /// A visible entry changed. For one watch.
+    /// An event for one watch: a visible entry that matches the watch changed.
     Watch {
         /// The watch's id.
         id: WatchId,
@@ -52,9 +53,11 @@ pub enum Output {
     FactsSynced(NodeId),
     /// A problem that needs an operator's attention.
     Alarm(Alarm),
-    /// A limit was reached. Anti-entropy or the caller repairs the loss.
+    /// A limit was reached, and the excess was dropped or refused. Anti-entropy or the caller must
+    /// deliver it again.
     Overflow(Bound),
-    /// A peer holds a record by this node that its own disk lacks: rolled back or cloned.
+    /// A peer has a record that this node wrote, but that this node's disk lacks. The disk was
+    /// rolled back or cloned.
     OwnRecordUnknown,
 }
 
@@ -70,7 +73,8 @@ pub enum Carrier {
 /// A problem that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alarm {
-    /// Two different records have the same seq in a log, so two nodes write under one NodeId.
+    /// Two different records in a log have the same sequence number, so two nodes write under one
+    /// `NodeId`.
     DuplicateIdentity {
         /// The log's owner.
         owner: NodeId,
@@ -88,7 +92,7 @@ pub enum Bound {
     Record,
     /// Entries or bytes of a log.
     Log,
-    /// Gaps above a log's head.
+    /// The number of gaps in the sequence numbers received of one log.
     Gaps,
     /// Known members.
     Owners,
@@ -103,7 +107,8 @@ pub enum Bound {
 /// Counts of refused or dropped items, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Records refused for their size or numbers.
+    /// Records refused because they are too large, or their sequence number or Lamport time is out
+    /// of range.
     pub record_bound: u64,
     /// Records refused because a log is full.
     pub log_bound: u64,
@@ -134,9 +139,9 @@ pub struct Counters {
 /// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
-    /// It is alive (again, or in a new boot).
+    /// The node is alive: it joined, returned or restarted.
     Up {
-        /// Its boot.
+        /// Identifies the current run of the node's process.
         boot: Boot,
     },
     /// It failed; it may come back.

@@ -13,9 +13,9 @@ use weft_api::NodeId;
 pub(crate) struct Peer {
     /// False if the peer has failed, or is known only from disk so far.
     pub(crate) is_up: bool,
-    /// Failed for so long that reads hide its entries.
+    /// Whether the peer has been failed for so long that reads hide its entries.
     pub(crate) hidden: bool,
-    /// Facts were synced since it came up.
+    /// Whether facts have been synchronised with the peer since it last came up.
     pub(crate) facts_synced: bool,
 }
 
@@ -29,8 +29,8 @@ pub(crate) struct Peers {
     by_time: BTreeSet<(Instant, NodeId)>,
     /// Nodes that left or were forgotten. The set only grows, and converges on all nodes.
     ///
-    /// This set comes from the `crdts` crate. Logs do not use its `VClock` to track received
-    /// sequence numbers, because it can represent neither gaps nor an empty log.
+    /// `GSet` comes from the `crdts` crate. Logs do not use that crate's `VClock` to track received
+    /// sequence numbers, because a `VClock` can represent neither gaps nor an empty log.
     gone: GSet<NodeId>,
     rng: ChaCha8Rng,
 }
@@ -104,7 +104,8 @@ impl Peers {
         }
     }
 
-    /// Cancels the hiding of a peer that has returned or is now hidden.
+    /// Cancels the timer that would hide a failed peer's entries, because the peer has returned,
+    /// was removed, or is already hidden.
     pub(crate) fn hide_never(&mut self, node: NodeId) {
         if let Some(at) = self.to_hide.remove(&node) {
             self.by_time.remove(&(at, node));

@@ -39,8 +39,10 @@ impl Queue {
         self.due.get_or_insert(at);
     }
 
-    /// Schedules a flush at `then`. Facts are delayed in this way because a fact can activate a new
-    /// key, and messages encrypted with that key must not arrive before the key does.
+    /// Schedules a flush at `then`, unless a flush is already scheduled.
+    ///
+    /// Facts are delayed in this way because a fact can activate a new cluster key, and messages
+    /// encrypted with that key must not reach a peer before the key does.
     pub(crate) fn call_at(&mut self, then: Instant) {
         self.due.get_or_insert(then);
     }
@@ -130,7 +132,8 @@ impl Sync {
         let batches = self.batches(records);
         match (own, small) {
             (true, true) => {
-                // Streams are reliable, so a burst in a small group needs no relays.
+                // A burst is sent on streams, which are reliable, so in a small group the receivers
+                // need not relay it.
                 let burst = bytes > self.limits.burst_bytes;
                 let relay = if burst { Relay::Never } else { Relay::New };
                 self.push_batches(&group, network, owner, relay, batches);
@@ -167,7 +170,8 @@ impl Sync {
         }
     }
 
-    /// Rule 10: some peers receive only the head, and pull the records that do not arrive.
+    /// Sends a few random peers only the log's latest sequence number. Those peers request any
+    /// records that do not reach them otherwise (rule 10 in `sync.rs`).
     fn announce_to_few(&mut self, group: Vec<NodeId>, network: NetworkId, owner: NodeId) {
         let head = self.replicas.get(&network).map_or(0, |replica| replica.extent(owner).head);
         let few = fanout(group.len());
@@ -231,7 +235,8 @@ impl Sync {
     }
 }
 
-/// About 3 * log10(n + 1), in integers: 0.9 for each doubling.
+/// Returns how many peers of a group receive an announcement: about `3 * log10(group + 1)`. In
+/// integer arithmetic, that is 0.9 peers for each doubling of the group.
 fn fanout(group: usize) -> usize {
     let bits = usize::BITS - (group + 1).leading_zeros();
     (bits as usize * 9).div_ceil(10)

@@ -15,13 +15,14 @@ use crate::table::replica::{Effect, Replica};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Accept {
     Yes,
-    /// This node wrote them itself.
+    /// This node wrote the records itself.
     Own,
     No,
 }
 
 impl Sync {
-    /// Rule 8: records from removed or unknown owners are not stored.
+    /// Returns whether to store records that `owner` wrote. Records of removed or unknown nodes are
+    /// not stored (rule 8 in `sync.rs`).
     pub(crate) fn accept(&mut self, owner: NodeId, from: NodeId) -> Accept {
         if owner == self.node {
             return Accept::Own;
@@ -38,8 +39,8 @@ impl Sync {
         Accept::Yes
     }
 
-    /// Returns whether this node replicates a network. By rule 7, the owner's attachment is
-    /// irrelevant.
+    /// Returns whether this node replicates a network. Records for such a network are accepted even
+    /// if their owner is not known to be attached (rule 7 in `sync.rs`).
     pub(crate) fn holds(&self, network: NetworkId) -> bool {
         network == ATTACHMENTS || self.is_attached(network)
     }
@@ -106,7 +107,8 @@ impl Sync {
         self.settle(network, owner, changed, now);
     }
 
-    /// After a log changed: persists it, clears satisfied pulls, and deletes superseded entries.
+    /// Follows up on a change of a log: persists the log if it records attachments, cancels
+    /// requests for records that have arrived, and deletes this node's superseded entries.
     fn settle(&mut self, network: NetworkId, owner: NodeId, changed: Vec<EntryKey>, now: Instant) {
         if network == ATTACHMENTS {
             self.persist_attachments(owner, &changed);
@@ -153,7 +155,8 @@ impl Sync {
         self.settle(network, delta.owner, keys, now);
     }
 
-    /// A record by this node that its disk lacks means that the disk was rolled back or cloned.
+    /// Checks a received record that this node wrote. If this node's log lacks the record, this
+    /// node's disk was rolled back or cloned.
     fn check_own(&mut self, network: NetworkId, record: &Record) {
         if self.is_dropped(network) {
             return;
@@ -170,8 +173,10 @@ impl Sync {
         }
     }
 
-    /// Returns whether a network is deleted, so that its logs may have been dropped. Records that a
-    /// previously unreachable peer still has are then no evidence of a rollback.
+    /// Returns whether a network is deleted, so that this node may have dropped its logs.
+    ///
+    /// If a returning peer still has this node's records of that network, that does not mean that
+    /// this node's disk was rolled back.
     pub(crate) fn is_dropped(&self, network: NetworkId) -> bool {
         !self.holds(network) && self.facts.is_deleted(network)
     }

@@ -79,7 +79,8 @@ impl Sync {
         let mut log = Log::restore(coverage.extent, coverage.floor);
         let stamps = records.iter().map(|record| record.stamp);
         self.lamport = stamps.fold(self.lamport.max(coverage.lamport), u64::max);
-        // This node's own log has no gaps, so its newest record gives its head.
+        // This node's own log has no gaps, so all sequence numbers up to that of its newest record
+        // count as received.
         let newest = records.iter().map(|record| record.seq).max().unwrap_or(0);
         if own && newest > log.extent().head {
             log.cover(1, newest);

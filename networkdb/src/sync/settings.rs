@@ -28,7 +28,8 @@ impl fmt::Debug for SyncConfig {
     }
 }
 
-/// Size limits. They must be equal on all nodes, so that all can store anything that one accepts.
+/// Size limits. They must be equal on all nodes, so that every node can store anything that another
+/// node accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a table's name. Default 64.
@@ -43,7 +44,8 @@ pub struct Limits {
     pub bytes_per_log: usize,
     /// Tombstones per log, beyond which the oldest are collected early. Default 4,096.
     pub tombstones_per_log: usize,
-    /// Gaps above the head of one log; records that would open more are dropped. Default 256.
+    /// Gaps in the received sequence numbers of one log. Records that would open more gaps are
+    /// dropped. Default 256.
     pub gaps_per_log: usize,
     /// Networks this node can be attached to at once. Default 1,024.
     pub networks: usize,
@@ -59,8 +61,8 @@ pub struct Limits {
     pub burst_bytes: usize,
     /// Bytes of one reply to a pull; the rest is requested again. Default 2 MiB.
     pub answer_bytes: usize,
-    /// Stored facts, excluding those of removed nodes. Default 49,152, so that a full digest (18
-    /// bytes per fact) fits in a frame.
+    /// Stored facts, excluding those that mark nodes as removed. Default 49,152, so that a list of
+    /// all facts' hashes (18 bytes per fact) fits in a frame.
     pub facts: usize,
     /// Bytes of a fact's subject. Default 256.
     pub subject_bytes: usize,
@@ -107,14 +109,14 @@ pub struct Timing {
     pub round: Duration,
     /// Maximum delay from a change to the next round. Default 300 ms.
     pub soon: Duration,
-    /// How long an announced head may take to arrive before it is pulled. Default 15 ms.
+    /// How long to wait for announced records before requesting them. Default 15 ms.
     pub pull_after: Duration,
     /// Initial interval between pulls of announced records; it doubles. Default 150 ms.
     pub pull_again: Duration,
     /// Delay after a push until the owner requests acknowledgements. Default 100 ms.
     pub confirm: Duration,
-    /// Timeout of an exchange, after which another peer is asked. It is shorter than `soon`, so
-    /// that a lost reply costs only one round. Default 250 ms.
+    /// Timeout for comparing state with one peer, after which another peer is asked. It is shorter
+    /// than `soon`, so that a lost reply delays the repair by only one round. Default 250 ms.
     pub exchange: Duration,
     /// How long after a member failed its entries are hidden. Default 5 s.
     pub hide_after: Duration,

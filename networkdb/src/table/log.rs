@@ -1,9 +1,10 @@
 //! The log of the writes that one node (the owner) made in one network. It holds the newest record
 //! for each key, and the set of sequence numbers received so far (the extent).
 //!
-//! Invariant: for every received sequence number, the record is stored, or a later record replaced
-//! it, or it was a tombstone that has been dropped (at or below `floor`). A record that is absent
-//! at or below `head` is therefore deleted.
+//! Invariant: for every received sequence number, one of three things is true. The record is
+//! stored, a later record replaced it, or it was a tombstone that has been dropped (at or below
+//! `floor`). All numbers up to `head` have been received, so a record with such a number that is
+//! not stored is obsolete.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::sync::output::Bound;
 /// The sequence numbers of a log that a node has received.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Extent {
-    /// All numbers up to and including this one.
+    /// All sequence numbers up to and including this one have been received.
     pub head: u64,
     /// The ranges received above `head`.
     pub above: Ranges,
@@ -58,9 +59,9 @@ pub(crate) struct Held {
 /// The classification of an incoming record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It was not known.
+    /// The record has not been received before.
     New,
-    /// It was known, or superseded.
+    /// The record was received before, or has been superseded.
     Stale,
     /// A different record has the same seq.
     Conflict,
@@ -113,7 +114,8 @@ impl Log {
         self.live.len() - self.tombstones.len()
     }
 
-    /// Checks that one more record fits. Deletes always fit, because tombstones are collected.
+    /// Checks that one more record fits in the log. The size limits do not apply to deletes,
+    /// because their tombstones are garbage collected.
     pub(crate) fn room(&self, record: &Record, limits: &Limits) -> Result<(), Bound> {
         let adds = record.value.is_some()
             && self.live.get(&record.at).is_none_or(|held| held.value.is_none());
@@ -129,7 +131,7 @@ impl Log {
         Ok(())
     }
 
-    /// Classifies a record without storing it (rules 2 and 4).
+    /// Classifies a record without storing it (rules 2 and 4 in `sync.rs`).
     pub(crate) fn judge(&self, record: &Record, limits: &Limits) -> Verdict {
         if self.extent.covers(record.seq) {
             let differs = self.live.get(&record.at).is_some_and(|held| {
@@ -143,7 +145,8 @@ impl Log {
         }
     }
 
-    /// Stores a record; the newest seq wins per key.
+    /// Stores a record, unless its key already has a record with the same or a higher sequence
+    /// number.
     pub(crate) fn hold(&mut self, record: Record, now: Instant) {
         if self.live.get(&record.at).is_some_and(|held| held.seq >= record.seq) {
             return;
@@ -165,14 +168,16 @@ impl Log {
         }
     }
 
-    /// Adds `first..=last` to the extent.
+    /// Marks the sequence numbers `first..=last` as received.
     pub(crate) fn cover(&mut self, first: u64, last: u64) {
         self.extent.above.insert(first, last);
         self.extent.head = self.extent.above.absorb(self.extent.head);
     }
 
-    /// Returns whether a delta may be applied (rule 3). `Map` deltas must arrive in order from one
-    /// peer, and are ignored if that peer's copy of the log is older than this one.
+    /// Returns whether a delta may be applied (rule 3 in `sync.rs`).
+    ///
+    /// `Map` deltas, which resend the whole log, must arrive in order from one peer. They are
+    /// ignored if that peer's copy of the log is older than this node's copy.
     pub(crate) fn admit(&mut self, from: NodeId, delta: &Delta) -> bool {
         match delta.kind {
             DeltaKind::Since => delta.to > self.extent.head,
@@ -196,7 +201,8 @@ impl Log {
         self.series = None;
     }
 
-    /// Returns the keys that a `Map` delta deletes: live records in its interval that it omits.
+    /// Returns the keys that a `Map` delta deletes: the keys of stored records that are in the
+    /// delta's interval of sequence numbers, but that the delta omits.
     pub(crate) fn doomed(&self, delta: &Delta) -> Vec<EntryKey> {
         let in_span = |seq| delta.from < seq && seq <= delta.to;
         let listed = |seq| delta.records.binary_search_by_key(&seq, |record| record.seq).is_ok();
@@ -207,7 +213,7 @@ impl Log {
             .collect()
     }
 
-    /// Adds a delta's interval to the extent, after its records are stored.
+    /// Marks a delta's sequence numbers up to `to` as received, after its records are stored.
     pub(crate) fn finish(&mut self, delta: &Delta, to: u64) {
         match delta.kind {
             DeltaKind::Since => self.cover(delta.from + 1, to),
@@ -235,8 +241,10 @@ impl Log {
         dropped
     }
 
-    /// Returns the records that `theirs` lacks, in deltas of about `piece` bytes. Ranges above the
-    /// head are included, because their owner may never return to close the gap below them.
+    /// Returns the records that a peer lacks, in deltas of about `piece` bytes.
+    ///
+    /// `theirs` has the sequence numbers that the peer has received. Records that follow a gap are
+    /// included too, because the log's owner may never return to fill the gap.
     pub(crate) fn deltas(&self, owner: NodeId, theirs: &Extent, piece: usize) -> Vec<Delta> {
         let Extent { head, .. } = self.extent;
         let mut deltas = Vec::new();

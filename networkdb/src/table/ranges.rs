@@ -33,7 +33,8 @@ impl Ranges {
         self.0.splice(start..stop, [merged]);
     }
 
-    /// Removes the ranges that overlap or adjoin `head`, and returns the new head.
+    /// Advances `head`, the end of a gapless run of sequence numbers, over the ranges that overlap
+    /// or adjoin the run. Removes those ranges, and returns the new `head`.
     pub(crate) fn absorb(&mut self, mut head: u64) -> u64 {
         let mut taken = 0;
         for &(first, last) in &self.0 {

@@ -47,7 +47,8 @@ pub(crate) struct Applied {
 pub(crate) struct Replica {
     network: NetworkId,
     logs: BTreeMap<NodeId, Log>,
-    /// The stamp and owner of each live record of a key, ascending.
+    /// For each key, the Lamport time and owner of every undeleted record, in ascending order. The
+    /// last one wins.
     owners: BTreeMap<EntryKey, Vec<(u64, NodeId)>>,
     names: BTreeSet<Arc<str>>,
     hash: u64,
@@ -64,7 +65,8 @@ impl Replica {
         }
     }
 
-    /// Returns the sum of the hashes of (owner, extent). It is incremental and order-independent.
+    /// Returns a hash of the sequence numbers received from each owner. It is a sum of per-log
+    /// hashes, so it is updated incrementally and does not depend on the order of arrival.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -102,7 +104,8 @@ impl Replica {
         self.owners.range(first..).map(|(at, _)| at).take_while(move |at| at.table == last)
     }
 
-    /// Rule 5: the greatest (stamp, owner) wins.
+    /// Returns the winning record for a key: the one with the greatest (Lamport time, owner). This
+    /// is rule 5 in `sync.rs`.
     pub(crate) fn counted(&self, at: &EntryKey) -> Option<Winner> {
         let &(stamp, owner) = self.owners.get(at)?.last()?;
         let held = self.logs.get(&owner)?.held(at)?;
@@ -120,7 +123,7 @@ impl Replica {
         live.into_iter().for_each(|(at, stamp)| self.own(&at, (stamp, owner)));
     }
 
-    /// Merges one record: rules 1, 2 and 4.
+    /// Merges one record into its owner's log (rules 1, 2 and 4 in `sync.rs`).
     pub(crate) fn merge(
         &mut self,
         owner: NodeId,
@@ -140,7 +143,7 @@ impl Replica {
         (verdict, effect)
     }
 
-    /// Applies a delta: rules 2 and 3.
+    /// Merges a delta, which is an interval of one owner's log (rules 2 and 3 in `sync.rs`).
     pub(crate) fn apply(
         &mut self,
         from: NodeId,
@@ -193,7 +196,7 @@ impl Replica {
         applied
     }
 
-    /// Drops one owner's log, including its set of received sequence numbers (rule 7).
+    /// Drops one owner's log, including its set of received sequence numbers (rule 7 in `sync.rs`).
     pub(crate) fn drop_log(&mut self, owner: NodeId, cause: Cause) -> Vec<Effect> {
         let Some(log) = self.logs.get(&owner) else { return Vec::new() };
         let keys: Vec<EntryKey> = log.iter().map(|(at, _)| at.clone()).collect();

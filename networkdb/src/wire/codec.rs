@@ -18,7 +18,8 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<LIMIT>> =
 #[error("undecodable: {0}")]
 pub(crate) struct CodecError(String);
 
-/// Encodes a value. Fails for values above the limit only.
+/// Encodes a value. The size limit is not checked here, because bincode applies it only when
+/// decoding.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     bincode::serde::encode_to_vec(value, CONFIG).map_err(|e| CodecError(e.to_string()))
 }
@@ -38,13 +39,15 @@ pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usi
     bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|e| CodecError(e.to_string()))
 }
 
-/// foca's headers and members in the same encoding.
+/// Encodes the packet headers and member records of foca (the SWIM library) with bincode, like all
+/// other values.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FocaCodec;
 
 fn put<T: Serialize>(value: &T, mut buf: impl BufMut) -> Result<(), CodecError> {
     let bytes = encode(value)?;
-    // foca treats an error as "this packet is full"; `put_slice` would panic instead.
+    // Return an error if the value does not fit, which foca treats as "this packet is full".
+    // Without this check, `put_slice` would panic.
     if bytes.len() > buf.remaining_mut() {
         return Err(CodecError("the packet is full".to_owned()));
     }

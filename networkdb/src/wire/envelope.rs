@@ -30,7 +30,7 @@ pub(crate) const HEADER: usize = 1 + 1 + 16 + 16 + 16 + 1 + 8 + 24;
 /// Bytes that an envelope adds to its plaintext.
 pub(crate) const OVERHEAD: usize = HEADER + TAG;
 
-/// One end of a datagram: a node in one of its boots.
+/// The sender or receiver of a datagram: a node, and one run (`boot`) of its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct End {
     pub(crate) node: NodeId,

@@ -1,4 +1,5 @@
-//! Queues messages until the end of a batch of outputs, so that those for one peer share datagrams.
+//! Queues outgoing messages until the end of a batch of outputs, so that messages for the same peer
+//! can share a datagram.
 
 use std::collections::BTreeMap;
 

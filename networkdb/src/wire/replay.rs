@@ -6,11 +6,12 @@ const WORDS: usize = 16;
 /// How far behind the newest counter a datagram may arrive.
 const WIDTH: u64 = WORDS as u64 * 64;
 
-/// The window of one sender's boot. Another boot starts another window.
+/// The datagram counters recently received from one peer. The window is reset when the peer
+/// restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Window {
     boot: Boot,
-    /// One above the greatest counter seen; 0 when none was.
+    /// One above the greatest counter received, or 0 if no datagram has been received.
     top: u64,
     seen: [u64; WORDS],
 }

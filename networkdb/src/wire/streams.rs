@@ -1,4 +1,5 @@
-//! Streams to peers: at most one is kept for sending, opened on demand, closed when idle.
+//! The streams to peers. At most one stream per peer is used for sending. Streams are opened on
+//! demand and closed when idle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ pub(crate) enum Phase {
     Held,
     /// Opened only to find out which node is at an address.
     Probing,
-    /// Both ends know each other.
+    /// The handshake with this peer is complete, so the stream carries messages.
     Up(NodeId),
 }
 
@@ -167,8 +168,8 @@ impl Streams {
             Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting | Phase::Held => {
                 stream.last + self.open_timeout
             }
-            // A probe has a shorter timeout, so that it ends before the stream that is waiting for
-            // its result times out.
+            // An address probe has a shorter timeout, so that the probe ends before the incoming
+            // stream that waits for the probe's result times out.
             Phase::Probing => stream.last + self.open_timeout * 2 / 3,
             Phase::Up(_) => stream.last + self.idle,
         }

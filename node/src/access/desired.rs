@@ -1,4 +1,5 @@
-//! Derives this host's forwarding state from the access records, the members and the backends.
+//! Derives this host's forwarding state from the records of exposed networks and published
+//! services, the cluster members and the service backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +18,8 @@ struct Container {
     is_reachable: bool,
 }
 
-/// Returns the state that the planner needs, and records the peers' backends in `memory`.
+/// Returns the forwarding state that the data path planner must set up on this host, and records
+/// the peers' backends in `memory`.
 pub fn desired(node: &Node, memory: &mut BackendMemory) -> Access {
     memory.current.clear();
     let mut networks: BTreeMap<NetworkId, NetworkAccess> = BTreeMap::new();
@@ -100,8 +102,10 @@ fn add_backends(
     }
 }
 
-/// Selects the same backends as the containers' rules do: those on unreachable nodes count only if
-/// there are no others. The value is whether the backend is local.
+/// Returns the backends of each virtual IP, each with whether it runs on this host.
+///
+/// The selection matches the load balancing rules inside containers: backends on unreachable nodes
+/// are used only if there are no other backends.
 fn backends_by_virtual_ip(containers: &[Container]) -> BTreeMap<IpAddr, BTreeMap<IpAddr, bool>> {
     let mut serving: BTreeMap<IpAddr, Vec<&Container>> = BTreeMap::new();
     for container in containers {

@@ -1,5 +1,7 @@
-//! The peers' backends from before a restart. Their tables arrive only after the agent has started,
-//! or never while a peer's agent is down, and published ports must keep working meanwhile.
+//! The service backends on other nodes that the agent knew before it restarted.
+//!
+//! The peers' tables arrive only after the agent has started, and not at all while a peer's agent
+//! is down. Published ports must keep working until then, so they use these backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,7 +12,8 @@ use weft_networkdb::MemberState;
 
 use crate::{HOSTNAMES_TABLE, Hostnames, Node};
 
-/// If a peer has been alive for this long and has no entries in a network, it has no containers.
+/// How long to wait for a peer's table entries. If a peer has been alive for this long and has no
+/// entries in a network, it is assumed to have no containers there.
 const SYNC_DELAY: Duration = Duration::from_secs(10);
 
 /// A healthy backend on another node.
@@ -21,7 +24,8 @@ pub struct PeerBackend {
     pub(super) hostnames: Hostnames,
 }
 
-/// The backends that the previous agent knew, and those to store for the next one.
+/// The backends on other nodes that the agent knew before its restart, and those to store for its
+/// next start.
 #[derive(Debug, Clone, Default)]
 pub struct BackendMemory {
     pub(super) inherited: Vec<PeerBackend>,
@@ -30,7 +34,7 @@ pub struct BackendMemory {
 }
 
 impl BackendMemory {
-    /// Starts with the previous agent's [`Self::current`].
+    /// Starts with the backends that [`Self::current`] returned before the agent restarted.
     pub fn new(stored: Vec<PeerBackend>) -> Self {
         Self { inherited: stored.clone(), current: stored, alive_since: BTreeMap::new() }
     }

@@ -20,7 +20,8 @@ pub enum FamilyPolicy {
     LastResort,
 }
 
-/// The addresses to allocate for a new endpoint: one per family, both in the same segment.
+/// The addresses to allocate for a new endpoint: one per family, both in the same segment (the
+/// subnets that share a VNI).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressPlan {
     /// The subnets of each segment not yet tried, IPv4 first.
@@ -30,7 +31,8 @@ pub struct AddressPlan {
     /// Ranges for automatic assignment, which override the subnets' own ranges.
     ranges: Vec<IpNetwork>,
     unasked: FamilyPolicy,
-    /// The number of subnets of the first segment that are done.
+    /// The number of subnets of the first segment for which an address was granted or is not
+    /// needed.
     subnets_done: usize,
     had: Vec<IpNetwork>,
 }
@@ -161,8 +163,8 @@ impl AddressPlan {
         &self.had
     }
 
-    /// Abandons a full segment. Returns the addresses already granted in it, and whether another
-    /// segment is left to try.
+    /// Moves on from a segment that has no free address. Returns the addresses already granted in
+    /// that segment, and whether another segment is left to try.
     pub fn next_segment(&mut self) -> (Vec<IpNetwork>, bool) {
         self.segments.pop_front();
         self.subnets_done = 0;

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::control::AttachmentKey;
 
-/// The length of the container id in an endpoint's name, as displayed by runtimes.
+/// The number of characters of the container id in an endpoint's name. Runtimes display short ids
+/// of the same length.
 const ID_CHARS: usize = 12;
 
 /// The CNI container that an endpoint was created for.
@@ -26,7 +27,8 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns a display name, which another container's endpoint may already have.
+    /// Returns a display name for the endpoint. The name is not necessarily unique: another
+    /// container's endpoint may already have it.
     pub fn name(&self) -> String {
         format!("{}-{}", self.short_id(), self.key.ifname)
     }

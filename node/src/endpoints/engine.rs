@@ -1,5 +1,7 @@
-//! The cluster resources that a local engine holds: networks for which it created objects, and
-//! addresses that it reserved before creating their endpoints.
+//! The cluster resources that a local container engine, such as Docker, holds.
+//!
+//! These are networks for which the engine created its own network objects, and addresses that the
+//! engine reserved before creating their endpoints.
 
 use std::net::IpAddr;
 
@@ -19,19 +21,20 @@ pub enum EgressProvider {
     Weft,
 }
 
-/// How long an engine's hold keeps this node attached to the network.
+/// How long this node stays attached to a network that a container engine uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachedFor {
-    /// While the engine has the network, which cannot be deleted during that time.
+    /// For as long as the engine has the network. The network cannot be deleted during that time.
     #[default]
     TheNetwork,
-    /// While there are endpoints. A Swarm deletes a network for all its nodes, and does not notify
-    /// nodes that have no task in it.
+    /// Only while the network has local endpoints. This is for Swarm networks: Swarm deletes a
+    /// network for all its nodes, but does not notify nodes that have no task in the network.
     Endpoints,
 }
 
-/// An engine's hold on a network.
+/// The record that a container engine, such as Docker, has created its own network object for a
+/// cluster network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The engine's id of the network.
@@ -43,7 +46,8 @@ pub struct Hold {
     /// How long this node is attached.
     #[serde(default)]
     pub attached_for: AttachedFor,
-    /// The creation options, which distinguish a repeated call from a different one.
+    /// The options with which the engine created the network. They show whether a later create call
+    /// is a retry or a different request.
     pub options: Value,
 }
 
@@ -74,8 +78,9 @@ pub enum ReservationState {
     /// The endpoint has not been created yet.
     #[default]
     Waiting,
-    /// No endpoint was created. A Swarm leader's address stays reserved briefly for its last
-    /// requester.
+    /// The engine released the address without creating an endpoint. An address that a Swarm's
+    /// leader allocated stays reserved briefly, because its last requester may still create an
+    /// endpoint.
     Lingering,
 }
 
@@ -93,7 +98,7 @@ pub enum Choice {
 /// An address that an engine reserved before creating its endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
-    /// The future endpoint's id, which the reservations of both families share.
+    /// The id of the future endpoint. Its IPv4 and IPv6 reservations have the same id.
     pub endpoint: EndpointId,
     /// The endpoint's network.
     pub network: NetworkId,
@@ -108,7 +113,7 @@ pub struct Reservation {
     /// Whether the address was requested explicitly.
     #[serde(default)]
     pub choice: Choice,
-    /// Whether the reservation is waiting or lingering.
+    /// Whether the reservation still waits for its endpoint, or was released and expires soon.
     #[serde(default)]
     pub standing: ReservationState,
 }

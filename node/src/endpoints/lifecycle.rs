@@ -28,14 +28,15 @@ pub enum Stage {
     Joined,
 }
 
-/// The id of a call, which its response repeats.
+/// The id of a call to the node. The response carries the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call(pub u64);
 
 /// A request to create an endpoint.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Make {
-    /// A new, unique id. If addresses were reserved for the endpoint, it gets their id instead.
+    /// A new, unique id. If addresses were reserved for the endpoint, the endpoint takes the id
+    /// from those reservations instead.
     pub id: EndpointId,
     /// The endpoint's network.
     pub network: NetworkId,
@@ -55,14 +56,14 @@ pub struct Make {
     pub place: Option<Box<Place>>,
 }
 
-/// The sandbox that an endpoint should join.
+/// The sandbox (network namespace) that an endpoint should join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     /// Path of the namespace.
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// Whether the name was requested explicitly.
+    /// Whether the interface name was requested explicitly.
     pub is_named: bool,
     /// Whether the endpoint may carry the sandbox's default routes.
     pub default_route: bool,
@@ -81,7 +82,8 @@ pub struct Place {
 pub enum EndpointCommand {
     /// Create the endpoint. If its engine has already created it, return the existing one.
     Make(Box<Make>),
-    /// Join a sandbox. An engine may specify a different sandbox than the current one.
+    /// Join a sandbox. If a container engine specifies a different sandbox than the current one,
+    /// the endpoint leaves the current sandbox first.
     Join(Box<Place>),
     /// Leave the sandbox.
     Leave(Leave),
@@ -109,9 +111,11 @@ pub enum Leave {
     Any,
     /// The current sandbox. Fails if there is none, or if it differs from the given id.
     Its(Option<SandboxId>),
-    /// The current sandbox, whose interface no longer exists. The endpoint becomes stale.
+    /// The current sandbox, in which the endpoint's interface no longer exists. The endpoint is
+    /// marked as stale.
     Lost,
-    /// The sandbox at this path, which the driver has already left because it no longer exists.
+    /// The sandbox at this path, which no longer exists. The driver has already removed the
+    /// endpoint from it.
     Vanished(String),
 }
 
@@ -133,7 +137,8 @@ pub enum Refusal {
     Leaving,
     /// The network is deleted, or was never known here.
     NoNetwork(NetworkId),
-    /// The network conflicts with another network, which keeps the name or pool that both have.
+    /// The network refuses new endpoints, because another network has the same name or an
+    /// overlapping pool and takes priority. This can happen after a partition.
     Frozen(NetworkId),
     /// The network has no such subnet.
     NoSubnet(NetworkId, IpNetwork),
@@ -178,7 +183,7 @@ pub enum Refusal {
     Differs(String),
     /// The network still has this many local endpoints.
     InUse(NetworkId, usize),
-    /// No block could be allocated for a network.
+    /// No subnet pool or VNI could be allocated for a network.
     Block(BlockWant, weft_ipam::Error),
     /// The cluster refused a network.
     Claim(ClaimError),
@@ -197,9 +202,10 @@ pub enum Reply {
     Network(Box<Definition>),
     /// An address.
     Address(IpNetwork),
-    /// A reserved block.
+    /// A reserved subnet pool or VNI.
     Block(Block),
-    /// The engine networks and endpoints that could not be restored, each with the reason.
+    /// The restore after a restart has finished. Lists the container engines' networks and the
+    /// endpoints that could not be restored, each with the reason.
     Resumed(Vec<(NetworkId, Option<EndpointId>, Refusal)>),
     /// Success without a value.
     Done,
@@ -232,7 +238,7 @@ pub(crate) struct Transition {
     /// The reason for the rollback.
     pub(crate) refusal: Option<Refusal>,
     pub(crate) wait: Wait,
-    /// How long to wait for a conflict with another node's endpoint to clear.
+    /// The time until which to wait for a conflict with another node's endpoint to clear.
     pub(crate) conflict_deadline: Option<Instant>,
     pub(crate) make: Option<Box<Make>>,
     pub(crate) entry: Option<JoinTarget>,

@@ -20,7 +20,7 @@ pub(crate) enum DriverState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum User {
     Endpoint(EndpointId),
-    /// An engine that holds the network, with the engine's network id.
+    /// A container engine that uses the network, with the engine's network id.
     Engine(String, Option<Call>),
     /// This host, which forwards traffic into the network.
     Host,

@@ -8,7 +8,7 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
 use super::{AddressPlan, Endpoint, Sandbox};
 
-/// The id of a driver operation, which its outcome repeats.
+/// The id of a driver operation. The operation's outcome is reported with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OperationId(pub u64);
 
@@ -28,8 +28,8 @@ pub enum Operation {
     MakeNetwork(Box<Definition>),
     /// Delete a network that is no longer used on this node.
     EndNetwork(NetworkId),
-    /// Stop keeping a network for a future container. The network still has other users, and is
-    /// deleted when the last user leaves.
+    /// Stop keeping a network's devices for a future container. The network still has other users
+    /// on this node, and the driver deletes it when the last user leaves.
     LetGo(NetworkId),
     /// Allocate addresses from a third-party IPAM driver.
     Allocate {
@@ -99,7 +99,8 @@ pub enum Operation {
 /// The result of a successful driver operation.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Done {
-    /// Success without a value. Deleted objects are gone, or will be.
+    /// Success without a value. After a delete operation, the objects are gone or will be removed
+    /// later.
     Whole,
     /// The addresses from a third-party IPAM driver, and the MAC that was sent to it.
     Allocated(Vec<IpNetwork>, Option<Mac>),

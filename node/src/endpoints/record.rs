@@ -69,7 +69,7 @@ pub struct Sandbox {
     pub mtu: Option<u32>,
     /// Routes other than the default routes.
     pub routes: Vec<StaticRoute>,
-    /// The table entries that exist while the endpoint is joined.
+    /// The table name and key of each replicated entry that exists while the endpoint is joined.
     pub entries: Vec<(String, String)>,
     /// The kernel's boot id at the time of the join, if it could be read.
     #[serde(default)]
@@ -92,7 +92,8 @@ pub enum PlacedBy {
     /// The driver.
     #[default]
     Driver,
-    /// The calling engine. The driver leaves the interface in the host's namespace as `ifname`.
+    /// The calling container engine. The driver leaves the interface in the host's namespace under
+    /// the name `ifname`.
     Engine,
 }
 
@@ -113,7 +114,8 @@ impl Endpoint {
         Write { space: Space::Controller, key: key(id), value: None }
     }
 
-    /// Whether an engine or a runtime created the endpoint, and identifies it by its own key.
+    /// Whether a container engine or CNI runtime created the endpoint. Such a creator identifies
+    /// the endpoint by its own key, not by the endpoint's name.
     pub fn is_known_outside(&self) -> bool {
         self.engine.is_some() || self.container.is_some()
     }

@@ -1,5 +1,8 @@
-//! Detects conflicts between a new endpoint and remote ones, over a MAC or an address that a
-//! Swarm's leader allocated. It waits briefly for a remote endpoint that is being deleted.
+//! Detects whether an endpoint on another node uses a new endpoint's MAC, or an address that a
+//! Swarm's leader allocated to the new endpoint.
+//!
+//! A MAC conflict is rechecked briefly, because the other endpoint may be in the process of being
+//! deleted.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -14,11 +17,13 @@ use crate::node::Node;
 /// How long to wait for a network's tables to arrive, or for the entry of a just deleted remote
 /// endpoint to disappear.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The polling interval during that wait.
+/// The interval between checks for a conflict, until `CONFLICT_TIMEOUT` has passed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Node {
-    /// Returns the time to check again, if the result may still change.
+    /// Checks whether an endpoint on another node uses this endpoint's MAC or Swarm-allocated
+    /// address. Returns the time to check again if the result may still change, and `None` if there
+    /// is no conflict.
     ///
     /// # Errors
     /// Another endpoint uses the MAC or the address.
@@ -41,7 +46,8 @@ impl Node {
         let again = (now < until).then_some(now + POLL_INTERVAL);
         let addresses: Vec<IpNetwork> = life.endpoint.addresses().collect();
         let network = definition.id;
-        // This node is attached to the network by now, so its tables will arrive soon.
+        // The address check needs the peers' tables. This node is already attached to the network,
+        // so wait briefly for the tables to arrive.
         if !borrowed.is_empty() && self.db.is_fetching(network, now) && again.is_some() {
             return Ok(again);
         }

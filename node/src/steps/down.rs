@@ -47,7 +47,8 @@ impl Node {
                 life.stage = Stage::Gone;
                 if !life.endpoint.is_known_outside() {
                     let name = life.endpoint.name.clone();
-                    // Another node's entry of that name may have superseded this one.
+                    // Ignore a failure, because another node's entry for the same name may have
+                    // replaced this node's entry.
                     drop(self.db.delete_entry(network, NAMES_TABLE, &name, now));
                 }
             }
@@ -67,8 +68,9 @@ impl Node {
         }
     }
 
-    /// Releases an endpoint's address, unless it is reserved (the engine releases it) or was
-    /// allocated by a Swarm's leader.
+    /// Releases an endpoint's address, with two exceptions. A container engine releases an address
+    /// that it still has a reservation for, and a Swarm's leader releases the addresses that it
+    /// allocated.
     pub(super) fn release_address(&mut self, id: EndpointId, address: IpNetwork, now: Instant) {
         let Some(life) = self.endpoints.life(id) else { return };
         let (network, ip) = (life.endpoint.network, address.ip());
@@ -83,14 +85,16 @@ impl Node {
         }
     }
 
-    /// The built-in IPAM driver's space of an address.
+    /// Returns the ipam address space (subnet) that contains `ip`. Returns `None` if the network
+    /// does not use the built-in IPAM driver.
     pub(crate) fn space_of(&self, network: NetworkId, ip: std::net::IpAddr) -> Option<Space> {
         let definition = self.db.definition(network).filter(|known| known.ipam == IPAM)?;
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(ip))?;
         Some(Space::Subnet { network, pool: subnet.pool })
     }
 
-    /// Handles a sandbox that the driver has already left because it no longer exists.
+    /// Records that an endpoint's sandbox no longer exists, and marks the endpoint as stale. The
+    /// driver has already removed the endpoint from the sandbox.
     pub(super) fn lose_sandbox(&mut self, id: EndpointId, key: &str, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(sandbox) = life.endpoint.sandbox.take_if(|sandbox| sandbox.key == key) else {

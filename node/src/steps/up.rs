@@ -21,7 +21,8 @@ impl Node {
     pub(super) fn step_up(&mut self, id: EndpointId, now: Instant) -> Result<(), Refusal> {
         let Some(life) = self.endpoints.life(id) else { return Ok(()) };
         let (stage, network) = (life.stage, life.endpoint.network);
-        // After a restart, endpoints have their addresses, but the driver has no networks yet.
+        // Ensure that the driver has created the network. This is needed up to `Addressed`, because
+        // after a restart, endpoints start at that stage and the driver has no networks yet.
         if stage <= Stage::Addressed && !self.knows_network(network, User::Endpoint(id), now)? {
             self.wait(id, Wait::NetworkOrAddress);
             return Ok(());
@@ -55,14 +56,16 @@ impl Node {
         self.endpoints.life_mut(id)?.transition.as_mut()?.make.as_deref_mut()
     }
 
-    /// Claims the name in the whole network, based on this node's copy of the table.
+    /// Registers the endpoint's name in the network's replicated table of names. Only this node's
+    /// copy of the table is checked for duplicates.
     fn claim_name(&mut self, id: EndpointId, now: Instant) -> Result<(), Refusal> {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let (network, name) = (life.endpoint.network, life.endpoint.name.clone());
         if !life.endpoint.is_known_outside() {
             let value = id.to_string().into_bytes();
             let existing = self.db.entry(network, NAMES_TABLE, &name);
-            // The entry was left by a crash and has not been deleted yet.
+            // An existing entry that a crash left without an endpoint does not block the name, and
+            // is overwritten.
             let is_orphan = existing.is_some_and(|entry| self.is_orphan(&entry));
             let claimed = if is_orphan {
                 self.db.update_entry(network, NAMES_TABLE, &name, value, now)
@@ -128,8 +131,10 @@ impl Node {
         }
     }
 
-    /// Handles ipam's response for an endpoint. If the segment is full, the next one is tried. An
-    /// explicitly requested address has only one segment.
+    /// Handles ipam's response to an endpoint's address request.
+    ///
+    /// If the segment (the subnets that share a VNI) is full, the next segment is tried. An
+    /// explicitly requested address fits only one segment, so there is no next segment to try.
     pub(crate) fn address_granted(
         &mut self,
         id: EndpointId,

@@ -18,7 +18,7 @@ use crate::keys::{Fingerprint, RingJoin, RingState};
 
 type FactKey = (FactKind, Vec<u8>);
 
-/// A node's view of the rest of the database. All of it is durable.
+/// A test node's stand-in for the rest of the database. All of this state survives a crash.
 #[derive(Default)]
 pub(super) struct TestView {
     pub(super) members: BTreeMap<NodeId, Standing>,
@@ -191,8 +191,8 @@ impl Cluster {
         let claims = Claims::new(id(n), [n ^ node.boots; 32], Timing::default(), restored, now);
         node.claims = Some(claims.expect("the disk holds what was written"));
         node.view.kept.clear();
-        // Discard the outcomes from before the restart. No caller waits for them, and the number of
-        // a claim that was never sent may be reused.
+        // Discard the outcomes from before the restart. No caller waits for them, and a new claim
+        // may reuse the number of a claim that was never sent.
         node.decided.clear();
         self.drain(id(n));
     }
@@ -247,7 +247,8 @@ impl Cluster {
         self.process_event(Event::Packet { from: id(from), to: id(to), bytes });
     }
 
-    /// Joins a new node through `via`, whose member list it copies. Other nodes learn of it later.
+    /// Adds node `n` to the cluster through node `via`, and gives `n` a copy of that node's member
+    /// list. The other nodes learn of `n` later.
     pub(super) fn join(&mut self, n: u8, via: u8) {
         let mut view =
             TestView { members: self.node(via).view.members.clone(), ..TestView::default() };
@@ -338,8 +339,8 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Asserts that no two conflicting networks exist, across all nodes. Skipped after a partition;
-    /// those tests make their own assertions.
+    /// Asserts that no two conflicting networks exist, across all nodes. The check is skipped once
+    /// the cluster has been partitioned, because partition tests make their own assertions.
     fn check(&self) {
         if self.was_cut {
             return;

@@ -119,8 +119,8 @@ fn a_node_that_joins_during_a_claim_refuses_conflicting_claims() {
 
 #[test]
 fn an_acceptance_names_members_the_claimant_does_not_know_and_waits_for_them() {
-    // Node 4 joined through node 2 and shares a network of that name with it. Node 1 knows neither
-    // the node nor the network.
+    // Node 4 joins through node 2, so node 2 lists it as a member. Node 1 does not know node 4, and
+    // must learn of it from node 2's acceptance.
     let mut cluster = Cluster::new(2, 1);
     cluster.join(4, 2);
     cluster.run_for(100 * MS);

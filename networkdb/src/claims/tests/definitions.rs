@@ -286,7 +286,8 @@ fn a_duplicate_vni_is_refused() {
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     cluster.run_for(SECOND);
-    // Simulates a disk that is older than network `blue`.
+    // Reuse the VNI of network `blue`, as a node would whose disk was rolled back to before `blue`
+    // was created.
     let mut twice = definition(2, "red", "10.2.0.0/16");
     twice.subnets[0].vni = definition(1, "blue", "10.1.0.0/16").subnets[0].vni;
     let vni = twice.subnets[0].vni;

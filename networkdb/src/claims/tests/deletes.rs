@@ -79,8 +79,8 @@ fn a_delete_is_refused_for_the_attachment_of_a_failed_node() {
 
 #[test]
 fn a_node_that_fails_while_it_is_asked_still_keeps_its_network() {
-    // Only node 2 knows that node 3 is attached. Node 2 accepts the deletion as long as it
-    // considers node 3 alive, because it expects node 3 to send its own refusal.
+    // Only node 2 knows that node 3 is attached. While node 2 considers node 3 alive, node 2
+    // accepts the deletion, because it expects node 3 to send its own refusal.
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, by_name(1, "blue"));
     cluster.crash(3);

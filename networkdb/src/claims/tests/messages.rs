@@ -95,7 +95,7 @@ fn an_attachment_that_turns_up_while_others_accept_stops_the_delete() {
     cluster.declare_to_all(3, MemberChange::Failed);
     let delete = cluster.submit(1, ClaimBody::Delete(blue));
     cluster.run_for(MS);
-    // Simulates node 3's log arriving by anti-entropy.
+    // Simulate node 1 learning through anti-entropy that node 3 is attached to the network.
     cluster.node_mut(1).view.attached.entry(blue).or_default().insert(id(3));
     cluster.run_for(SECOND);
     let error = ClaimError::InUse { network: blue, nodes: vec![id(3)] };

@@ -1,4 +1,4 @@
-//! Tests of replication rules 1 to 4, which concern a single log.
+//! Tests of replication rules 1 to 4 (listed in `sync.rs`), which concern a single log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +67,8 @@ pub(crate) fn eager_collection(index: usize) -> SyncConfig {
     config
 }
 
-// Rule 1: a delete takes a seq, so a lost delete is a gap that digests see.
+// Rule 1: a delete has its own sequence number, so a lost delete leaves a gap that anti-entropy
+// detects.
 
 #[test]
 fn rule_1_a_lost_delete_is_repaired() {
@@ -145,7 +146,8 @@ fn rule_1_a_write_is_durable_before_it_is_sent() {
     assert_eq!(order, [(true, false), (false, true)], "persist, then send");
 }
 
-// Rule 2: the head is contiguous.
+// Rule 2: a log's head, the sequence number up to which all records have arrived, never advances
+// across a gap.
 
 #[test]
 fn rule_2_the_head_does_not_move_over_a_gap() {
@@ -269,7 +271,8 @@ fn rule_3_a_map_in_pieces_counts_only_as_one_series() {
     cluster.deliver(1, 0, map(id(1), 9, 7, (0, 5), vec![record(4, "a", Some(""))]));
     cluster.deliver(2, 0, map(id(1), 9, 7, (5, 9), tail.clone()));
     assert_eq!(extent(&cluster, 0, 1).head, 5, "nor is another node's tail");
-    // Between the two `Map` deltas, deliver delayed records that those deltas imply are deleted.
+    // A `Map` delta implies that the records it omits are deleted. Between the two `Map` deltas,
+    // deliver delayed copies of such records, which must not reappear.
     cluster.deliver(1, 0, push(id(1), vec![record(3, "dead", Some("late"))]));
     cluster.deliver(1, 0, push(id(1), vec![record(7, "dead too", Some("late"))]));
     cluster.deliver(1, 0, map(id(1), 9, 7, (5, 9), tail));

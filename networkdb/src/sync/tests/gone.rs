@@ -63,7 +63,8 @@ fn a_newcomer_that_asks_for_many_gets_them_part_by_part() {
     (0..GONE).for_each(|number| leave(&mut cluster, number));
     cluster.run(1_000);
     cluster.heal();
-    // Send node 1's current bucket hashes repeatedly. It is synchronised once no bucket differs.
+    // Send node 1's current bucket hashes to node 0 repeatedly. Node 1 is synchronised once no
+    // bucket differs.
     for _ in 0..40 {
         let buckets = cluster.nodes[1].sync.facts.buckets().to_vec();
         cluster.deliver(1, 0, Message::FactBuckets { buckets });

@@ -1,4 +1,4 @@
-//! Tests of replication rules 5 to 9: owners, attachments and digests.
+//! Tests of replication rules 5 to 9 (listed in `sync.rs`): owners, attachments and digests.
 
 use weft_api::{NetworkId, NodeId};
 
@@ -9,7 +9,8 @@ use crate::table::log::Extent;
 use crate::table::record::Record;
 use crate::table::{Cause, Change};
 
-// Rule 5: for each key, the greatest (stamp, owner) wins.
+// Rule 5: if several nodes write one key, the record with the greatest (Lamport time, node id)
+// wins.
 
 #[test]
 fn rule_5_a_superseded_owner_deletes_its_entry() {
@@ -81,7 +82,7 @@ fn rule_5_a_hidden_key_can_be_created_by_another_and_its_owner_yields_on_return(
     assert_eq!(log.live_entries(), 0, "2 deleted its superseded entry");
 }
 
-// Rule 6: hidden entries are not dropped.
+// Rule 6: a failed node's entries are hidden from reads, but not dropped.
 
 #[test]
 fn rule_6_a_failed_owners_entries_keep_merging_and_are_back_at_once() {
@@ -146,7 +147,8 @@ fn rule_6_a_short_failure_is_not_seen() {
     assert_eq!(cluster.nodes[0].events.len(), 1);
 }
 
-// Rule 7: attachments select recipients, but do not affect validity.
+// Rule 7: records are sent only to attached nodes, but a record is valid even if its owner is not
+// known to be attached.
 
 #[test]
 fn rule_7_a_record_is_accepted_before_its_owners_attachment_is_known() {

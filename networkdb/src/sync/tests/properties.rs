@@ -14,7 +14,8 @@ use crate::table::log::{Extent, Verdict};
 use crate::table::record::{EntryKey, Record};
 use crate::table::replica::{Replica, Winner};
 
-/// An owner's writes: for each seq, a key and whether it is live or a tombstone.
+/// One node's writes, in sequence order. Each has a key, and `true` for a value or `false` for a
+/// delete.
 type Script = Vec<(u8, bool)>;
 
 fn records(script: &Script) -> Vec<Record> {
@@ -43,7 +44,7 @@ fn merged(deliveries: &[(usize, Record)], now: Instant) -> Replica {
     replica
 }
 
-/// Brings `to` up to `from` by deltas, as anti-entropy does.
+/// Copies the records that replica `to` lacks from replica `from`, as anti-entropy does.
 fn sync(from: &Replica, to: &mut Replica, piece: usize, now: Instant) {
     for (owner, log) in from.logs() {
         let extent = to.extent(owner);
