@@ -28,11 +28,11 @@ pub struct PortMapping {
     /// The host address on which the port is published. `0.0.0.0` or `::` selects all addresses of
     /// that family, and `None` selects all addresses of both families.
     pub address: Option<IpAddr>,
-    /// The hosts' port.
+    /// The port that clients connect to on each host.
     pub port: u16,
-    /// The backends' port.
+    /// The port on the backend containers to which connections are forwarded.
     pub target: u16,
-    /// UDP instead of TCP.
+    /// Whether the port is a UDP port. Otherwise it is a TCP port.
     pub is_udp: bool,
 }
 
@@ -101,23 +101,24 @@ impl From<PortMapping> for String {
     }
 }
 
-/// The ports that every node opens for a service, and how it selects backends for them.
+/// The ports that every node opens for a service, and how a node selects the backend container for
+/// a connection to one of these ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Publication {
-    /// The ports.
+    /// The published ports.
     pub ports: Vec<PortMapping>,
-    /// The clients that may connect. Empty means all.
+    /// The source prefixes from which clients may connect. An empty list allows all clients.
     pub from: Vec<IpNetwork>,
-    /// All connections from one client address go to one backend.
+    /// Whether all connections from one client address go to the same backend.
     pub sticky: bool,
-    /// A node that has a healthy backend uses only its own backends.
+    /// Whether a node uses only the backends on its own host, as long as one of them is healthy.
     pub prefer_local: bool,
 }
 
 impl Publication {
-    /// Checks the limits, and that no two ports overlap.
+    /// Checks the limits on the number of ports and source prefixes, and that no two ports overlap.
     ///
     /// # Errors
     /// An invalid-parameter error that names the cause.

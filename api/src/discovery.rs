@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::driver::DriverError;
 
-/// Receives events about nodes joining and leaving, and about data path keys.
+/// Receives events about nodes joining and leaving, and about the keys that encrypt container
+/// traffic (data path keys).
 #[async_trait]
 pub trait Discover: Send + Sync {
     /// Handles an addition, for example a node that joined.
@@ -27,9 +28,9 @@ pub trait Discover: Send + Sync {
 pub enum DiscoveryType {
     /// A node joined or left.
     NodeDiscovery = 1,
-    /// The initial data path keys.
+    /// The initial keys for encrypting container traffic.
     EncryptionKeysConfig = 2,
-    /// An update of the data path keys.
+    /// An update of the keys for encrypting container traffic.
     EncryptionKeysUpdate = 3,
 }
 
@@ -45,9 +46,9 @@ impl DiscoveryType {
 pub enum Discovery {
     /// A node joined or left.
     Node(NodeDiscoveryData),
-    /// The initial data path keys.
+    /// The initial keys for encrypting container traffic.
     EncryptionKeysConfig(EncryptionKeys),
-    /// An update of the data path keys.
+    /// An update of the keys for encrypting container traffic.
     EncryptionKeysUpdate(EncryptionKeysUpdate),
 }
 
@@ -70,12 +71,13 @@ pub struct NodeDiscoveryData {
     pub address: String,
     /// The node's listen address.
     pub bind_address: String,
-    /// Whether this is the node that receives the event.
+    /// Whether the described node is the node that receives the event.
     #[serde(rename = "Self")]
     pub is_self: bool,
 }
 
-/// Keys of the data path, each with its tag (libnetwork's `DriverEncryptionConfig`).
+/// Keys for encrypting container traffic, each with a numeric tag that identifies it (libnetwork's
+/// `DriverEncryptionConfig`).
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct EncryptionKeys {
     /// The keys, the primary one first.
@@ -84,14 +86,14 @@ pub struct EncryptionKeys {
     pub tags: Vec<u64>,
 }
 
-/// A change of the data path's keys (libnetwork's `DriverEncryptionUpdate`).
+/// A change of the keys for encrypting container traffic (libnetwork's `DriverEncryptionUpdate`).
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct EncryptionKeysUpdate {
     /// A key to add, with its tag.
     pub key: Option<(Vec<u8>, u64)>,
-    /// The key to send with from now on.
+    /// The key to encrypt with from now on, with its tag.
     pub primary: Option<(Vec<u8>, u64)>,
-    /// The key to drop.
+    /// The key to remove, with its tag.
     pub prune: Option<(Vec<u8>, u64)>,
 }
 

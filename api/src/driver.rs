@@ -3,8 +3,9 @@
 //! An endpoint's lifecycle is independent of its container's. `create_endpoint` assigns the
 //! addresses, `join` puts the endpoint into a sandbox, `leave` removes it but keeps the addresses
 //! for the next `join`, and `delete_endpoint` deletes it. Addresses passed to `create_endpoint` are
-//! used or rejected, never replaced. If none are passed, the driver or IPAM allocates them. For
-//! addresses already allocated on another host, the call is only a notification.
+//! used or rejected, never replaced. If none are passed, the driver or IPAM allocates them. If the
+//! addresses were already allocated on another host, `create_endpoint` only notifies the driver of
+//! them.
 
 mod callback;
 mod error;
@@ -62,8 +63,10 @@ pub trait Driver: Discover {
     /// [`DriverError::NoNetwork`] when nothing is allocated for `nid`.
     async fn network_free(&self, nid: NetworkId) -> Result<(), DriverError>;
 
-    /// Creates the network on this node. The driver uses `info` to register the tables whose events
-    /// it needs. Registrations by a local-scope driver are ignored.
+    /// Creates the network on this node.
+    ///
+    /// The driver uses `info` to subscribe to changes in the network's replicated tables.
+    /// Subscriptions by a driver with local scope are ignored.
     ///
     /// # Errors
     /// Driver-specific. The network is not created on failure.
@@ -165,8 +168,10 @@ pub trait Driver: Discover {
         value: &[u8],
     );
 
-    /// Decodes an entry of one of this driver's tables for display, into the id of its object and
-    /// named properties. The overlay driver returns the VTEP of the endpoint's host.
+    /// Decodes an entry of one of this driver's tables for display.
+    ///
+    /// Returns the id of the object that the entry describes, and that object's properties by name.
+    /// For an endpoint, the overlay driver returns the VTEP of the endpoint's host.
     fn decode_table_entry(
         &self,
         table: &str,

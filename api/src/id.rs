@@ -97,7 +97,8 @@ id128! {
     NetworkId
 }
 id128! {
-    /// An endpoint's id: random, and the key of its peer record.
+    /// An endpoint's id: random. It is also the key of the endpoint's entry in the network's
+    /// replicated table of endpoints.
     EndpointId
 }
 id128! {
@@ -117,8 +118,10 @@ fn parse_hex16(text: &str) -> Option<[u8; 16]> {
     Some(bytes)
 }
 
-/// Identifies one run of a node's process. The counter increases by one at each start. The nonce
-/// distinguishes two starts from the same disk state (a clone or a restored snapshot). Both are
+/// Identifies one run of a node's process.
+///
+/// The counter increases by one at each start. Two starts from the same disk state (a clone or a
+/// restored snapshot) have the same counter, so the nonce distinguishes them. Both values are
 /// fsynced before the first packet is sent.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
@@ -197,8 +200,8 @@ impl Mac {
         a & 1 == 0 && (a | b | c | d | e | f) != 0
     }
 
-    /// Derives a locally administered address from an IPv4 address: unique in a network because
-    /// the IPv4 address is. The scheme (`02:42` and the four octets) is Docker's.
+    /// Derives a locally administered MAC address from an IPv4 address, with Docker's scheme
+    /// (`02:42` and the four octets). The MAC is unique in a network because the IPv4 address is.
     pub const fn from_ipv4(address: Ipv4Addr) -> Self {
         let [a, b, c, d] = address.octets();
         Self([0x02, 0x42, a, b, c, d])

@@ -74,7 +74,7 @@ pub trait Ipam: Send + Sync {
 /// A request for a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PoolRequest {
-    /// The address space to allocate from. Required, and opaque to everything but the driver.
+    /// The address space to allocate from. It is required, and only the IPAM driver interprets it.
     pub address_space: String,
     /// The requested pool; `None` lets the driver choose.
     pub pool: Option<IpNetwork>,
@@ -137,7 +137,7 @@ pub struct AllocatedPool {
 pub struct Capability {
     /// Address requests must include the endpoint's MAC address.
     pub requires_mac_address: bool,
-    /// At startup, the pool and address requests of existing networks must be replayed.
+    /// At startup, the caller must repeat the pool and address requests of existing networks.
     pub requires_request_replay: bool,
 }
 

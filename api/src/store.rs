@@ -1,4 +1,5 @@
-//! Durable writes as data. State machines emit them, and their caller performs the I/O.
+//! Disk writes, represented as values. State machines do no I/O: they emit these values, and their
+//! caller performs the writes.
 
 /// The keyspace of a record. The numbers are stored on disk: never change or reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -13,10 +14,11 @@ pub enum Space {
     /// Cluster-wide records that every node stores, such as network definitions. Owned by
     /// `networkdb`.
     Facts = 4,
-    /// This node's own logs, and all nodes' attachments. Owned by `networkdb`.
+    /// The table entries that this node wrote, and the list of networks that each node is attached
+    /// to. Owned by `networkdb`.
     Logs = 5,
-    /// Proposals for unique records, such as a new network, that this node made or accepted. Owned
-    /// by `networkdb`.
+    /// Proposals that this node made or accepted to create something that must be unique in the
+    /// cluster, such as a network. Owned by `networkdb`.
     Claims = 6,
     /// Addresses allocated from this node's ranges, and unfinished transfers of ranges between
     /// nodes. Owned by `ipam`.
@@ -42,7 +44,8 @@ impl Space {
 /// One durable change: a key set to a value, or removed.
 ///
 /// A state machine emits a write before the outputs that depend on it. The caller collects the
-/// pending outputs, commits all their writes in one transaction, and only then acts on the rest.
+/// pending outputs, commits all writes among them in one transaction, and only then acts on the
+/// other outputs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Write {

@@ -2,7 +2,7 @@
 //! from one plugin to another.
 //!
 //! The logic is written once, as async code over [`Exec`]. With a [`blocking::Exec`] the same code
-//! needs no runtime, because every future is ready at the first poll.
+//! needs no async runtime, because every future is ready at the first poll.
 
 mod args;
 pub mod blocking;

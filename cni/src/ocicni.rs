@@ -111,8 +111,11 @@ pub fn vendor_cni_dir(prefix: &Path, plugin: &str) -> PathBuf {
 /// The return type of async [`CniPlugin`] methods.
 type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// The operations of a pod runtime. The five methods of ocicni's 2017 API use the default network
-/// and identify a pod by four strings. The others take a full pod description.
+/// The operations of a pod runtime.
+///
+/// The five methods from the 2017 API of Go's ocicni use the default network, and identify a pod by
+/// network namespace path, Kubernetes namespace, name and container id. The other methods take a
+/// full pod description.
 pub trait CniPlugin: Send + Sync {
     /// Returns the plugin's name, [`CNI_PLUGIN_NAME`].
     fn name(&self) -> &'static str {
@@ -172,12 +175,15 @@ pub trait CniPlugin: Send + Sync {
     /// [`Error::NoDefaultNetwork`], or a plugin's error with code 50 or 51.
     fn status(&self) -> ResultFuture<'_, ()>;
 
-    /// Returns the default network's name: the one set in the options, even if it is not
-    /// configured, or else the automatically selected one.
+    /// Returns the default network's name.
+    ///
+    /// This is the name set in the options, even if no configuration file defines that network. If
+    /// the options set none, it is the automatically selected network.
     fn get_default_network_name(&self) -> Option<String>;
 
-    /// Attaches a pod to its networks in order, or to the default network, and returns the plugins'
-    /// results. The operation is all or nothing, even if the future is dropped.
+    /// Attaches a pod to the networks that it lists, in order, or else to the default network, and
+    /// returns the plugins' results. The operation is all or nothing, even if the future is
+    /// dropped.
     ///
     /// # Errors
     /// [`Error::NoDefaultNetwork`], [`Error::UnknownNetwork`], [`Error::DuplicateInterface`],
@@ -185,8 +191,8 @@ pub trait CniPlugin: Send + Sync {
     /// network is attached; [`Error::SetUpPod`] after a rollback.
     fn set_up_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>>;
 
-    /// Detaches a pod from the networks that it lists, in reverse order. If it lists none, the
-    /// cached attachments are used, or else the default network.
+    /// Detaches a pod from the networks that it lists, in reverse order. If the pod lists none, it
+    /// is detached from the networks in its cache entries, or else from the default network.
     ///
     /// # Errors
     /// [`Error::TearDownPod`] with every failure; the other networks are still detached.
@@ -216,7 +222,8 @@ pub trait CniPlugin: Send + Sync {
     /// [`Error::ReadDir`].
     fn reload(&self) -> ResultFuture<'_, ()>;
 
-    /// Stops watching, rejects new operations, and waits for running ones to finish.
+    /// Stops watching the directories, rejects new operations, and waits for running ones to
+    /// finish.
     ///
     /// # Errors
     /// None at present.
@@ -282,7 +289,8 @@ impl Ocicni {
         let watch_thread = self.watch_thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(WatchThread { _stop, _cancel, ended }) = watch_thread {
             drop((_stop, _cancel));
-            // Wait for the thread to exit. The exit closes the channel, so an error is expected.
+            // Wait for the watcher thread to exit. The thread never sends on this channel and only
+            // closes it by exiting, so the receive error is expected.
             let _gone = ended.await;
         }
         self.engine.close().await;
@@ -295,7 +303,8 @@ fn spawn_watch_thread(engine: Arc<Engine>) -> std::io::Result<WatchThread> {
     let (cancel, mut cancelled) = oneshot::channel::<()>();
     let (ending, ended) = oneshot::channel::<()>();
     let mut watch = DirectoryWatch::new(engine.directories(), stopped)?;
-    // If the caller has a runtime, use a separate one: the caller's may shut down or stall.
+    // If the caller runs on tokio, give the watcher thread its own runtime, because the caller's
+    // runtime may shut down or stall.
     let runtime = match Handle::try_current() {
         Ok(_) => Some(Builder::new_current_thread().enable_all().build()?),
         Err(_) => None,

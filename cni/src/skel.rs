@@ -69,14 +69,14 @@ pub struct CmdArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "only one is created per process")]
 pub enum Reply {
-    /// A result, printed in its own version.
+    /// A result, printed in the format of the specification version that it declares.
     Result(CniResult),
     /// An already serialised result, for example from a delegate plugin.
     Raw(Vec<u8>),
 }
 
-/// A CNI plugin. Every error is reported as an error object. Use `Code::INTERNAL` if no specific
-/// code applies.
+/// A CNI plugin. Every error is printed as a CNI JSON error object. Use `Code::INTERNAL` if no
+/// specific code applies.
 pub trait Plugin {
     /// Returns the supported versions. Calls with other versions are rejected before they reach the
     /// plugin.
@@ -140,7 +140,7 @@ pub struct Process<'a> {
 /// exit code, 0 or 1.
 #[must_use]
 pub fn plugin_main(plugin: &dyn Plugin) -> ExitCode {
-    // A value that is not Unicode gets replacement characters, which fail validation.
+    // Invalid UTF-8 in a variable becomes replacement characters, which later fail validation.
     let variable = |name: &str| {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()).unwrap_or_default()
     };
@@ -156,7 +156,8 @@ pub fn plugin_main(plugin: &dyn Plugin) -> ExitCode {
             if let Err(error) =
                 failure.error.print_to(failure.version.as_deref(), &mut io::stdout())
             {
-                // The exit code still reports the failure; stderr explains why stdout is empty.
+                // The JSON error could not be written to stdout, so say why on stderr. The exit
+                // code still reports the failure.
                 let _ignored = writeln!(io::stderr(), "cannot write the error object: {error}");
             }
             ExitCode::FAILURE

@@ -96,7 +96,7 @@ fn compare(version: &str, other: &str) -> Result<Ordering, Error> {
 /// # Errors
 /// [`Error::DecodeConfVersion`] if the bytes are not a JSON object or the version is not a string.
 pub fn decode_conf_version(bytes: &[u8]) -> Result<String, Error> {
-    /// The only field that is needed.
+    /// The only configuration field that is needed to find the version.
     #[derive(serde::Deserialize)]
     struct Conf {
         #[serde(default, rename = "cniVersion")]

@@ -100,7 +100,7 @@ fn noop() -> ExitCode {
         stderr: &mut io::stderr(),
     };
     match dispatch(&noop, process) {
-        // Apply the exit code that the test requested only after handling the call.
+        // Exit with the code that the test requested, but only after the call has been handled.
         Ok(()) => ExitCode::from(noop.exit_code()),
         Err(Failure { error, version }) => {
             let _closed = error.print_to(version.as_deref(), &mut io::stdout());
@@ -235,7 +235,7 @@ impl Plugin for Noop {
     }
 }
 
-/// Delegates everything.
+/// A plugin that delegates every command to the plugin in the configuration's `ipam.type`.
 struct Delegator;
 
 /// A `delegate_*` function that returns no result.

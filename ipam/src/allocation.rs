@@ -1,9 +1,10 @@
-//! Allocations without an endpoint, such as gateways. Each is a replicated record (a fact) of kind
-//! 6.
+//! Addresses that are allocated without an endpoint, such as gateways. Each such allocation is
+//! stored in a fact (a record replicated to all nodes) of kind 6.
 //!
-//! The address's owner writes the fact. While the owner is unreachable, a Swarm leader that replays
-//! an allocation may write it too. Each allocation increments the generation, and a release
-//! specifies the generation that it ends, so a delayed release cannot end a later allocation.
+//! The node that owns the address writes the fact. While the owner is unreachable, a new Swarm
+//! leader that repeats its predecessor's allocation may write the fact too. Each allocation of the
+//! address increments a counter, the generation. A release specifies the generation that it ends,
+//! so a delayed release cannot end a later allocation.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,9 +23,10 @@ pub(crate) enum Kind {
     Swarm,
 }
 
-/// The state of one address. The derived order is the merge order: generation, then the released
-/// flag, then the kind. The kind never decides as long as each address has one owner and leaders
-/// replay only real allocations. `Dropped` (the network was deleted) overrides all other states.
+/// The allocation state of one address. A merge keeps the greater state by the derived order:
+/// generation, then the released flag, then the kind. Two states never differ only in kind, as long
+/// as each address has one owner and Swarm leaders repeat only allocations that really happened.
+/// `Dropped` (the network was deleted) overrides all other states.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Allocation {
     Live { generation: u64, released: bool, kind: Kind },
@@ -42,7 +44,8 @@ impl Kind {
         }
     }
 
-    /// Whether the name, if there is one, is within the length limit.
+    /// Whether the name of an auxiliary address is within the length limit. Other kinds are always
+    /// valid.
     pub(crate) fn is_valid(&self) -> bool {
         match self {
             Self::Gateway | Self::Swarm => true,
@@ -81,8 +84,8 @@ impl Allocation {
     }
 }
 
-/// Merges two states of an allocation without an endpoint. The later state wins. Returns `None` if
-/// `incoming` changes nothing.
+/// Merges two states of the record for an address without an endpoint, such as a gateway. The later
+/// state wins. Returns `None` if `incoming` changes nothing.
 ///
 /// # Errors
 /// Either state cannot be decoded.

@@ -2,7 +2,8 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The size limit for decoding a value. A /16 with one interval per address needs a tenth of it.
+/// The size limit for decoding a value, in bytes. The largest expected value, the ownership of a
+/// /16 that is fragmented into one interval per address, needs a tenth of this limit.
 const BYTES_MAX: usize = 8 << 20;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {

@@ -1,3 +1,4 @@
-//! Released names of renamed items. Each is re-exported at its released path.
+//! Aliases that keep the names from earlier releases working for items that were renamed. Each is
+//! re-exported at its original path.
 
 pub use crate::ReturnReason as Fate;

@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use weft_api::NodeId;
 
-/// The causes of a shortage, appended to `no available addresses on this pool`.
+/// The reasons that no address was available. They are appended to the error message
+/// `no available addresses on this pool`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shortage {
-    /// Owners of parts of the pool that were not queried because they are not alive.
+    /// Nodes that own parts of the pool, but were not asked for addresses because they are not
+    /// alive.
     pub away: Vec<NodeId>,
-    /// Live owners that did not respond in time.
+    /// Live nodes that own parts of the pool, but did not respond in time.
     pub silent: Vec<NodeId>,
-    /// The number of this node's released default pools that are still in their reuse delay.
+    /// The number of this node's default pools that were released too recently to be allocated
+    /// again (the reuse delay).
     pub resting: u128,
 }
 
@@ -55,7 +58,7 @@ pub enum Error {
     /// `ErrNoAvailableIPs` (unavailable): no reachable node has a free address.
     #[error("no available addresses on this pool{0}")]
     NoAvailableIps(Shortage),
-    /// `ErrNoIPReturned` (unavailable): the owner granted something else.
+    /// `ErrNoIPReturned` (unavailable): the allocated value is not a valid address, VNI or pool.
     #[error("no address returned")]
     NoIpReturned,
     /// `ErrIPAlreadyAllocated` (forbidden): the address is allocated for another purpose.
@@ -70,14 +73,14 @@ pub enum Error {
     /// `ErrBadPool` (invalid parameter): this node does not know the pool.
     #[error("address space does not contain specified address pool")]
     BadPool,
-    /// Also `ErrIPAlreadyAllocated`: the value is in its reuse delay. For addresses, only owners
-    /// that run an older release return this; newer ones grant an explicit request for an unused
-    /// address.
+    /// Also `ErrIPAlreadyAllocated`: the requested address or VNI was released too recently to be
+    /// reused. For an address, this error comes only from an owner node that runs an older Weft
+    /// release; newer releases grant an explicit request for any unused address.
     #[error(
         "Address already in use: it was released, and its reuse delay ends in {}", seconds(*.0)
     )]
     Resting(Duration),
-    /// Unavailable: the owner of the requested address is unreachable.
+    /// Unavailable: the node that owns the requested address is unreachable.
     #[error("the owner of {address} ({}) is unreachable", owner.short())]
     OwnerAway {
         /// The requested address or VNI.
@@ -85,19 +88,21 @@ pub enum Error {
         /// The unreachable owner.
         owner: NodeId,
     },
-    /// Unavailable: this node knows no range that contains the requested address.
+    /// Unavailable: this node does not know which node owns the requested address.
     #[error("the owner of {0} is not known yet")]
     OwnerUnknown(String),
     /// Invalid parameter: the name of an auxiliary address is longer than 128 bytes.
     #[error("the name of an auxiliary address has {0} bytes; the limit is 128")]
     LongName(usize),
-    /// Unavailable: this node has not synced facts with every live member since it started.
+    /// Unavailable: since this node started, it has not synced the replicated records with every
+    /// live member.
     #[error("not ready: the cluster state is not yet synced with every live member")]
     NotReady,
     /// Unavailable: this node is handing over its ranges to leave the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// Unavailable: this node's disk has lost earlier writes, so the node needs a new identity.
+    /// Unavailable: this node's disk has lost earlier writes, so the node must rejoin the cluster
+    /// with a new node id.
     #[error(
         "this node's disk was rolled back; it cannot allocate addresses until it rejoins with a \
          new node id"
@@ -106,8 +111,8 @@ pub enum Error {
     /// Unavailable: the limit on waiting requests is reached.
     #[error("too many address requests are pending")]
     Busy,
-    /// Unavailable: every obtainable default pool (or VNI) is taken, or overlaps a route or name
-    /// server of a live host.
+    /// Unavailable: every default pool (or VNI) that this node can obtain is in use, or overlaps a
+    /// route or name server of a live host.
     #[error("no free default pool or VNI is left{0}")]
     NoMoreBlocks(Shortage),
 }
@@ -148,10 +153,10 @@ pub enum RestoreError {
         /// The record's key, in hexadecimal.
         key: String,
     },
-    /// A fact cannot be decoded.
+    /// A fact (a record replicated to all nodes) cannot be decoded.
     #[error("replicated IPAM record {subject} is damaged or from a newer version")]
     Fact {
-        /// The fact's subject, in hexadecimal.
+        /// The fact's key, in hexadecimal.
         subject: String,
     },
 }

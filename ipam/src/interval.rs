@@ -30,7 +30,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
         self.spans.is_empty()
     }
 
-    /// The number of integers that have a value. Saturates.
+    /// The number of integers that have a value. Saturates at `u128::MAX`.
     pub(crate) fn total(&self) -> u128 {
         self.iter().map(|(low, high, _)| width(low, high)).fold(0, u128::saturating_add)
     }
@@ -43,7 +43,8 @@ impl<V: Clone + Eq> IntervalMap<V> {
     /// The intervals that overlap `low..=high`, clipped to it.
     pub(crate) fn within(&self, low: u128, high: u128) -> impl Iterator<Item = (u128, u128, &V)> {
         let start = self.start_of(low).unwrap_or(low);
-        // An inverted interval is empty, and `BTreeMap::range` would panic on it.
+        // If `low > high`, the interval is empty, and `BTreeMap::range` would panic. Clamp the end
+        // here; the filter below then discards every result.
         let end = high.max(start);
         self.spans
             .range(start..=end)
@@ -92,7 +93,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
         }
     }
 
-    /// The whole intervals that overlap or adjoin `low..=high`.
+    /// The intervals that overlap or adjoin `low..=high`, without clipping them to it.
     pub(crate) fn touching(&self, low: u128, high: u128) -> Vec<(u128, u128)> {
         let (low, high) = (low.saturating_sub(1), high.saturating_add(1));
         let start = self.start_of(low).unwrap_or(low);
@@ -110,7 +111,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
     }
 }
 
-/// The number of integers in `low..=high`. Saturates.
+/// The number of integers in `low..=high`. Saturates at `u128::MAX`.
 pub(crate) fn width(low: u128, high: u128) -> u128 {
     (high - low).saturating_add(1)
 }

@@ -1,13 +1,15 @@
 //! Cluster-wide allocation of addresses, pool blocks and VNIs, without a coordinator.
 //!
-//! Each address of a space ([`Space`]) has one owner at a time, and only the owner allocates or
-//! transfers it. [`Ipam`] is a pure state machine: call one `handle_*`, `on_*` or request method,
-//! drain [`Ipam::poll_output`] until it returns `None`, then sleep until [`Ipam::poll_timeout`].
+//! Each address of a space ([`Space`]) is owned by one node at a time, and only that node allocates
+//! or transfers the address. [`Ipam`] is a pure state machine: call one `handle_*`, `on_*` or
+//! request method, call [`Ipam::poll_output`] until it returns `None` (a drain), then sleep until
+//! [`Ipam::poll_timeout`].
 //!
 //! Durability rule: [`Output::Persist`] and [`Output::Fact`] precede the outputs that depend on
-//! them. The caller merges each fact into the replicated facts during the drain, and commits all
-//! writes of the drain, including the facts, in one transaction. Only then does it act on
-//! [`Output::Message`], [`Output::Done`] and the other outputs.
+//! them. A fact is a record that is replicated to all nodes. During the drain, the caller merges
+//! each emitted fact into its copy of these records, and commits all writes of the drain, including
+//! the facts, in one transaction. Only then does the caller act on [`Output::Message`],
+//! [`Output::Done`] and the other outputs.
 //!
 //! The first node of a cluster creates a network and allocates an address for an endpoint:
 //!

@@ -1,4 +1,4 @@
-//! The state machine.
+//! The allocator's state machine, `Ipam`, and its configuration.
 
 mod asks;
 mod bindings;
@@ -36,7 +36,8 @@ use releases::Release;
 use requests::Waiting;
 use transfers::Transfer;
 
-/// Owners stop donating from a space that has more intervals than this.
+/// A node stops granting ranges to peers from an address space whose ownership is fragmented into
+/// more intervals than this.
 const SPANS_MAX: usize = 1 << 17;
 
 /// This node's identity and timeouts.
@@ -44,17 +45,19 @@ const SPANS_MAX: usize = 1 << 17;
 pub struct Config {
     /// This node's id.
     pub node: NodeId,
-    /// Breaks ties when choosing a donor or the receiver of a transfer.
+    /// A seed for choosing between equally suitable peers, when this node requests ranges from a
+    /// peer or transfers ranges to one.
     pub seed: [u8; 32],
     /// The reuse delay: the time before a released address is assigned automatically again.
     /// Explicit requests ignore it. Default 60 s.
     pub rest: Duration,
     /// How long a request may wait for other nodes. Default 10 s.
     pub request_timeout: Duration,
-    /// How long to wait for an owner's response before retrying. After three attempts, the next
-    /// owner is tried. Default 500 ms.
+    /// How long to wait for a peer's response to a range request before resending the request.
+    /// After three attempts, the next peer that owns ranges is tried. Default 500 ms.
     pub ask_timeout: Duration,
-    /// How long a leave may take. Default 10 s.
+    /// How long this node may take to hand over its ranges when it leaves the cluster. Default 10
+    /// s.
     pub leave_timeout: Duration,
 }
 
@@ -79,9 +82,9 @@ pub struct Holding {
     pub space: Space,
     /// The owning node.
     pub owner: NodeId,
-    /// The number of integers that the node owns.
+    /// The number of addresses, VNIs or default pools that the node owns.
     pub owned: u128,
-    /// The number of intervals that they form.
+    /// The number of separate intervals that the node's share consists of.
     pub intervals: usize,
     /// The usage of this node's share. `None` for peers, whose usage is not replicated.
     pub local: Option<Local>,
@@ -94,7 +97,7 @@ pub struct Local {
     pub used: u128,
     /// The number of free values.
     pub free: u128,
-    /// The number of released values in their reuse delay.
+    /// The number of values that were released too recently to be assigned automatically again.
     pub resting: u128,
 }
 
@@ -107,7 +110,7 @@ pub struct Counters {
     pub busy: u64,
     /// Range requests that a live owner did not answer in three attempts.
     pub unanswered: u64,
-    /// Donations refused because the space is too fragmented.
+    /// Range requests from peers that were refused because the space's ownership is too fragmented.
     pub fragmented: u64,
     /// Range requests not sent because too many were in progress.
     pub asks_full: u64,
@@ -116,21 +119,23 @@ pub struct Counters {
 /// The lifecycle phase, which determines the operations that are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Facts are not synced yet, so the node neither allocates nor donates.
+    /// The replicated records are not synced yet, so the node neither allocates addresses nor
+    /// grants ranges to peers.
     Starting,
     Ready,
-    /// A leave was requested before the node was ready. The node leaves as soon as it is ready, or
-    /// at `until` at the latest.
+    /// The node was asked to leave the cluster before it was ready. It starts the handover of its
+    /// ranges as soon as it is ready, and gives up and leaves at `until` at the latest.
     Unready {
         until: Instant,
     },
-    /// Handing over its ranges, until `until` at the latest.
+    /// The node is leaving the cluster and handing over its ranges, until `until` at the latest.
     Leaving {
         until: Instant,
     },
-    /// The handover has ended.
+    /// The node has left the cluster: the handover of its ranges has completed or timed out.
     Left,
-    /// The disk was rolled back, so this identity must not write again.
+    /// The node's disk has lost earlier writes, so nothing more may be allocated or transferred
+    /// under this node id.
     Stopped,
 }
 
@@ -143,27 +148,30 @@ pub struct Ipam {
     pools: BTreeMap<Space, Pool>,
     definitions: BTreeMap<NetworkId, Definition>,
     deleted: BTreeSet<NetworkId>,
-    /// Forgotten members whose successor is this node. Durable.
+    /// Members removed with `weft forget` whose ranges this node takes over. Stored on disk.
     inherited: BTreeSet<NodeId>,
     /// Live members other than this node.
     alive: BTreeSet<NodeId>,
     boot: u64,
     serial: u64,
     stamp: u64,
-    /// Keyed by arrival order. All requests have the same timeout, so this is deadline order too.
+    /// The waiting requests, keyed by arrival order. All requests have the same timeout, so this is
+    /// also the order of their deadlines.
     waiting: BTreeMap<u64, Waiting>,
     arrivals: u64,
     asks: BTreeMap<Target, Ask>,
     donations: BTreeMap<NodeId, BTreeMap<TransferId, Donation>>,
     transfers: BTreeMap<TransferId, Transfer>,
-    /// Members that failed during this node's leave before acknowledging its handover.
+    /// Members that failed while this node was leaving the cluster, before they acknowledged the
+    /// handover of this node's ranges.
     unacknowledged: BTreeSet<NodeId>,
     /// Peers to which this departing node has sent its final `Leave`.
     final_leave_sent: BTreeSet<NodeId>,
     /// Peers that are leaving.
     departing: BTreeMap<NodeId, DepartingPeer>,
     releases: BTreeMap<(Space, u128), Release>,
-    /// Sorted by expiry, because all reuse delays have the same length.
+    /// The running reuse delays: expiry, space, and first and last value. All delays have the same
+    /// length, so appending keeps the queue sorted by expiry.
     reuse_delays: VecDeque<(Instant, Space, u128, u128)>,
     counters: Counters,
     out: VecDeque<Output>,
@@ -180,7 +188,8 @@ impl Ipam {
             Message::Ask { id, subject, want } => {
                 self.on_ask(from, id, &subject, want, &[], now);
             }
-            // A requester that has failed or is being forgotten gets no ranges.
+            // Ignore a forwarded range request if the requester is not alive. A node that has
+            // failed or is being removed must not receive ranges.
             Message::Pass { asker, .. } if !self.alive.contains(&asker) => {}
             Message::Pass { asker, id, subject, want, tried } => {
                 self.on_ask(asker, id, &subject, want, &tried, now);
@@ -217,7 +226,8 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Enables allocation. Call it once facts are synced with every live member since startup.
+    /// Enables allocation. Call this method after startup, once the replicated records have been
+    /// synced with every live member.
     pub fn on_ready(&mut self, now: Instant) {
         match self.phase {
             Phase::Starting => self.phase = Phase::Ready,
@@ -312,7 +322,7 @@ impl Ipam {
         TransferId { boot: self.boot, serial: self.serial }
     }
 
-    /// The space's pool, created on first use. `None` if its network is deleted.
+    /// The state of a space, created on first use. `None` if the space's network is deleted.
     fn pool_mut(&mut self, space: Space) -> Option<&mut Pool> {
         if let Space::Subnet { network, .. } = space
             && self.deleted.contains(&network)
@@ -354,7 +364,8 @@ impl Ipam {
         }
     }
 
-    /// A tie-breaker between peers. It is stable across calls, but differs from node to node.
+    /// A pseudo-random rank for choosing between equally suitable peers. A peer's rank is stable
+    /// across calls, but each node ranks its peers differently.
     fn weight(&self, space: &Space, node: NodeId) -> u64 {
         let bytes = self.config.seed.iter().chain(node.as_bytes()).copied();
         let hash = bytes.chain(space.subject()).fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

@@ -5,8 +5,8 @@ use weft_api::NodeId;
 
 use crate::allocation::Kind;
 
-/// Identifies an ask, an initial transfer or a handover. A node never repeats an id, because its
-/// boot count is durable.
+/// Identifies a range request, an initial transfer or a handover. A node never repeats an id,
+/// because `boot`, its start count, is stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TransferId {
     pub(crate) boot: u64,
@@ -16,13 +16,15 @@ pub(crate) struct TransferId {
 /// An IPAM message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Requests ranges from an owner.
+    /// Requests ranges from the node that owns them.
     Ask { id: TransferId, subject: Vec<u8>, want: AskWant },
-    /// Transfers the ranges in `delta`. They need no reuse delay, except for a single address that
-    /// was requested explicitly or because no owner had a free address.
+    /// Grants a range request: transfers the ranges in `delta`. The receiver may use them without a
+    /// reuse delay, except for a single address that was requested explicitly or because no node
+    /// had a free address.
     Grant { id: TransferId, subject: Vec<u8>, delta: Vec<u8> },
-    /// Refuses a request. `delta` contains the actual owner, if that is not the sender. `passed` is
-    /// the owner to which the sender forwarded the ask, and which responds instead.
+    /// Refuses a request. If the sender does not own the requested value, `delta` identifies the
+    /// owner. If the sender forwarded the request, `passed` is the peer that received it and will
+    /// respond.
     Refuse {
         id: TransferId,
         subject: Vec<u8>,
@@ -33,40 +35,42 @@ pub(crate) enum Message {
     /// An unsolicited transfer: an initial range of a new network, or a departing node's ranges.
     /// `rested` lists the parts that need no reuse delay.
     Transfer { id: TransferId, subject: Vec<u8>, delta: Vec<u8>, rested: Vec<(u128, u128)> },
-    /// Acknowledges that the transfer is durable.
+    /// Acknowledges that a `Transfer` is stored on disk.
     Received { id: TransferId },
-    /// Asks the owner to release this generation of an allocation.
+    /// Asks an address's owner to release the allocation that `generation` identifies.
     Release { subject: Vec<u8>, at: u128, generation: u64 },
-    /// Asks the owner to allocate an address. `after` is the last generation that the sender knows
-    /// to be released, so a delayed duplicate allocates nothing.
+    /// Asks an address's owner to allocate it without an endpoint, for example as a gateway.
+    /// `after` is the latest generation (allocation count) that the sender knows to be released, so
+    /// a delayed duplicate of this message allocates nothing.
     Hold { id: TransferId, subject: Vec<u8>, at: u128, kind: Kind, terms: Terms, after: u64 },
-    /// The response to `Hold`: the fact's state, with a generation later than `after`. The address
-    /// is either allocated as requested, or released, in which case the requester sends a new
-    /// `Hold`.
+    /// The response to `Hold`: the address's allocation record, with a generation later than the
+    /// request's `after`. The address is either allocated as requested, or released, in which case
+    /// the requester sends a new `Hold`.
     Held { id: TransferId, subject: Vec<u8>, state: Vec<u8> },
     /// Asks the receiver to stop transferring ranges to the departing sender. With `last`, the
     /// sender has handed over all its known ranges and requests `Farewell`.
     Leave { id: TransferId, last: bool },
-    /// The response to the final `Leave`. Lists, by subject, the marks that still name the
-    /// departing node.
+    /// The response to the final `Leave`. Lists, for each space, the ranges that the sender still
+    /// records as owned by the departing node.
     Farewell { id: TransferId, yours: Vec<(Vec<u8>, Vec<u8>)> },
-    /// Forwards an ask on behalf of `asker`. `tried` lists the owners that could not satisfy it.
+    /// Forwards a range request on behalf of `asker`. `tried` lists the nodes that could not
+    /// satisfy the request.
     Pass { asker: NodeId, id: TransferId, subject: Vec<u8>, want: AskWant, tried: Vec<NodeId> },
 }
 
-/// The content of an ask.
+/// What a range request asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AskWant {
-    /// One specific integer.
+    /// One specific address (as an offset in its pool) or VNI.
     Exact(u128),
     /// A range from these intervals.
     Block {
         ranges: Vec<(u128, u128)>,
-        /// The number of waiting requests.
+        /// The number of local requests that are waiting for this grant on the requesting node.
         need: u64,
-        /// Half the size of the grant that the requester wants. Release 0.2.0 sends the size of its
-        /// last grant, initially zero. `u128::MAX` means that no owner has a free address, so an
-        /// address in its reuse delay is acceptable.
+        /// Half the size of the grant that the requester wants. Weft 0.2.0 sends the size of the
+        /// last grant that it received, initially zero. `u128::MAX` means that no node has a free
+        /// address, so a recently released address is acceptable.
         last: u128,
         urgency: Urgency,
     },
@@ -77,18 +81,19 @@ pub(crate) enum AskWant {
 pub(crate) enum Terms {
     /// A new allocation.
     Exact,
-    /// A Swarm leader's earlier allocation. The request is retried until the owner responds or
-    /// fails.
+    /// An earlier allocation that a new Swarm leader repeats. The request is resent until the
+    /// address's owner responds or fails.
     Replay,
 }
 
-/// Determines how much the donor may transfer.
+/// How urgent a range request is, which determines how much the responding peer may grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Urgency {
-    /// A request is waiting, so the donor may transfer its last address.
+    /// A local request is waiting for an address, so the peer may grant even its last free address.
     Waiting,
-    /// The donor must stay well above its low-water mark. Otherwise, two nodes that are both low
-    /// would pass one block back and forth forever.
+    /// The request is made in advance, so the peer must keep well above the number of free values
+    /// at which it would request more itself. Otherwise, two nodes that are both low would pass one
+    /// range back and forth forever.
     TopUp,
 }
 
@@ -103,7 +108,7 @@ pub(crate) enum Refusal {
     Resting(u64),
     /// The address has another owner.
     NotOwner,
-    /// The sender is not ready, is leaving, or has stopped.
+    /// The sender has not finished starting, is leaving the cluster, or has stopped allocating.
     NotReady,
 }
 

@@ -6,13 +6,14 @@ use crate::error::Error;
 use crate::request::{Granted, Ticket};
 use crate::space::Space;
 
-/// The kinds of facts that ipam keeps in the cluster's replicated facts.
+/// The kinds of facts (records replicated to all nodes) that the allocator uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum FactKind {
-    /// The owners of a space's ranges. Subject: the space.
+    /// Which node owns each range of a space. The record's key (its subject) is the space.
     Ranges = 5,
-    /// An allocation without an endpoint. Subject: the space and the address.
+    /// An address allocated without an endpoint, such as a gateway. The record's key (its subject)
+    /// is the space and the address.
     Allocation = 6,
 }
 
@@ -20,15 +21,16 @@ pub enum FactKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Output {
-    /// A record to write, in one transaction with all other writes of this drain.
+    /// A local record to write, in one transaction with the writes of all other pending outputs.
     Persist(Write),
-    /// A fact to merge into the replicated facts, in the same transaction.
+    /// A change to merge into a fact (a record replicated to all nodes), in the same transaction as
+    /// the `Persist` writes.
     Fact {
         /// The fact's kind, numbered as in networkdb.
         kind: FactKind,
-        /// The fact's subject.
+        /// The fact's key.
         subject: Vec<u8>,
-        /// A partial state to merge.
+        /// A partial state to merge into the fact's current state.
         delta: Vec<u8>,
     },
     /// A message to send on a best-effort basis.
@@ -47,9 +49,10 @@ pub enum Output {
     },
     /// A condition that must be reported to the operator.
     Alarm(Alarm),
-    /// All ranges are handed over, or the leave has timed out.
+    /// This node has finished leaving the cluster: all its ranges are handed over, or the handover
+    /// has timed out.
     LeaveDone {
-        /// Live members that have not acknowledged.
+        /// Members that have not acknowledged the handover.
         unacknowledged: Vec<NodeId>,
     },
 }
@@ -57,7 +60,8 @@ pub enum Output {
 /// A violation of the ownership invariants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Alarm {
-    /// One version of an address has two owners, so two nodes share an identity.
+    /// Two ownership records for the same range have the same version but different owners. This
+    /// happens only if two nodes share a node id.
     #[error(
         "the range of {space:?} at {first} has two owners in version {version}: {one} and {other}"
     )]
@@ -66,15 +70,17 @@ pub enum Alarm {
         space: Space,
         /// First integer of the interval.
         first: u128,
-        /// The version that both marks have.
+        /// The version that both ownership records have.
         version: u64,
         /// One owner.
         one: NodeId,
         /// The other owner.
         other: NodeId,
     },
-    /// A successor took over a range that a forgotten member had transferred to this node, which
-    /// was unreachable when the member was forcibly forgotten. Endpoints keep their addresses in
+    /// Another node took over one of this node's ranges after a forced `weft forget`.
+    ///
+    /// The removed member had transferred the range to this node, but this node was unreachable
+    /// during the removal and could not report that. This node's endpoints keep their addresses in
     /// the range.
     #[error(
         "the range of {space:?} at {first} was taken over by {heir}, which inherited the ranges \
@@ -85,11 +91,12 @@ pub enum Alarm {
         space: Space,
         /// First integer of the interval.
         first: u128,
-        /// The successor.
+        /// The node that took over the range.
         heir: NodeId,
     },
-    /// A peer has a write from this node that is missing from its disk, so the disk was rolled back
-    /// or cloned. The node has stopped allocating and donating.
+    /// A peer knows of a range transfer by this node that is missing from this node's disk, so the
+    /// disk was rolled back or cloned. This node has stopped allocating addresses and granting
+    /// ranges.
     #[error(
         "this node transferred the range of {space:?} at {first} to a peer, but its disk has no \
          record of the transfer"
@@ -107,16 +114,17 @@ pub enum Alarm {
 pub enum Reason {
     /// A waiting request times out.
     Deadline,
-    /// An owner has not responded to an ask.
+    /// A peer has not responded to a range request.
     Ask,
     /// A reuse delay ends.
     Rest,
-    /// Free addresses, VNIs or default pools are low, and the top-up can be retried.
+    /// This node may again request addresses, VNIs or default pools in advance, after an attempt
+    /// that no peer could grant.
     TopUp,
     /// A handover or an initial transfer is not yet acknowledged.
     Transfer,
-    /// An owner has not yet performed a release.
+    /// An address's owner has not yet performed a release that this node requested.
     Release,
-    /// The leave times out.
+    /// The handover of this node's ranges, as it leaves the cluster, times out.
     Leave,
 }

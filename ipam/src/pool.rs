@@ -1,4 +1,5 @@
-//! This node's view of one space: the ranges of all owners, and the free parts of its own.
+//! This node's view of one address space: which node owns each range, and which of this node's own
+//! values are free.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -15,7 +16,8 @@ use crate::space::Space;
 /// The reason for a reuse delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The address was recently in use, or may have been, which a restarted node cannot rule out.
+    /// The address was recently in use, or may have been. For example, a restarted node does not
+    /// know when its addresses were released.
     Released,
     /// The address was transferred to this node, which does not know when it was last used.
     Gained,
@@ -34,29 +36,30 @@ pub(crate) struct Pool {
     pub(crate) space: Space,
     node: NodeId,
     pub(crate) marks: IntervalMap<Mark>,
-    /// Owned values whose reuse delay has passed. Durable; all other owned values start a new delay
-    /// after a restart.
+    /// This node's values whose reuse delay has passed. Stored on disk; after a restart, all other
+    /// values that this node owns start a new delay.
     settled: IntervalSet,
-    /// Allocated VNIs and blocks. Durable.
+    /// The allocated VNIs or default pools. Stored on disk.
     spent: IntervalSet,
-    /// VNIs and blocks that active networks use, regardless of which node allocated them.
+    /// The VNIs or default pools that active networks use, regardless of which node allocated them.
     blocked: IntervalSet,
     endpoints: BTreeMap<u128, Bound>,
     by_endpoint: BTreeMap<EndpointId, u128>,
     allocations: BTreeMap<u128, Allocation>,
     rest: IntervalMap<ReuseDelay>,
-    /// The allocatable values: always `ours ∩ settled ∩ usable`, minus all bound values.
+    /// The values that can be allocated now: those that this node owns, that are usable and in
+    /// `settled`, and that are not in use.
     free: IntervalSet,
-    /// The last allocated address, for serial order.
+    /// The last allocated address, after which sequential allocation continues.
     cursor: Option<Cursor>,
-    /// Whether this node, since it started, has granted a reserve to a peer while it owned at most
-    /// half of the space.
+    /// Whether this node, since it started, has made an enlarged grant (a reserve against its own
+    /// failure) to a peer while it owned at most half of the space. It does so only once.
     pub(crate) has_split: bool,
-    /// The earliest time for the next top-up.
+    /// The earliest time at which this node may again request values from a peer in advance.
     pub(crate) top_up_after: Option<Instant>,
 }
 
-/// Selects one of the two durable sets.
+/// Selects one of the two sets that are stored on disk: `Pool::settled` or `Pool::spent`.
 #[derive(Debug, Clone, Copy)]
 enum Set {
     Settled,
@@ -117,17 +120,20 @@ impl Pool {
         self.allocations.iter().map(|(&at, allocation)| (at, allocation))
     }
 
-    /// The kind of the address's allocation without an endpoint, if it has one.
+    /// What the address is allocated for, if it is allocated without an endpoint (for example, as a
+    /// gateway).
     pub(crate) fn held(&self, at: u128) -> Option<&Kind> {
         self.allocation(at).and_then(Allocation::held)
     }
 
-    /// The last known generation of an address, or zero if it was never allocated.
+    /// The last known generation (allocation counter) of an address, or zero if it was never
+    /// allocated without an endpoint.
     pub(crate) fn generation(&self, at: u128) -> u64 {
         self.allocation(at).map_or(0, Allocation::generation)
     }
 
-    /// The address of the gateway or of a named auxiliary. `None` for Swarm, which has many.
+    /// The address that is allocated as the gateway, or as the auxiliary address with this name.
+    /// `None` for `Kind::Swarm`, which has many addresses.
     pub(crate) fn of_kind(&self, kind: &Kind) -> Option<u128> {
         match kind {
             Kind::Swarm => None,
@@ -171,8 +177,8 @@ impl Pool {
         open.min().map(|(_, at)| at)
     }
 
-    /// Whether an explicit request can get a local address: it is unused, though possibly in its
-    /// reuse delay.
+    /// Whether a request for this specific address can get it from this node: the address is
+    /// unused, though possibly in its reuse delay.
     pub(crate) fn is_open(&self, at: u128) -> bool {
         self.is_free(at) || (self.resting(at).is_some() && !self.is_bound(at))
     }
@@ -198,7 +204,7 @@ impl Pool {
         self.spent.total().saturating_add((self.endpoints.len() + held.count()) as u128)
     }
 
-    /// Allocated blocks that no active network uses.
+    /// The allocated default pools, by index, that no active network uses.
     pub(crate) fn pending(&self) -> Vec<u128> {
         let mut left = self.spent.clone();
         for (low, high, ()) in self.blocked.iter() {
@@ -247,7 +253,8 @@ impl Pool {
         self.restore_cursor(Cursor { at, stamp: bound.stamp });
     }
 
-    /// Advances the cursor. The order of calls does not matter.
+    /// Advances the position for sequential allocation, if `cursor` has a later stamp. Records can
+    /// therefore be restored in any order.
     pub(crate) fn restore_cursor(&mut self, cursor: Cursor) {
         if self.cursor.is_none_or(|last| last.stamp < cursor.stamp) {
             self.cursor = Some(cursor);
@@ -258,8 +265,8 @@ impl Pool {
         self.allocations.insert(at, allocation);
     }
 
-    /// Completes the restore. Starts the reuse delay for all owned ranges that are not settled, and
-    /// returns them.
+    /// Completes the restore from disk. Starts a reuse delay for each owned range that is not
+    /// recorded as having finished its delay, and returns those ranges.
     pub(crate) fn restored(&mut self, until: Instant) -> Vec<(u128, u128)> {
         let mut unsettled = IntervalSet::default();
         for (low, high, mark) in self.marks.iter() {
@@ -280,8 +287,8 @@ impl Pool {
 
     // ---- ranges
 
-    /// Merges local or remote ownership marks. Ranges that this node loses are removed from
-    /// `settled`. For gained ranges, the caller must call `settle` or start their reuse delay.
+    /// Merges ownership records from this node or a peer. Ranges that this node loses are removed
+    /// from `settled`. For gained ranges, the caller must call `settle` or start their reuse delay.
     pub(crate) fn join(
         &mut self,
         delta: &IntervalMap<Mark>,
@@ -299,8 +306,8 @@ impl Pool {
         changes
     }
 
-    /// Transfers owned ranges to a node and returns the new marks. The caller must not send them
-    /// before they are durable.
+    /// Transfers owned ranges to a node and returns the new ownership records. The caller must not
+    /// send these records to a peer before they are stored on disk.
     pub(crate) fn give(
         &mut self,
         pieces: &[(u128, u128)],
@@ -364,8 +371,9 @@ impl Pool {
         }
     }
 
-    /// Ends the reuse delays that only a transfer caused, because the donor reports that these
-    /// ranges need none. Applies only where the marks still equal those in `delta`.
+    /// Ends the reuse delay of received ranges that the previous owner reports as not recently
+    /// used. Applies only where the transfer itself caused the delay, and where the owner and
+    /// version still equal those in `delta`.
     pub(crate) fn trust(
         &mut self,
         low: u128,
@@ -420,8 +428,9 @@ impl Pool {
         self.bind(at, bound, out);
     }
 
-    /// Applies a state of an allocation without an endpoint. Returns `false` if it is not newer. A
-    /// Swarm allocation advances the serial cursor with `stamp`. Other kinds do not, because their
+    /// Applies a new state of an address that is allocated without an endpoint. Returns `false` if
+    /// the state is not newer than the known one. A Swarm allocation also advances the position for
+    /// sequential allocation, using `stamp`. Gateways and auxiliary addresses do not, because their
     /// addresses were requested explicitly.
     pub(crate) fn set_allocation(
         &mut self,
@@ -511,7 +520,8 @@ impl Pool {
         }
     }
 
-    /// Changes a durable set, and writes the records of the intervals that changed.
+    /// Applies `change` to `settled` or `spent`, and emits disk writes for the intervals that
+    /// changed.
     fn alter(
         &mut self,
         which: Set,

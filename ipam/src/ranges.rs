@@ -1,9 +1,9 @@
-//! The owners of address ranges, stored as a replicated record (a fact) of kind 5.
+//! The owners of address ranges, stored in a fact (a record replicated to all nodes) of kind 5.
 //!
-//! Each integer has a mark (version, owner), and a merge keeps the greater mark. Only the current
-//! owner writes, incrementing the version, so each version has one owner. Two owners for one
-//! version mean that two nodes share an identity. The greater owner then wins, and
-//! [`crate::Alarm::TwoOwners`] is raised.
+//! Each address, VNI or default pool has a mark (version, owner), and a merge keeps the greater
+//! mark. Only the current owner writes a mark, incrementing the version, so each version has one
+//! owner. Two owners for one version mean that two nodes share a node id. The owner with the
+//! greater id then wins, and [`crate::Alarm::TwoOwners`] is raised.
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
@@ -11,13 +11,13 @@ use weft_api::NodeId;
 use crate::codec;
 use crate::interval::IntervalMap;
 
-/// A fact from a peer cannot be decoded. No state has changed.
+/// A replicated record from a peer cannot be decoded. No state has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {0} fact")]
 pub struct JoinError(pub(crate) &'static str);
 
-/// The owner of an integer, and the number of ownership changes. The derived order is the merge
-/// order.
+/// The ownership record of a value: its owner, and a version that increases with each change of
+/// owner. A merge keeps the greater record by the derived order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Mark {
     pub(crate) version: u64,
@@ -33,7 +33,8 @@ pub(crate) struct Change {
     pub(crate) after: Mark,
 }
 
-/// The state of one space: its marks, or permanently dropped because its network is deleted.
+/// The ownership of one space: the owner of each range, or `Dropped` permanently because the
+/// space's network is deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ranges {
     Marked(IntervalMap<Mark>),
@@ -145,14 +146,14 @@ pub fn join_ranges(current: Option<&[u8]>, incoming: &[u8]) -> Result<Option<Vec
     }
 }
 
-/// One interval of a space and its owner, from a fact of kind 5.
+/// One interval of a space and its owner, decoded from the space's replicated ownership record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// The first integer.
     pub first: u128,
     /// The last integer.
     pub last: u128,
-    /// The number of ownership changes.
+    /// The ownership version, which increases with each change of owner.
     pub version: u64,
     /// The current owner.
     pub owner: NodeId,

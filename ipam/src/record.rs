@@ -15,25 +15,30 @@ pub(crate) enum Key {
     Boot,
     /// An address bound to an endpoint of this node: [`Bound`].
     Endpoint(Space, u128),
-    /// Owned addresses whose reuse delay has passed, from the key's integer to the value (u128).
+    /// An interval of owned addresses whose reuse delay has passed. The key has the first offset,
+    /// and the record's value is the last offset (u128).
     Settled(Space, u128),
-    /// Allocated VNIs and blocks, from the key's integer to the value (u128).
+    /// An interval of allocated VNIs or default pools. The key has the interval's start, and the
+    /// record's value is its end (u128).
     Spent(Space, u128),
-    /// A grant made in response to a peer's ask: [`Donation`].
+    /// A range that this node granted to a peer: [`Donation`].
     Donation(NodeId, TransferId),
-    /// A release that the owner has not yet performed. The value is the generation (u64).
+    /// A release that the address's owner has not yet performed. The value is the generation (u64)
+    /// of the allocation to release.
     Release(Space, u128),
-    /// A forgotten member whose successor is this node. The value is empty.
+    /// A member removed with `weft forget` whose ranges this node inherits. The value is empty.
     Inherited(NodeId),
-    /// The serial position reached by allocations without an endpoint: [`Cursor`].
+    /// The position that sequential allocation reached through Swarm's allocations, which have no
+    /// endpoint record: [`Cursor`].
     Cursor(Space),
 }
 
-/// An address's endpoint.
+/// The endpoint to which an address is assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Bound {
     pub(crate) endpoint: EndpointId,
-    /// Increases with each allocation on this node, so that serial order survives a restart.
+    /// Increases with each allocation on this node. After a restart, sequential allocation
+    /// continues after the address with the highest stamp.
     pub(crate) stamp: u64,
 }
 
@@ -41,11 +46,12 @@ pub(crate) struct Bound {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
     pub(crate) at: u128,
-    /// The same counter as in [`Bound`], to determine the later of the two after a restart.
+    /// From the same counter as the stamp in [`Bound`]. After a restart, the record with the
+    /// highest stamp identifies the last allocated address.
     pub(crate) stamp: u64,
 }
 
-/// A grant, stored so that a repeated ask gets the same response.
+/// A range granted to a peer, stored so that a resent request gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Donation {
     pub(crate) subject: Vec<u8>,
@@ -119,7 +125,8 @@ fn at_key(tag: u8, space: &Space, at: u128) -> Vec<u8> {
     bytes
 }
 
-/// Parses a space and an integer, which form an allocation fact's subject and the end of most keys.
+/// Parses an encoded space followed by an offset. This pair is the key of a replicated allocation
+/// record, and the end of most local keys.
 pub(crate) fn parse_at(bytes: &[u8]) -> Option<(Space, u128)> {
     let (space, rest) = Space::split(bytes)?;
     let at = u128::from_be_bytes(rest.try_into().ok()?);
@@ -127,7 +134,7 @@ pub(crate) fn parse_at(bytes: &[u8]) -> Option<(Space, u128)> {
     (low..=high).contains(&at).then_some((space, at))
 }
 
-/// The subject of an allocation's fact.
+/// The key of the replicated record for an address's allocation.
 pub(crate) fn allocation_subject(space: &Space, at: u128) -> Vec<u8> {
     let mut bytes = space.subject();
     bytes.extend(at.to_be_bytes());

@@ -19,13 +19,15 @@ pub enum Want {
     /// The next free address after the last allocated one, wrapping around (libnetwork's
     /// `ipam.serial`).
     Serial,
-    /// This address, if it is unused. It may be outside the sub-pool or in its reuse delay.
+    /// This address, if it is unused. It may be outside the sub-pool, or recently released.
     Exact(IpAddr),
-    /// For [`Purpose::Swarm`]: an address that a new leader reports as allocated by the previous
-    /// leader. The request succeeds if Swarm already has the address, if it is free or in its reuse
-    /// delay, or if its owner is unreachable. It fails if the address is known to have another
-    /// purpose. The same applies to a recently reserved [`Purpose::Auxiliary`] address. For other
-    /// purposes, this equals [`Self::Exact`].
+    /// For [`Purpose::Swarm`]: an address that a new Swarm leader reports as allocated by the
+    /// previous leader.
+    ///
+    /// The request succeeds if Swarm already has the address, if the address is free or in its
+    /// reuse delay, or if the node that owns it is unreachable. The request fails if the address is
+    /// known to have another purpose. The same rules apply to a recently reserved
+    /// [`Purpose::Auxiliary`] address. For other purposes, this variant equals [`Self::Exact`].
     Replay(IpAddr),
 }
 
@@ -34,8 +36,8 @@ pub enum Want {
 pub enum Purpose {
     /// A local endpoint, which has at most one address per space.
     Endpoint(EndpointId),
-    /// The space's only gateway. All nodes that request it without an address, or with the same
-    /// address, get the same result.
+    /// The subnet's gateway; there is only one. All nodes that request the gateway without an
+    /// address, or with the same address, get the same result.
     Gateway,
     /// Reserved under a name of at most 128 bytes (libnetwork's auxiliary addresses).
     Auxiliary(String),
@@ -49,9 +51,11 @@ pub enum Purpose {
 pub struct Request {
     /// The subnet, which must be a [`Space::Subnet`].
     pub space: Space,
-    /// The address to allocate. For a gateway, [`Want::First`] and [`Want::Serial`] select the
-    /// existing gateway or else the pool's first usable address, so that one owner decides between
-    /// concurrent requests.
+    /// The address to allocate.
+    ///
+    /// For a gateway, [`Want::First`] and [`Want::Serial`] select the existing gateway or else the
+    /// pool's first usable address. Concurrent requests on different nodes thus go to the one node
+    /// that owns that address.
     pub want: Want,
     /// The sub-pool for [`Want::First`] and [`Want::Serial`]. `None` means the whole pool.
     pub within: Option<IpNetwork>,
@@ -59,45 +63,47 @@ pub struct Request {
     pub purpose: Purpose,
 }
 
-/// Selects the block to allocate for a new network.
+/// Selects the VNI or default pool to allocate for a new network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockWant {
     /// Any VNI.
     Vni,
     /// This VNI.
     ExactVni(Vni),
-    /// A block of the default IPv4 pool.
+    /// A subnet from the cluster's default IPv4 pool.
     Default4,
-    /// A block of the default IPv6 pool.
+    /// A subnet from the cluster's default IPv6 pool.
     Default6,
 }
 
-/// A block that is granted or returned.
+/// A VNI or subnet that is allocated for a network, or released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Block {
     /// A VNI.
     Vni(Vni),
-    /// A block of a default pool.
+    /// A subnet from one of the cluster's default pools.
     Pool(IpNetwork),
 }
 
-/// The reason for returning a block.
+/// The reason for releasing a VNI or default pool, which determines when it can be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReturnReason {
-    /// The block was never used or announced, so it is free immediately.
+    /// The VNI or pool was never used or announced to peers, so it is free immediately.
     Unused,
-    /// The network's creation was refused after it had been proposed to peers. A pool is free
-    /// immediately, but a VNI is never reused. An unreachable peer may still hold the proposal, and
-    /// activate the network when this node is forgotten. If the pool was reused by then, the two
-    /// networks conflict and one is frozen (it accepts no new endpoints).
+    /// The network's creation was refused after it had been proposed to peers.
+    ///
+    /// A pool is free immediately, but a VNI is never reused, because an unreachable peer may still
+    /// hold the proposal and activate the network if this node is removed with `weft forget`. If
+    /// the pool was reused by then, the two networks conflict and one is frozen (it accepts no new
+    /// endpoints).
     Refused,
     /// The network was deleted. A pool is free after the reuse delay, but a VNI is never reused.
     Deleted,
 }
 
 impl ReturnReason {
-    /// The reason for returning the blocks of a network whose creation failed. `asked` is whether
-    /// its claim was proposed to peers.
+    /// The reason for releasing the VNI and pools of a network whose creation failed. `asked` is
+    /// whether the network had already been proposed to peers.
     pub const fn of_refused(asked: bool) -> Self {
         if asked { Self::Refused } else { Self::Unused }
     }
@@ -108,6 +114,6 @@ impl ReturnReason {
 pub enum Granted {
     /// An address, with the prefix length of its pool.
     Address(IpNetwork),
-    /// A block for a new network.
+    /// A VNI or subnet for a new network.
     Block(Block),
 }

@@ -1,4 +1,5 @@
-//! The spaces that nodes divide among themselves, and their mapping to integers.
+//! The sets of addresses, VNIs and default pools (spaces) that nodes divide among themselves, and
+//! the mapping of their values to integers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -6,7 +7,7 @@ use std::ops::RangeInclusive;
 use ipnetwork::IpNetwork;
 use weft_api::{NetworkId, Vni};
 
-/// A pool divided into equal blocks, for networks without an explicit pool.
+/// A pool divided into equal subnets (blocks), for networks that are created without a subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockPool {
     /// The whole pool, with zero host bits.
@@ -20,13 +21,15 @@ pub struct BlockPool {
 pub struct ClusterPools {
     /// VNIs of networks. Default 8388608..=16777215.
     pub vnis: RangeInclusive<u32>,
-    /// The default IPv4 pool. Default 10.128.0.0/9, divided into /20 blocks.
+    /// The default IPv4 pool. Unless configured otherwise, the agent uses 10.64.0.0/12, divided
+    /// into /20 blocks.
     pub default4: BlockPool,
     /// The default IPv6 pool: a random ULA /48, divided into /64 blocks.
     pub default6: BlockPool,
 }
 
-/// A space of integers that the nodes divide among themselves. Its encoding is a fact's subject.
+/// A set of addresses, VNIs or default pools that the nodes divide among themselves. Each value is
+/// represented by an integer. The encoded space is the key of its replicated ownership record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
     /// The addresses of one subnet; integers are offsets from the pool's first address.
@@ -43,7 +46,7 @@ pub enum Space {
 }
 
 impl Space {
-    /// The space's encoding, which is the subject of its ranges fact.
+    /// The space's encoding, which is the key (subject) of its replicated ownership record.
     pub fn subject(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(34);
         match self {
@@ -62,13 +65,13 @@ impl Space {
         bytes
     }
 
-    /// Parses a subject. Returns `None` if it is malformed.
+    /// Parses a space from the encoding that `subject` returns. Returns `None` if it is malformed.
     pub fn from_subject(subject: &[u8]) -> Option<Self> {
         let (space, rest) = Self::split(subject)?;
         rest.is_empty().then_some(space)
     }
 
-    /// Parses a subject at the start of `bytes`, and also returns the remainder.
+    /// Parses an encoded space at the start of `bytes`, and also returns the remaining bytes.
     pub(crate) fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (tag, rest) = bytes.split_first()?;
         match *tag {
@@ -88,7 +91,8 @@ impl Space {
         }
     }
 
-    /// The network in the subject of either kind of fact. `None` for cluster-wide spaces.
+    /// The network that the key (subject) of an ownership or allocation record belongs to. `None`
+    /// for VNIs and default pools, which belong to no network.
     pub fn network_of(subject: &[u8]) -> Option<NetworkId> {
         match Self::split(subject)?.0 {
             Self::Subnet { network, .. } => Some(network),
@@ -96,7 +100,7 @@ impl Space {
         }
     }
 
-    /// The common prefix of the subjects of a network's facts.
+    /// The prefix that the keys of all of a network's ownership and allocation records share.
     pub fn subjects_of(network: NetworkId) -> Vec<u8> {
         [&[SUBNET], network.as_bytes().as_slice()].concat()
     }
@@ -111,8 +115,8 @@ impl Space {
     }
 
     /// The first and last allocatable integer. This excludes the IPv4 network and broadcast
-    /// addresses (RFC 3021 has neither) and the IPv6 subnet-router anycast address (RFC 4291 2.6.1,
-    /// RFC 6164).
+    /// addresses, except in a /31 (RFC 3021) or /32. It also excludes the IPv6 subnet-router
+    /// anycast address (RFC 4291 2.6.1), except in a /127 (RFC 6164) or /128.
     pub(crate) fn usable(&self) -> (u128, u128) {
         let (low, high) = self.bounds();
         match self {

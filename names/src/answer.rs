@@ -31,15 +31,17 @@ pub enum Transport {
 /// The source of a query, with the networks that it can reach.
 #[derive(Debug, Clone, Copy)]
 pub enum Querier<'n> {
-    /// A container, whose connections to virtual IPs are load-balanced.
+    /// A container. Its connections to virtual IPs are load-balanced, so a service's name resolves
+    /// to the service's virtual IPs.
     Container(&'n [InNetwork]),
-    /// A program on the host.
+    /// A program on the host. A service's name resolves to the addresses of its containers.
     Host(&'n [InNetwork]),
 }
 
-/// Answers a query from a client in the given networks. Returns `None` if the query matches none of
-/// their containers, or if `is_other` reports that the name belongs to another network. `seed`
-/// determines the order of multiple addresses.
+/// Answers a DNS query from the container records of the querier's networks.
+///
+/// Returns `None` if the query matches no container in these networks, or if `is_other` reports
+/// that the name belongs to another network. `seed` determines the order of multiple addresses.
 pub fn answer(
     query: &[u8],
     zone: &Zone,
@@ -56,7 +58,8 @@ pub fn answer(
     respond(query, addresses, |address| zone.name(asker.networks(), address), transport, seed)
 }
 
-/// Builds the response from a forward or reverse lookup. `None` if that finds nothing.
+/// Builds the response to `query`, using `addresses_of` for a forward lookup and `name_of` for a
+/// reverse lookup. `None` if the lookup finds nothing.
 pub(crate) fn respond(
     query: &[u8],
     addresses_of: impl FnOnce(&str) -> Option<BTreeSet<IpAddr>>,
@@ -96,7 +99,8 @@ pub(crate) fn respond(
     fit(reply, usize::from(room))
 }
 
-/// Truncates a response to the records that fit. busybox and older musl never retry over TCP.
+/// Truncates a response to the records that fit in `room` bytes. The remaining records are kept
+/// rather than sending an empty response, because busybox and older musl never retry over TCP.
 fn fit(mut reply: Packet<'_>, room: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = reply.build_bytes_vec_compressed().ok()?;
@@ -108,9 +112,11 @@ fn fit(mut reply: Packet<'_>, room: usize) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether the EDNS version is above 0. `simple-dns` reads the version from the wrong byte.
+/// Whether the query's EDNS version is above 0. This reads the raw bytes, because `simple-dns`
+/// reads the version from the wrong byte.
 fn has_unknown_edns(query: &[u8], packet: &Packet<'_>) -> bool {
-    // The header, the root label, and the question's type and class.
+    // The bytes before the OPT record, apart from the name's labels: the header, the root label,
+    // and the question's type and class.
     const FIXED_BYTES: usize = 12 + 1 + 4;
     let name: usize = packet.questions[0].qname.as_bytes().map(|label| label.len() + 1).sum();
     let opt = query.get(FIXED_BYTES + name..);
@@ -140,8 +146,9 @@ impl<'n> Querier<'n> {
     }
 }
 
-/// Parses a query with one question and at most two additional records. Other messages could pack
-/// thousands of names into a few bytes, each with a long chain of compression pointers.
+/// Parses a query that has one question and at most two additional records, and rejects all other
+/// messages. A crafted message could otherwise waste CPU time with thousands of names, each with a
+/// long chain of compression pointers.
 fn question_in(message: &[u8]) -> Option<Packet<'_>> {
     const RESPONSE: u8 = 0x80;
     let [_, _, flags, _, 0, 1, 0, 0, 0, 0, 0, 0..=2, ..] = message else { return None };
@@ -167,12 +174,14 @@ pub fn fail(query: &[u8]) -> Option<Vec<u8>> {
     refuse(query, |_| RCODE::ServerFailure)
 }
 
-/// Returns NXDOMAIN for names below a network's zone, and REFUSED for names outside the zones.
+/// Builds the negative response to a host's query: NXDOMAIN for a name below a network's zone, an
+/// empty answer for a zone's own name, and REFUSED for a name outside the zones.
 pub(crate) fn deny_below(query: &[u8], networks: &[InNetwork]) -> Option<Vec<u8>> {
     refuse(query, |name| {
         let name = name.to_ascii_lowercase();
         let is_below = |network: &InNetwork| network.meant(&name).count() > 1;
-        // `blue.weft` and `weft` exist, because there are names below them.
+        // For a network zone `blue.weft`, the names `blue.weft` and `weft` must not get NXDOMAIN,
+        // because there are names below them.
         let suffix = format!(".{name}");
         let is_zone = |network: &InNetwork| {
             format!(".{}", network.name.to_ascii_lowercase()).ends_with(&suffix)
@@ -258,7 +267,7 @@ fn address(name: &str) -> Option<IpAddr> {
 /// Shuffles addresses deterministically from a seed (Fisher-Yates).
 fn shuffle(addresses: &mut [IpAddr], mut seed: u64) {
     for last in (1..addresses.len()).rev() {
-        // Derive a new number for each step, with Knuth's multiplier.
+        // Advance a linear congruential generator (with Knuth's multiplier) for each step.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let other = usize::try_from(seed >> 33).unwrap_or_default() % (last + 1);
         addresses.swap(last, other);
@@ -401,7 +410,8 @@ mod tests {
             // Parsing a corrupted query must not panic.
             drop(of(&bytes));
         }
-        // Unexpected records could make the parser follow pointers excessively.
+        // Messages with unexpected record counts are rejected, because their records could make the
+        // parser follow too many compression pointers.
         for count in [7, 9, 11] {
             let mut bytes = good.clone();
             bytes[count] = 3;

@@ -1,4 +1,5 @@
-//! The resolver's clients: sandboxes, and the host's own programs.
+//! The DNS resolver's clients: container network namespaces (sandboxes), and the host's own
+//! programs.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,37 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::zone::InNetwork;
 
-/// The upstream for names that do not belong to a container.
+/// The DNS server to which queries are forwarded when a name does not belong to a Weft container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Upstream {
-    /// The engine's DNS server in the sandbox.
+    /// The container engine's embedded DNS server in the container's network namespace.
     Engine,
-    /// The engine's DNS server in a Swarm. It knows all names, so it receives all queries.
+    /// The container engine's embedded DNS server in a Swarm. That server knows all names, so all
+    /// queries are forwarded to it.
     Swarm,
     /// The host's name servers.
     Host,
 }
 
-/// A sandbox for which the resolver answers queries and load-balances virtual IPs.
+/// A container's network namespace (sandbox), in which the resolver answers DNS queries and
+/// load-balances virtual IPs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// The path of its network namespace.
+    /// The path of the network namespace.
     pub path: String,
-    /// Distinguishes this sandbox from an earlier one at the same path. Container engines do not
-    /// need this, because they never reuse a path.
+    /// Distinguishes this sandbox from an earlier one at the same path. The sandboxes of container
+    /// engines do not need an id, because engines never reuse a path.
     #[serde(default)]
     pub id: String,
-    /// The upstream for other names.
+    /// The DNS server for the names that Weft has no record of.
     pub behind: Upstream,
-    /// Its networks, with one element for each name of a network.
+    /// The sandbox's Weft networks. A network with several names appears once for each name.
     pub networks: Vec<InNetwork>,
-    /// The keys of the name sets that resolve outside these networks
-    /// ([`EngineNames`](crate::Update::EngineNames)).
+    /// The keys of the name sets ([`EngineNames`](crate::Update::EngineNames)) that list the
+    /// container names which the engine resolves in this sandbox's non-Weft networks.
     #[serde(default)]
     pub others: Vec<String>,
-    /// Whether the container engine has reported this container. Until it has, the resolver keeps
-    /// the data that it received from the previous agent.
+    /// Whether the container engine has reported this container to the agent. Until then, the
+    /// resolver keeps the network names and name sets that it received before the agent restarted.
     #[serde(default)]
     pub engine_told: bool,
     /// The namespace's name in `ip netns`. It is needed to write `/etc/netns/NAME/resolv.conf`.
@@ -47,10 +50,13 @@ pub struct Sandbox {
 /// The resolver's settings for its host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Host {
-    /// The address that serves the host's own programs. `None` disables it.
+    /// The address on which the resolver answers queries from the host's own programs. `None`
+    /// disables this listener.
     pub listen: Option<SocketAddr>,
-    /// The networks that the host can query, with one element for each name of a network.
+    /// The networks whose names the host can query. A network with several names appears once for
+    /// each name.
     pub networks: Vec<InNetwork>,
-    /// The upstream servers for sandboxes without an engine. If empty, the host's are used.
+    /// The upstream DNS servers for sandboxes without a container engine. If empty, the host's name
+    /// servers are used.
     pub servers: Vec<IpAddr>,
 }

@@ -51,7 +51,8 @@ impl From<Told> for Update {
     }
 }
 
-/// Returns the update itself if the released type cannot represent it.
+/// Fails with the unchanged update if `Told`, the type from an earlier release, has no such
+/// variant.
 impl TryFrom<Update> for Told {
     type Error = Update;
 

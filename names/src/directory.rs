@@ -1,4 +1,5 @@
-//! The resolver's state, which it receives from the agent and hands over to its successor.
+//! The DNS resolver's state, which it receives from the agent, and passes to the resolver process
+//! that replaces it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use crate::update::Update;
 use crate::view::{View, ViewNetwork};
 use crate::zone::{InNetwork, Zone};
 
-/// The state that a resolver has received.
+/// A DNS resolver's state: the records, the sandboxes that it serves, and the host's settings.
 #[derive(Debug, Default)]
 pub struct Directory {
     zone: Zone,
@@ -22,14 +23,16 @@ pub struct Directory {
     identities: Identities,
     host: Host,
     others: BTreeMap<String, BTreeSet<String>>,
-    /// Sandboxes that the current full synchronisation has not confirmed yet.
+    /// The sandboxes that were known before the current full synchronisation with the agent, and
+    /// that the agent has not sent again yet. They are removed when the synchronisation ends.
     unconfirmed: BTreeSet<String>,
     /// Whether a full synchronisation has completed.
     is_whole: bool,
 }
 
 impl Directory {
-    /// The whole state, for the handover to a resolver of any release.
+    /// The whole state as a sequence of updates, for the handover to a replacement resolver process
+    /// of any Weft release.
     pub fn snapshot(&self) -> impl Iterator<Item = Update> {
         let views = self.views.iter().filter_map(|(path, view)| {
             Some(Update::View(self.sandboxes.get(path)?.clone(), view.clone()))
@@ -40,7 +43,8 @@ impl Directory {
         views.chain(identities).chain(self.records())
     }
 
-    /// Applies a message. Returns whether the sandboxes or their views may have changed.
+    /// Applies an update. Returns whether the sandboxes or their DNS search settings (views) may
+    /// have changed.
     pub fn apply(&mut self, update: Update) -> bool {
         match update {
             Update::View(sandbox, mut view) => {
@@ -120,7 +124,7 @@ impl Directory {
         unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
-    /// The part of the snapshot that every release understands.
+    /// The updates in a snapshot that resolvers of every Weft release understand.
     fn records(&self) -> impl Iterator<Item = Update> {
         let containers = self.zone.all().map(|(network, endpoint, called, is_unreachable)| {
             Update::Container { network, endpoint, record: called.clone(), is_unreachable }
@@ -151,13 +155,14 @@ impl Directory {
         sandbox.map(|sandbox| self.zone.behind(&sandbox.networks)).unwrap_or_default()
     }
 
-    /// A counter that changes whenever [`Directory::behind`] may have changed for the same
-    /// networks.
+    /// A counter that changes whenever the backends that [`Directory::behind`] returns may have
+    /// changed, except through a change of the sandbox's networks.
     pub const fn shifts(&self) -> u64 {
         self.zone.shifts()
     }
 
-    /// Whether the state is complete. Until it is, an unknown name may still exist.
+    /// Whether the resolver has received the complete state. Until then, a name without a record
+    /// may still exist.
     pub const fn is_whole(&self) -> bool {
         self.is_whole
     }
@@ -175,8 +180,9 @@ impl Directory {
             .or_else(|| deny_below(query, networks))
     }
 
-    /// Whether a sandbox's query is for a name that has no dot and that the engine has not
-    /// reported. If Weft has no record for such a name either, no known container has it.
+    /// Whether a sandbox's query is for a single-label name that the container engine has not
+    /// reported for its own networks. If Weft has no record for the name either, no known container
+    /// has it.
     pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
@@ -185,7 +191,8 @@ impl Directory {
         })
     }
 
-    /// Whether a name belongs to a container outside the sandbox's networks.
+    /// Whether a name belongs to a container in one of the sandbox's non-Weft networks, so that the
+    /// container engine resolves it.
     fn is_engine_name(&self, sandbox: &Sandbox, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         let mut sets = sandbox.others.iter().filter_map(|set| self.others.get(set));
@@ -203,7 +210,8 @@ impl Directory {
         self.answer_in(query, &*self.view([sandbox])?, transport, seed)
     }
 
-    /// The combined view of the sandboxes that share a namespace. `None` if none is known.
+    /// The combined DNS search settings (view) of the sandboxes at `paths`, which share one network
+    /// namespace. `None` if none of the sandboxes is known.
     pub fn view<'p>(&self, paths: impl IntoIterator<Item = &'p str>) -> Option<Cow<'_, View>> {
         let sandboxes = paths.into_iter().filter_map(|path| self.sandboxes.get(path));
         let views = sandboxes.map(|sandbox| match self.views.get(&sandbox.path) {
@@ -216,7 +224,8 @@ impl Directory {
         })
     }
 
-    /// Answers a query in a view. `None` if the query has to be forwarded.
+    /// Answers a query by searching the networks of `view` in order. `None` if the query has to be
+    /// forwarded.
     pub fn answer_in(
         &self,
         query: &[u8],
@@ -232,9 +241,13 @@ impl Directory {
         respond(query, addresses, name, transport, seed)
     }
 
-    /// Prepares a query that tests whether the engine knows the name in an earlier network. If a
-    /// Weft network answers `query`, returns an A query for the name, and the subnets of that
-    /// network and of those searched after it. An engine's answer outside these subnets wins.
+    /// Prepares a query that tests whether the container engine resolves a name in a network that
+    /// is searched before the matching Weft network.
+    ///
+    /// Returns `None` unless a Weft network has the name in `query`. Otherwise returns an A query
+    /// to send to the engine, and the subnets of that Weft network and of all networks searched
+    /// after it. If the engine answers with an address outside these subnets, its answer takes
+    /// precedence.
     pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
         let name = asked_name(query)?;
         let found = self.search(view).find(&name).filter(|found| found.addresses.is_some())?;
@@ -243,9 +256,11 @@ impl Directory {
         Some((crate::ask(0, &name)?, subnets.collect()))
     }
 
-    /// Rewrites `query` to `NAME.NETWORK` if another driver's network answers it and a Weft network
-    /// knows the name too. The engine might otherwise pick the Weft network, of which it knows only
-    /// this host's containers. [`unqualify`](crate::unqualify) converts the response.
+    /// Rewrites `query` to `NAME.NETWORK` if the name is found first in a non-Weft network, but a
+    /// Weft network has the name too.
+    ///
+    /// For the bare name, the container engine might answer from the Weft network instead, in which
+    /// it knows only this host's containers. [`unqualify`](crate::unqualify) converts the response.
     pub fn qualify(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
         let name = asked_name(query)?;
         let found = self.search(view).find(&name).filter(|found| found.addresses.is_none())?;
@@ -259,7 +274,8 @@ impl Directory {
     }
 }
 
-/// Keeps the data that only an engine reports: its names for the networks, and its name sets.
+/// Copies from `before` the data that only a container engine reports: the engine's names for the
+/// sandbox's networks, and the keys of the sets of names that the engine resolves.
 fn keep_engine_data(sandbox: &mut Sandbox, before: &Sandbox) {
     sandbox.others.clone_from(&before.others);
     let is_in = |one: &&InNetwork| sandbox.networks.iter().any(|now| now.network == one.network);
@@ -321,7 +337,8 @@ mod tests {
             (found(&directory, "db"), paths(&directory)),
             (vec!["10.1.0.2".to_owned()], vec!["/a", "/b"])
         );
-        // `db` is now another container, which takes precedence over the unconfirmed record.
+        // A different container now has the name `db`. Its record takes precedence over the old
+        // record, which the synchronisation has not confirmed.
         assert!(!directory.apply(container(3, "db")));
         assert_eq!(found(&directory, "db"), ["10.1.0.3"]);
         assert_eq!(found(&directory, "web"), ["10.1.0.1"]);

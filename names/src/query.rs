@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
-/// Builds an A query that accepts a response of any length, so it is only for a local server.
-/// `None` if the name is invalid.
+/// Builds an A query. `None` if the name is invalid. The query accepts a UDP response of any
+/// length, which could fragment on a network, so send it only to a server on the same host.
 pub fn ask(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -16,7 +16,7 @@ pub fn ask(id: u16, name: &str) -> Option<Vec<u8>> {
     query.build_bytes_vec().ok()
 }
 
-/// Returns the IPv4 addresses in a response, which are empty for NXDOMAIN. `None` if the response
+/// Returns the IPv4 addresses in a response, or an empty list for NXDOMAIN. `None` if the response
 /// is truncated or reports another error.
 pub fn addresses(answer: &[u8]) -> Option<Vec<IpAddr>> {
     let packet = Packet::parse(answer).ok()?;
@@ -32,7 +32,7 @@ pub fn addresses(answer: &[u8]) -> Option<Vec<IpAddr>> {
 }
 
 /// Converts the response to a [qualified](crate::Directory::qualify) query into the response to the
-/// original `query`. `None` if it reports an error.
+/// original `query`. `None` if the response reports an error.
 pub fn unqualify(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
     renamed(response, &crate::answer::asked_name(query)?)
 }

@@ -1,4 +1,5 @@
-//! Resolves a name in a view: which network answers, and with which addresses.
+//! Resolves a name in a container's ordered list of networks (its view): which network has the
+//! name, and with which addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,16 +50,19 @@ pub(crate) struct Search<'s> {
     pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
 }
 
-/// The network that answers a name.
+/// The first network in the search order that has a name.
 pub(crate) struct Found {
-    /// The network's position in the view.
+    /// The network's index in the search order.
     pub(crate) position: usize,
-    /// `None` in a network of another driver, whose addresses only the engine knows.
+    /// The name's addresses. `None` in a non-Weft network, whose addresses only the container
+    /// engine knows.
     pub(crate) addresses: Option<BTreeSet<IpAddr>>,
 }
 
 impl Search<'_> {
-    /// As in Docker, whole names take precedence over `NAME.NETWORK`, and links over containers.
+    /// Searches the networks in order for a name. As in Docker, a match of the whole name takes
+    /// precedence over reading it as `NAME.NETWORK`, and `--link` aliases take precedence over
+    /// container names.
     pub(crate) fn find(&self, name: &str) -> Option<Found> {
         let name = name.to_ascii_lowercase();
         for (is_whole, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
@@ -78,7 +82,8 @@ impl Search<'_> {
                     continue;
                 };
                 let Some(selected) = self.zone.select(id, name) else { continue };
-                // `NAME.NETWORK` asks for that network's address, encrypted or not.
+                // Prefer the container's address in an encrypted network only for a bare name.
+                // `NAME.NETWORK` asks for the address in that network, encrypted or not.
                 let may_switch = is_whole && !network.is_encrypted;
                 let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
                 let addresses = encrypted.or(Some(selected.addresses));
@@ -88,8 +93,8 @@ impl Search<'_> {
         None
     }
 
-    /// The selected containers' addresses, each from an encrypted network of the view if the
-    /// container is in one. `None` if no container is.
+    /// The addresses of the selected containers. For a container that shares an encrypted network
+    /// with the querier, the address in that network is used. `None` if no selected container does.
     fn encrypted(
         &self,
         network: NetworkId,
@@ -108,7 +113,8 @@ impl Search<'_> {
         if endpoints.iter().all(|one| one.0 == network) {
             return None;
         }
-        // A service that has the same backends in the encrypted network keeps a virtual address.
+        // If the name selects the same containers in an encrypted network, use that network's
+        // answer. A service then resolves to its virtual IP there, not to its backends' addresses.
         let equivalent = encrypted().find_map(|other| {
             let there = self.zone.select(other, name)?;
             let same = there.endpoints.iter().map(|id| (other, *id)).eq(endpoints.iter().copied());

@@ -1,4 +1,4 @@
-//! Messages from an agent to its resolver, and from a resolver to its successor.
+//! Messages from an agent to its DNS resolver, and from a resolver to the process that replaces it.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::zone::{ContainerRecord, ServiceRecord};
 /// A change to a [`Directory`](crate::Directory).
 ///
 /// Resolvers of different releases exchange updates, so the serialised names never change. A
-/// resolver ignores variants that it lacks.
+/// resolver ignores variants that its release does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -23,7 +23,8 @@ pub enum Update {
     /// Ends a full synchronisation, and removes the records that it did not contain.
     #[serde(rename = "whole")]
     SyncEnd,
-    /// The following records are not the complete state.
+    /// The sender has not received the complete state itself, so the updates that follow may omit
+    /// records.
     #[serde(rename = "partly")]
     Incomplete,
     /// Adds or replaces a container's record.
@@ -58,10 +59,10 @@ pub enum Update {
         /// The container's endpoint in that network.
         endpoint: EndpointId,
     },
-    /// Gives the id of an endpoint's container, which links that container's endpoints in different
-    /// networks. It is sent before the endpoint's record.
+    /// Gives the id of an endpoint's container, so that the resolver can match that container's
+    /// endpoints in different networks. This update is sent before the endpoint's record.
     Identity(NetworkId, EndpointId, String),
-    /// Names that the engine's DNS server resolves.
+    /// A set of container names that the container engine's DNS server resolves.
     #[serde(rename = "others")]
     EngineNames {
         /// The key by which sandboxes refer to this set.
@@ -75,7 +76,7 @@ pub enum Update {
     Host(Host),
     /// A sandbox to serve.
     Sandbox(Sandbox),
-    /// A sandbox to serve, with its view.
+    /// A sandbox to serve, with the order in which its networks are searched for names.
     View(Sandbox, View),
     /// The sandbox at this path has left its last network.
     #[serde(rename = "left")]

@@ -1,4 +1,4 @@
-//! A sandbox's DNS view: its networks in search order.
+//! A container's DNS view: the networks that are searched for a name, in order.
 
 use std::collections::BTreeMap;
 
@@ -13,25 +13,30 @@ use crate::zone::InNetwork;
 #[serde(default)]
 #[non_exhaustive]
 pub struct View {
-    /// The first network that knows a name selects the containers.
+    /// The networks in search order. The first network that has a name determines which containers
+    /// the name resolves to.
     pub networks: Vec<ViewNetwork>,
-    /// Whether `networks` is complete and in order.
+    /// Whether the container engine has reported the container's networks. Only then is `networks`
+    /// known to be complete and in order.
     pub inspection: Inspection,
-    /// All networks are internal, so no query may be forwarded through the host.
+    /// Whether all networks are internal (without egress). If so, no query may be forwarded through
+    /// the host.
     pub is_internal: bool,
-    /// Whether `networks` begins with networks that were kept from an earlier report by the engine.
+    /// Whether `networks` begins with networks from the container engine's previous report, which
+    /// are kept until the engine reports again.
     is_inherited: bool,
 }
 
-/// Whether the engine has reported a container's networks. Plugin calls do not include them.
+/// Whether the container engine's API has reported a container's networks. The engine's calls to
+/// the network plugin do not include that list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Inspection {
-    /// The engine has reported them, or the sandbox has no engine.
+    /// The engine has reported the container's networks, or the sandbox has no engine.
     #[default]
     Done,
-    /// The report is expected soon.
+    /// The engine's report is expected soon.
     Pending,
     /// The engine's API cannot be read.
     Unavailable,
@@ -44,7 +49,8 @@ pub enum Inspection {
 pub struct ViewNetwork {
     /// `None` for a network of another driver, whose names the engine resolves.
     pub id: Option<NetworkId>,
-    /// The key of such a network's names in [`Update::EngineNames`](crate::Update::EngineNames).
+    /// For a non-Weft network, the key of its set of container names in
+    /// [`Update::EngineNames`](crate::Update::EngineNames).
     pub engine_set: String,
     /// The suffixes that select this network in `NAME.NETWORK`. PTR records use the first.
     pub names: Vec<String>,
@@ -52,9 +58,10 @@ pub struct ViewNetwork {
     pub links: BTreeMap<String, String>,
     /// The network's address pools.
     pub subnets: Vec<IpNetwork>,
-    /// Traffic between hosts is encrypted.
+    /// Whether the network's traffic between hosts is encrypted.
     pub is_encrypted: bool,
-    /// Orders the networks of a namespace that is attached under several paths. Lowest first.
+    /// The network's place in the search order when the views of several sandbox paths are merged
+    /// because they refer to one network namespace. The lowest rank is searched first.
     pub rank: u64,
 }
 
@@ -88,8 +95,8 @@ impl View {
         Self { networks, ..Self::default() }
     }
 
-    /// Builds a default view for a sandbox that was announced without a view. The names that the
-    /// engine resolves are searched before the Weft networks.
+    /// Builds a default view for a sandbox that the agent sent without one. The names that the
+    /// container engine resolves are searched before the Weft networks.
     pub(crate) fn implied(engine_sets: &[String], networks: &[InNetwork]) -> Self {
         let is_inherited = !engine_sets.is_empty();
         let engine = engine_sets.iter().cloned().map(ViewNetwork::engine);
@@ -98,7 +105,8 @@ impl View {
         Self { networks, inspection: Inspection::Unavailable, is_internal: false, is_inherited }
     }
 
-    /// Keeps the last inspection's result until there is a new one, as after an agent restart.
+    /// Keeps the networks and order from `before` while the container engine has not reported them
+    /// again, for example after an agent restart.
     pub(crate) fn inherit(&mut self, before: &Self) {
         let was_done = before.inspection == Inspection::Done;
         if self.inspection == Inspection::Done || !(was_done || before.is_inherited) {

@@ -9,17 +9,18 @@ use weft_api::{EndpointId, NetworkId};
 use crate::search::{Identities, Search};
 use crate::view::View;
 
-/// The prefix that makes a service's name resolve to its containers, as in a Swarm.
+/// The prefix that makes a service's name resolve to its containers' addresses instead of its
+/// virtual IP, as in Docker Swarm.
 pub const TASKS: &str = "tasks.";
 
 /// A container's names and addresses in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ContainerRecord {
-    /// Its names. The first is the display name.
+    /// The container's DNS names. The first is the display name.
     pub names: Vec<String>,
-    /// Its addresses in the network.
+    /// The container's addresses in the network.
     pub addresses: Vec<IpAddr>,
-    /// The virtual IPs for which it is a backend.
+    /// The virtual IPs of the services for which the container is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
@@ -66,14 +67,14 @@ pub struct ServiceRecord {
 /// The containers that a name selects in one network.
 pub(crate) struct Selection {
     pub(crate) endpoints: BTreeSet<EndpointId>,
-    /// Their addresses, or the virtual addresses of their service.
+    /// The selected containers' addresses, or the virtual IPs if the name is a service's.
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Default)]
 struct Names {
     entries: BTreeMap<EndpointId, Entry>,
-    /// Names in lower case.
+    /// The endpoints that have each name. The names are in lower case.
     by_name: BTreeMap<String, BTreeSet<EndpointId>>,
     by_address: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
     by_virtual: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
@@ -84,7 +85,8 @@ struct Entry {
     called: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
-    /// The current full synchronisation has not confirmed this record yet.
+    /// The record predates the current full synchronisation with the agent, which has not sent it
+    /// again yet.
     is_unconfirmed: bool,
 }
 
@@ -133,9 +135,9 @@ impl Zone {
         }
     }
 
-    /// Sets whether the agent on a container's host is unreachable. Containers may keep running
-    /// while their agent is down, so they still resolve unless a reachable container has the same
-    /// name.
+    /// Sets whether the agent on a container's host is unreachable. A container may keep running
+    /// while the agent is down, so its name still resolves unless a reachable container has the
+    /// same name.
     pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
         let Some(entry) = self.entry_mut(network, endpoint) else { return };
         let changes_backends =
@@ -148,8 +150,10 @@ impl Zone {
         self.networks.get_mut(&network)?.entries.get_mut(&endpoint)
     }
 
-    /// Marks all records as unconfirmed. [`Zone::drop_old`] removes those that are not added again.
-    /// Until then, they resolve unless a confirmed record has the same name.
+    /// Starts a full synchronisation by marking all records as unconfirmed.
+    ///
+    /// [`Zone::drop_old`] removes the records that are not added again. Until then, an unconfirmed
+    /// record still resolves, unless a confirmed record has the same name.
     pub fn begin_anew(&mut self) {
         for entry in self.networks.values_mut().flat_map(|names| names.entries.values_mut()) {
             entry.is_unconfirmed = true;
@@ -211,8 +215,8 @@ impl Zone {
         })
     }
 
-    /// Resolves a name for a container, in the first of these networks that knows it. A service
-    /// with backends resolves to its virtual addresses, and `tasks.SERVICE` to its containers.
+    /// Resolves a container's query in the first of these networks that has the name. A service
+    /// with backends resolves to its virtual IPs, and `tasks.SERVICE` to its containers.
     pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
         let search = Search { view, zone: self, identities, engine_sets: &BTreeMap::new() };
@@ -242,7 +246,7 @@ impl Zone {
     }
 
     /// The backends of each virtual IP in these networks: those on reachable hosts, or all if none
-    /// is reachable. A virtual IP that is now a container's address is omitted.
+    /// is reachable. A virtual IP that has since been assigned to a container is omitted.
     pub fn behind(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = of.iter().filter_map(|one| self.networks.get(&one.network));
         let services = networks.flat_map(|names| {

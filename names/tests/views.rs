@@ -1,4 +1,5 @@
-//! Search order, the preference for encrypted networks, and views across a handover.
+//! Search order, the preference for encrypted networks, and keeping the search order when the
+//! resolver process is replaced.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,7 @@ use weft_names::{
 
 const PLAIN: u8 = 1;
 const ENCRYPTED: u8 = 2;
-/// The last byte of each network's virtual address.
+/// The last byte of the service's virtual IP in each network.
 const SERVICE: u8 = 99;
 
 fn id(network: u8) -> NetworkId {
@@ -41,7 +42,7 @@ fn view(order: [u8; 2], inspection: Inspection) -> Update {
     Update::View(sandbox, view)
 }
 
-/// Each endpoint is a network, a container and a name.
+/// Builds a directory from endpoints, each given as network number, container number and DNS name.
 fn directory(endpoints: &[(u8, u8, &str)]) -> Directory {
     let mut directory = Directory::default();
     directory.apply(view([PLAIN, ENCRYPTED], Inspection::Done));

@@ -1,8 +1,8 @@
 //! `/attachments`: the endpoints of CNI containers, found by container id and interface name.
 //!
-//! A runtime identifies an attachment only by configuration, container and interface, and may
-//! delete one whose ADD result it never received. The agent therefore stores these three values
-//! with the endpoint, and every request includes them.
+//! A container runtime identifies an attachment only by CNI configuration name, container id and
+//! interface name, and may delete an attachment whose ADD result it never received. The agent
+//! therefore stores these three values with the endpoint, and every request includes them.
 
 use std::net::IpAddr;
 
@@ -24,9 +24,10 @@ pub struct AttachmentKey {
 
 /// A container runtime's reference to an attachment.
 ///
-/// CNI distinguishes attachments by configuration name, so that name takes precedence: the
-/// configuration may have used another network when the attachment was created. If either the
-/// request or the attachment has no configuration name, the network is compared instead.
+/// An attachment is matched by its key and the name of its CNI configuration, as CNI requires. The
+/// network is not compared, because the configuration may have been edited to use another network
+/// since the attachment was created. If either the request or the attachment has no configuration
+/// name, the network is compared instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentRef {
@@ -40,7 +41,8 @@ pub struct AttachmentRef {
 }
 
 impl AttachmentRef {
-    /// Returns whether this refers to the attachment with the given network, configuration and key.
+    /// Returns whether this reference matches the attachment that has the given network, CNI
+    /// configuration name and key.
     #[must_use]
     pub fn names(&self, network: &str, configuration: &str, key: &AttachmentKey) -> bool {
         let by_network = self.configuration.is_empty() || configuration.is_empty();
@@ -52,12 +54,14 @@ impl AttachmentRef {
 
 /// `POST /attachments`: atomically creates an endpoint and joins it to a sandbox.
 ///
-/// An existing attachment with the same key is a conflict, unless its namespace was deleted or
-/// replaced or its interface is missing. In those cases it is deleted and recreated.
+/// If an attachment with the same key exists, the request fails with a conflict. The exception is
+/// an attachment whose namespace was deleted or replaced, or whose interface is missing: that
+/// attachment is deleted and recreated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentAdd {
-    /// The network. It is created if missing; an existing network of that name must match.
+    /// The network to attach to, which is created if it does not exist. If a network of that name
+    /// exists, its settings must match.
     pub network: NetworkCreate,
     /// The container id and interface name.
     pub key: AttachmentKey,
@@ -96,13 +100,13 @@ pub enum AttachmentAddresses {
         /// Requested addresses, at most one per family. The request fails if one is unavailable.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         wanted: Vec<IpAddr>,
-        /// Ranges to allocate the other addresses from, at most one per family. Defaults to the
-        /// network's ranges.
+        /// Ranges from which to allocate the addresses that `wanted` does not specify, at most one
+        /// per family. Defaults to the network's ranges.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         ranges: Vec<IpNetwork>,
     },
-    /// Another IPAM plugin allocated the addresses. They must be in the network's subnets. They are
-    /// claimed cluster-wide, and an address that is in use is rejected.
+    /// Another CNI IPAM plugin has already allocated the addresses, which must be in the network's
+    /// subnets. Weft reserves them cluster-wide, and rejects an address that is in use.
     Given {
         /// At most one address of each family, with the prefix length of its subnet.
         addresses: Vec<IpNetwork>,
@@ -120,16 +124,16 @@ impl Default for AttachmentAddresses {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bandwidth {
-    /// Rate to the container, in bits per second.
+    /// Rate limit for traffic to the container, in bits per second.
     #[serde(default)]
     pub ingress_rate: u64,
-    /// Burst size to the container, in bits.
+    /// Burst size for traffic to the container, in bits.
     #[serde(default)]
     pub ingress_burst: u64,
-    /// Rate from the container, in bits per second.
+    /// Rate limit for traffic from the container, in bits per second.
     #[serde(default)]
     pub egress_rate: u64,
-    /// Burst size from the container, in bits.
+    /// Burst size for traffic from the container, in bits.
     #[serde(default)]
     pub egress_burst: u64,
 }
@@ -139,23 +143,24 @@ pub struct Bandwidth {
 pub struct AttachmentResource {
     /// The container id and interface name.
     pub key: AttachmentKey,
-    /// Its endpoint, with addresses, MAC, gateways and MTU.
+    /// The attachment's endpoint, with addresses, MAC, gateways and MTU.
     pub endpoint: EndpointResource,
     /// Differences between the kernel's state and the expected state; empty if there are none. Only
-    /// set by `GET /attachments/{network}/{container}/{ifname}?configuration=NAME`. A smaller MTU
-    /// or a default route in another table is not a fault, because chained plugins make such
-    /// changes.
+    /// set by `GET /attachments/{network}/{container}/{ifname}?configuration=NAME`. A smaller MTU,
+    /// or a default route in another routing table, is not a fault, because later plugins in a CNI
+    /// chain make such changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
 }
 
-/// `POST /attachments/gc`: deletes this node's attachments of a configuration, except those listed
-/// in `valid`.
+/// `POST /attachments/gc`: deletes the attachments on this node that one CNI configuration created,
+/// except those listed in `valid`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentGc {
-    /// The network's name. Used only if there is no configuration name, because a configuration
-    /// that has switched networks still owns its attachments on the previous one.
+    /// The network whose attachments are collected if `configuration` is empty. Otherwise it is
+    /// ignored, because a CNI configuration that was edited to use another network still owns the
+    /// attachments that it created on the previous network.
     pub network: String,
     /// Restricts garbage collection to attachments created by this CNI configuration.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -174,12 +179,14 @@ pub struct AttachmentsGone {
     pub failed: Vec<String>,
 }
 
-/// `GET /attachments/status`: whether the agent can serve an ADD now. Reads only in-memory state.
+/// `GET /attachments/status`: whether the agent can serve a CNI ADD now. The agent answers from its
+/// in-memory state only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentStatus {
     /// Whether this node is in a cluster and has restored its saved state.
     pub ready: bool,
-    /// Whether attached containers may have lost connectivity too: CNI error code 51 instead of 50.
+    /// Whether containers that are already attached may have lost connectivity. If so, CNI STATUS
+    /// fails with error code 51 instead of 50.
     pub limited_connectivity: bool,
     /// Why the agent is not ready, in one sentence; empty if it is ready.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -14,22 +14,23 @@ use crate::id::{ClusterId, NetworkId, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
-    /// Pool of the default IPv4 subnets.
+    /// The pool from which IPv4 subnets are allocated for networks that specify none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default4: Option<IpNetwork>,
-    /// Prefix length of each default IPv4 subnet.
+    /// Prefix length of each subnet that is allocated from `default4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default4_prefix: Option<u8>,
-    /// Pool of the default IPv6 subnets; a random ULA /48 if not configured.
+    /// The pool from which IPv6 subnets are allocated for networks that specify none; a random ULA
+    /// /48 if not configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default6: Option<IpNetwork>,
-    /// Prefix length of each default IPv6 subnet.
+    /// Prefix length of each subnet that is allocated from `default6`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default6_prefix: Option<u8>,
-    /// First VNI of the cluster.
+    /// The first VNI (VXLAN network identifier) that the cluster may assign to networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_first: Option<u32>,
-    /// Last VNI of the cluster, inclusive.
+    /// The last VNI that the cluster may assign to networks, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_last: Option<u32>,
 }
@@ -44,24 +45,26 @@ pub struct JoinRequest {
     pub seeds: Vec<SocketAddr>,
 }
 
-/// `POST /cluster/leave`: transfers this node's addresses to live members, then leaves permanently.
+/// `POST /cluster/leave`: transfers the address ranges that this node owns to live members, then
+/// leaves the cluster permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Deletes this node's endpoints instead of failing if there are any, and leaves even if
-    /// members are unreachable and none responds.
+    /// Deletes this node's endpoints instead of failing if there are any. Also leaves even if other
+    /// members are unreachable and none of them responds.
     #[serde(default)]
     pub force: bool,
 }
 
 /// `POST /cluster/forget`: declares nodes permanently stopped. The node that receives the request
-/// takes over their addresses.
+/// takes over the address ranges that those nodes owned.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
     /// The nodes' names, ids or id prefixes; at least one.
     pub nodes: Vec<String>,
-    /// Proceeds without unreachable members, and allows forgetting half of the cluster or more.
+    /// Proceeds without the agreement of unreachable members, and allows forgetting half of the
+    /// cluster's members or more.
     #[serde(default)]
     pub force: bool,
 }
@@ -70,7 +73,7 @@ pub struct ForgetRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotateRequest {
-    /// Proceeds without unreachable members.
+    /// Rotates the key even if some members are unreachable.
     #[serde(default)]
     pub force: bool,
 }
@@ -79,7 +82,8 @@ pub struct RotateRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyQuery {
-    /// Proceeds even if some members are not known to have a newer key and would be disconnected.
+    /// Retires the key even if some members are not known to have a newer key. Members without a
+    /// newer key are disconnected from the cluster.
     #[serde(default)]
     pub force: bool,
 }
@@ -88,7 +92,7 @@ pub struct KeyQuery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRole {
-    /// Used for encryption, and included in join tokens.
+    /// The key that nodes encrypt with, and that join tokens include.
     Primary,
     /// A former primary key, still used for decryption.
     Accepted,
@@ -109,7 +113,8 @@ pub struct KeyResource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimant: Option<String>,
     /// The names of the members that have not yet confirmed that they encrypt with the primary key.
-    /// For a pending key that this node is distributing, the members that have not yet accepted it.
+    /// For a pending key that this node is distributing, the names of the members that have not yet
+    /// accepted the pending key.
     pub missing: Vec<String>,
 }
 
@@ -118,7 +123,7 @@ pub struct KeyResource {
 pub struct TokenResponse {
     /// The join token.
     pub token: Secret,
-    /// Addresses that a joining node can use as seeds, this node's first.
+    /// Member addresses that a joining node can contact. This node's address is first.
     pub seeds: Vec<SocketAddr>,
 }
 
@@ -143,10 +148,10 @@ pub enum ClusterState {
     None,
     /// Waiting to be admitted to a cluster.
     Joining,
-    /// A member that has not yet synced the cluster-wide records, such as network definitions, with
-    /// every live member since it started.
+    /// This node is a member, but since it started it has not yet synced the cluster-wide records,
+    /// such as network definitions, with every live member.
     Syncing,
-    /// A member that has finished syncing, and may allocate addresses.
+    /// This node is a member, has finished syncing, and may allocate addresses.
     Ready,
     /// Leaving the cluster.
     Leaving,
@@ -229,16 +234,18 @@ pub struct MemberResource {
     pub address: SocketAddr,
     /// The member's state, as seen by this node.
     pub state: MemberState,
-    /// The number of times the member has started.
+    /// The number of times the member's agent has started.
     pub boot: u64,
-    /// Whether the member is the responding node.
+    /// Whether the member is the node that answered this request.
     pub this: bool,
-    /// The encrypted tunnel to the member, while the responding node uses an encrypted network.
+    /// The encrypted tunnel to the member. Only set while the node that answered this request uses
+    /// an encrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<EncryptedTunnel>,
 }
 
-/// A row of `GET /ipam`: a pool, its usage and its owners. Counts saturate at `u64::MAX`.
+/// A row of `GET /ipam`: a pool, its usage and the nodes that own parts of it. Counts saturate at
+/// `u64::MAX`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamPool {
     /// Address space: `weft-global`, `weft-local`, or `vni`.
@@ -251,11 +258,12 @@ pub struct IpamPool {
     pub pool: String,
     /// Number of allocatable addresses in the pool.
     pub size: u64,
-    /// Addresses in use on this node.
+    /// The number of addresses in use on this node.
     pub used: u64,
-    /// Addresses released on this node that are still in their reuse delay.
+    /// The number of addresses that were released on this node so recently that they are not yet
+    /// assigned automatically again (the reuse delay).
     pub resting: u64,
-    /// Addresses that this node can allocate without requesting more from a peer.
+    /// The number of addresses that this node can allocate without requesting more from a peer.
     pub free: u64,
     /// Each node's share of the pool.
     pub shares: Vec<IpamShare>,

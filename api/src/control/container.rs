@@ -22,7 +22,7 @@ pub struct ContainerResource {
     pub endpoint: EndpointId,
     /// Name of the member whose host runs the container.
     pub host: String,
-    /// Id of that member.
+    /// Id of the member whose host runs the container.
     pub node: NodeId,
     /// The container's addresses in the network, IPv4 first.
     pub addresses: Vec<IpAddr>,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 /// The encrypted tunnel to another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedTunnel {
-    /// The source address of the peer's packets, or the configured destination until one arrives.
+    /// The address and port from which the peer's packets arrive. Until the first packet arrives,
+    /// the configured address of the peer.
     pub endpoint: Option<SocketAddr>,
     /// Time of the last handshake, in seconds since the Unix epoch; `None` before the first packet.
     pub last_handshake_s: Option<u64>,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::AttachmentKey;
 use crate::id::{EndpointId, Mac, NetworkId};
 
-/// The id of a sandbox, which is the controller's term for a network namespace.
+/// The id of a sandbox. A sandbox is libnetwork's term for a container's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SandboxId(String);
@@ -33,14 +33,16 @@ impl fmt::Display for SandboxId {
     }
 }
 
-/// `POST /networks/{id}/endpoints`. Requested addresses are used or rejected, never replaced.
+/// `POST /networks/{id}/endpoints`. The endpoint gets exactly the requested addresses, or the
+/// request fails.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointCreate {
     /// The endpoint's name, unique in the network; derived from the id if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// At most one address per family. Addresses of the other families are allocated.
+    /// The requested addresses, at most one per family. For a family without a requested address,
+    /// an address is allocated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// MAC address; derived from the IP address if omitted.
@@ -51,7 +53,8 @@ pub struct EndpointCreate {
     pub options: BTreeMap<String, String>,
 }
 
-/// `POST /networks/{id}/endpoints/{eid}/sandboxes`: joins a sandbox.
+/// `POST /networks/{id}/endpoints/{eid}/sandboxes`: puts an endpoint's interface into a network
+/// namespace (a sandbox).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointJoin {
@@ -62,7 +65,8 @@ pub struct EndpointJoin {
     pub ifname: Option<String>,
 }
 
-/// `POST /attach`: creates and joins an endpoint in one step, and rolls back if either fails.
+/// `POST /attach`: creates an endpoint and joins it to a network namespace in one request. If
+/// either step fails, both are rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachRequest {
@@ -71,7 +75,7 @@ pub struct AttachRequest {
     /// Endpoint name; unique in the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// At most one address of each family.
+    /// The requested addresses, at most one per family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// MAC address; derived from the IP address if omitted.
@@ -144,14 +148,14 @@ pub struct EndpointResource {
     /// The endpoint's sandbox, while it is joined.
     pub sandbox: Option<SandboxResource>,
     /// The endpoint's container, as identified by the CNI runtime. For a Docker Engine endpoint,
-    /// the container that it is in, if known; the interface name is then empty.
+    /// this is the endpoint's container if known, with an empty interface name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<AttachmentKey>,
     /// The endpoint's DNS names. The first is the display name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hostnames: Vec<String>,
-    /// Addresses that were added inside the container. Only collected when a single endpoint is
-    /// requested.
+    /// Addresses that a program inside the container added to the interface. Only set when a single
+    /// endpoint is requested, not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub added: Vec<AddedAddress>,
 }
@@ -169,7 +173,7 @@ pub struct AddedAddress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
-    /// Reachable from endpoints on all hosts, because the network allows floating addresses.
+    /// Reachable from endpoints on all hosts, because the network has the `floating` option.
     AllHosts,
     /// Reachable only from endpoints on the same host.
     ThisHost,
@@ -184,7 +188,8 @@ impl EndpointResource {
     }
 }
 
-/// A sandbox, with the settings of one of its endpoints.
+/// A sandbox (a container's network namespace), with the interface settings of one of its
+/// endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxResource {
     /// The sandbox's id.

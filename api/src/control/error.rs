@@ -57,7 +57,8 @@ impl ErrorKind {
 
 /// The body of every error response, and the error type of every control operation.
 ///
-/// Users see `error`, one sentence with its subject in `backticks`, followed by `hint`.
+/// Users see `error`, followed by `hint`. `error` is one sentence, in which the name of the
+/// affected object is enclosed in backticks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlError {
     /// The error message: one sentence without a full stop.

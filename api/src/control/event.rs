@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 /// An event recorded on one host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EventResource {
-    /// The time by that host's clock, in milliseconds since the Unix epoch.
+    /// The time of the event by the clock of the recording host, in milliseconds since the Unix
+    /// epoch.
     pub at_ms: u64,
-    /// The member on whose host the event occurred, or that observed it.
+    /// The member on whose host the event occurred, or the member that observed the event.
     pub host: String,
     /// The event's category.
     pub kind: EventKind,
@@ -24,19 +25,19 @@ pub struct EventResource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
-    /// The agent of a host.
+    /// An event about a host's Weft agent.
     Agent,
-    /// A member, as observed by another member.
+    /// An event about a member, as observed by another member.
     Member,
-    /// A network.
+    /// An event about a network.
     Network,
-    /// An endpoint, and thus its container.
+    /// An event about an endpoint, and thus about its container.
     Endpoint,
     /// Kernel state that was changed externally and that the agent repaired.
     Repair,
     /// An address or a MAC that several endpoints claim.
     Conflict,
-    /// A marker, not an event: this host's events up to this time are missing from the list.
+    /// A marker for missing events: the events of `host` up to `at_ms` are not in the list.
     Gap,
     /// A category introduced by a later release.
     #[serde(other)]
@@ -53,8 +54,8 @@ pub struct EventQuery {
     /// Selects events at or before this time, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub until_ms: Option<u64>,
-    /// Selects events of the network with this name, plus repairs and conflicts, which may affect
-    /// it.
+    /// Selects the events of the network with this name. Repair and conflict events are selected
+    /// too, because they may affect that network.
     #[serde(default)]
     pub network: Option<String>,
 }

@@ -39,11 +39,12 @@ impl ListFilter {
     }
 }
 
-/// `POST /networks`: creates a network, or joins the existing one if name and settings match.
+/// `POST /networks`: creates a network. If a network with the same name and settings exists, that
+/// network is used instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreate {
-    /// Unique in the cluster, 1 to 128 bytes.
+    /// The network's name: unique in the cluster, 1 to 128 bytes.
     pub name: String,
     /// Network driver; `overlay` by default.
     #[serde(default = "overlay", rename = "type")]
@@ -54,7 +55,7 @@ pub struct NetworkCreate {
     /// Explicit subnets. If empty, one IPv4 subnet is allocated from the default pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<SubnetRequest>,
-    /// Adds an IPv6 subnet of the default pool unless `subnets` has one.
+    /// Adds an IPv6 subnet from the default pool, unless `subnets` contains an IPv6 subnet.
     #[serde(default)]
     pub ipv6: bool,
     /// Disables egress from the network.
@@ -92,7 +93,8 @@ impl NetworkCreate {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreateQuery {
-    /// Creates the network even if a subnet overlaps a member's directly connected network.
+    /// Creates the network even if one of its subnets overlaps a network that is directly connected
+    /// to a member's host.
     #[serde(default)]
     pub force: bool,
 }
@@ -107,8 +109,8 @@ pub struct NetworkOverlap {
     pub member: String,
     /// The destination of the member's overlapping route.
     pub route: IpNetwork,
-    /// Whether the destination is a directly connected network or one of the host's DNS servers.
-    /// `false` if it is reached through a gateway.
+    /// Whether the route's destination is on-link or is one of the host's DNS servers. `false` for
+    /// any other destination, which the host reaches through a gateway.
     pub on_link: bool,
 }
 
@@ -116,7 +118,7 @@ pub struct NetworkOverlap {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubnetRequest {
-    /// The pool.
+    /// The subnet's address range.
     pub pool: IpNetwork,
     /// The gateway; defaults to the first address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -158,9 +160,11 @@ pub struct NetworkResource {
     pub internal: bool,
     /// The node that created the network.
     pub creator: NodeId,
-    /// Whether the network is frozen, which means that it accepts no new endpoints. This happens
-    /// when a partition heals and another network with the same name or an overlapping pool takes
-    /// precedence.
+    /// Whether the network is frozen, which means that it accepts no new endpoints.
+    ///
+    /// This happens when two networks with the same name or overlapping pools were created on
+    /// different sides of a network partition. Once the partition heals, one takes precedence and
+    /// the other is frozen.
     pub frozen: bool,
     /// The network's endpoints on this node.
     pub endpoints: Vec<EndpointResource>,
@@ -174,7 +178,8 @@ pub struct NetworkResource {
 pub struct NetworkDetail {
     /// The nodes attached to the network.
     pub nodes: Vec<AttachedNode>,
-    /// The endpoints on all nodes, from the peer table.
+    /// The network's endpoints on all nodes, from the overlay driver's replicated table of
+    /// endpoints.
     pub peers: Vec<NetworkPeer>,
 }
 
@@ -201,7 +206,7 @@ pub struct NetworkPeer {
     pub addresses: Vec<IpNetwork>,
     /// The endpoint's MAC address.
     pub mac: Option<Mac>,
-    /// The VTEP of the endpoint's host.
+    /// The VXLAN tunnel endpoint (VTEP) address of the endpoint's host.
     pub vtep: Option<IpAddr>,
     /// The node that owns the endpoint.
     pub node: NodeId,

@@ -11,7 +11,7 @@ pub struct PingRequest {
     /// Packet size in bytes, as a container would send it; defaults to the maximum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u32>,
-    /// Diagnoses a missing reply instead of sending a single probe. This takes a few seconds.
+    /// If there is no reply, sends further probes to diagnose the cause. This takes a few seconds.
     #[serde(default)]
     pub explain: bool,
 }

@@ -1,4 +1,4 @@
-//! `/services`: virtual addresses that balance load across the containers that share a name.
+//! `/services`: virtual IP addresses that balance load across the containers that share a DNS name.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,8 @@ pub struct ServiceCreate {
     pub name: String,
     /// The network, by name, id or id prefix.
     pub network: String,
-    /// TCP port for health checks. Without it, all containers receive connections.
+    /// TCP port for health checks. Without a port, containers are not checked and all of them
+    /// receive connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
@@ -29,7 +30,7 @@ pub struct ServiceQuery {
     pub network: Option<String>,
 }
 
-/// A service, which may be a Swarm service.
+/// A load-balanced service, created either through Weft or by Docker Swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceResource {
     /// The service's name.
@@ -38,7 +39,7 @@ pub struct ServiceResource {
     pub network: String,
     /// Id of its network.
     pub network_id: NetworkId,
-    /// The service's addresses, IPv4 first.
+    /// The service's virtual IP addresses, IPv4 first.
     pub addresses: Vec<IpAddr>,
     /// TCP port for health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -61,7 +61,7 @@ fn parse_hex(digits: &[u8]) -> Option<Vec<u8>> {
 pub struct TableResource {
     /// The table's name.
     pub name: String,
-    /// Number of entries visible to reads.
+    /// The number of entries that a read of the table returns.
     pub entries: u64,
     /// The driver that registered the table. Entries of such a table cannot be written manually.
     pub driver: Option<String>,
@@ -71,7 +71,7 @@ pub struct TableResource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EntryCreate {
-    /// The key, which must not belong to a live entry.
+    /// The key. The table must not already have an entry with this key.
     pub key: String,
     /// The value.
     pub value: TableValue,
@@ -94,7 +94,7 @@ pub struct EntryResource {
     pub key: String,
     /// The current value.
     pub value: TableValue,
-    /// The node that owns the entry.
+    /// The node that wrote the entry and therefore owns it.
     pub owner: NodeId,
     /// The owner's name, if known.
     pub owner_name: Option<String>,
@@ -112,10 +112,10 @@ pub struct WatchQuery {
     pub table: Option<String>,
 }
 
-/// The kind of change to an entry.
+/// The kind of change to a table entry.
 pub use crate::driver::EventType as TableEventKind;
 
-/// A change to an entry.
+/// A change to a table entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableEvent {
     /// The kind of change.
@@ -130,7 +130,7 @@ pub struct TableEvent {
     pub value: Option<TableValue>,
     /// The previous value; `None` for a create.
     pub prev: Option<TableValue>,
-    /// The node that owns the entry.
+    /// The node that wrote the entry and therefore owns it.
     pub owner: NodeId,
     /// The output of the driver's `decode_table_entry` for the new or the deleted value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

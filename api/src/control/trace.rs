@@ -21,12 +21,12 @@ pub struct TraceRequest {
 pub struct TraceEnd {
     /// The display name. For an external address, the address itself.
     pub name: String,
-    /// The addresses that packets are sent to.
+    /// The addresses of this source or destination, to which packets are sent.
     pub addresses: Vec<IpAddr>,
     /// The host's name; `None` for an external address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// Name of the network through which it is reached.
+    /// Name of the network through which this source or destination is reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// The endpoint's id.
@@ -71,7 +71,7 @@ pub struct TraceReport {
     pub to: TraceEnd,
     /// The checked hops, in the order that a packet and then its reply traverse them.
     pub hops: Vec<TraceHop>,
-    /// Whether the probes got a reply; `None` if none could be sent.
+    /// Whether the probe packets got a reply; `None` if no probe could be sent.
     pub passes: Option<bool>,
     /// Round-trip time in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 pub struct TrafficReport {
     /// One flow per pair of hosts, the busiest first.
     pub flows: Vec<TrafficFlow>,
-    /// Members whose agents did not report their hosts' received traffic.
+    /// Members whose agents did not report the traffic that their hosts received. `flows` lacks the
+    /// traffic to these members.
     pub untold: Vec<String>,
 }
 

@@ -14,9 +14,9 @@ use crate::error::Error;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
-    /// This node.
+    /// Limited to this node.
     Local,
-    /// The cluster.
+    /// Shared by the whole cluster.
     Global,
 }
 
@@ -70,9 +70,11 @@ impl Capability {
     }
 }
 
-/// The interface that the hosting program provides to drivers.
+/// The interface through which drivers register with the program that runs them, and look up remote
+/// plugins.
 pub trait DriverCallback: Send + Sync {
-    /// Returns the lookup for remote plugins, or `None` if the hosting program has none.
+    /// Returns the lookup for remote plugins, or `None` if the program that runs the drivers does
+    /// not support remote plugins.
     fn plugin_getter(&self) -> Option<&dyn PluginGetter>;
 
     /// Registers `driver` for networks of type `name`.

@@ -72,8 +72,9 @@ impl IpamData {
                 )));
             }
         }
-        // Addresses are printed with their host bits, as Go prints a `net.IPNet`. In the last
-        // message libnetwork prints the gateway; the offending address is more useful.
+        // The error messages print addresses with their host bits, as Go prints a `net.IPNet`. For
+        // a secondary address outside the pool, libnetwork's message contains the gateway. The
+        // message here contains the secondary address instead, which is more useful.
         if !pool.contains(gateway.ip()) {
             return Err(Error::invalid_parameter(format!(
                 "invalid gateway address ({gateway}) does not belong to the pool ({pool})"

@@ -39,7 +39,8 @@ pub trait JoinInfo: Send {
     /// Declares that the sandbox needs no default gateway from another network.
     fn disable_gateway_service(&mut self);
 
-    /// Adds an entry to a table of the network, owned by this node until `leave`.
+    /// Adds an entry to one of the network's replicated tables. This node owns the entry until the
+    /// endpoint leaves its sandbox.
     ///
     /// # Errors
     /// Invalid parameter when `table` or `key` is empty.

@@ -96,7 +96,7 @@ pub trait LegacyDriver: Send + Sync {
 
 /// Lets a driver read or populate an endpoint's interface list.
 pub trait EndpointInfo: Send {
-    /// Returns the interfaces. A list that is not empty at the start of a call is read-only.
+    /// Returns the endpoint's interfaces. If the caller supplied any, the driver cannot add more.
     fn interfaces(&self) -> Vec<&dyn LegacyInterfaceInfo>;
 
     /// Adds an interface. `id` is local to the endpoint.

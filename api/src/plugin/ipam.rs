@@ -21,10 +21,10 @@ pub struct Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Capabilities {
-    /// Address requests for endpoints carry the MAC address.
+    /// Address requests for endpoints must include the endpoint's MAC address.
     #[serde(rename = "RequiresMACAddress")]
     pub requires_mac_address: bool,
-    /// The engine requests the pools and addresses in use again when it starts.
+    /// When Docker Engine starts, it must repeat its requests for the pools and addresses in use.
     #[serde(rename = "RequiresRequestReplay")]
     pub requires_request_replay: bool,
 }

@@ -11,7 +11,7 @@ use crate::driver::{IpamData, Options};
 /// The path prefix of these calls.
 pub const PATH: &str = "/NetworkDriver.";
 
-/// An error response. The engine shows `Err` to its user.
+/// An error response. Docker Engine shows `Err` to its user.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failure {
@@ -28,7 +28,7 @@ pub struct Capabilities {
     /// The connectivity scope; empty means the same as `scope`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub connectivity_scope: String,
-    /// Whether `GwAllocCheck` may be called (engine 28 and later).
+    /// Whether the driver supports `GwAllocCheck`, which Docker Engine 28 and later can call.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gw_alloc_checker: bool,
 }
@@ -61,7 +61,7 @@ pub struct AllocateNetworkRequest {
     /// The network's id, which is the same on all nodes.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// Driver options (`-o`), plus those that the previous response added.
+    /// Driver options (`-o`), plus the options that an earlier `AllocateNetwork` response added.
     #[serde(rename = "Options", deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
     /// IPv4 pools.
@@ -81,7 +81,7 @@ pub struct AllocateNetworkResponse {
     pub options: BTreeMap<String, String>,
 }
 
-/// `FreeNetwork`, `DeleteNetwork`.
+/// The request of `FreeNetwork` and of `DeleteNetwork`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkRequest {
@@ -108,7 +108,7 @@ pub struct CreateNetworkRequest {
     pub ipv6_data: Vec<IpamData>,
 }
 
-/// `DeleteEndpoint`, `EndpointOperInfo`, `Leave`, `RevokeExternalConnectivity`.
+/// The request of `DeleteEndpoint`, `EndpointOperInfo`, `Leave` and `RevokeExternalConnectivity`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointRequest {
@@ -120,7 +120,8 @@ pub struct EndpointRequest {
     pub endpoint_id: String,
 }
 
-/// An endpoint's interface. An empty field is unassigned.
+/// The addresses of an endpoint's interface. An empty string means that the address is not
+/// assigned.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointInterface {
@@ -189,13 +190,13 @@ pub struct JoinRequest {
     pub options: Options,
 }
 
-/// The interface an engine moves into the sandbox.
+/// The names of the interface that Docker Engine moves into the sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InterfaceName {
     /// The interface's name on the host.
     pub src_name: String,
-    /// The prefix of its name in the sandbox; the engine appends a number.
+    /// The prefix of the interface's name in the sandbox; Docker Engine appends a number.
     pub dst_prefix: String,
 }
 
@@ -219,7 +220,8 @@ pub struct JoinResponse {
     /// The interface to move.
     #[serde(deserialize_with = "nullable")]
     pub interface_name: Option<InterfaceName>,
-    /// IPv4 default gateway. If empty, the engine provides egress itself.
+    /// IPv4 default gateway. If empty, Docker Engine connects the container to external networks
+    /// itself.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub gateway: String,
     /// IPv6 default gateway.
@@ -228,12 +230,12 @@ pub struct JoinResponse {
     /// Routes.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub static_routes: Vec<StaticRoute>,
-    /// Whether the engine should not provide egress for the sandbox.
+    /// Whether Docker Engine must not add its own default gateway to the sandbox.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disable_gateway_service: bool,
 }
 
-/// `DiscoverNew`, `DiscoverDelete`.
+/// The request of `DiscoverNew` and of `DiscoverDelete`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscoveryNotification {

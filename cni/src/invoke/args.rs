@@ -10,11 +10,12 @@ const COMMAND: &str = "CNI_COMMAND";
 /// The arguments that a plugin receives through its environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CniArgs {
-    /// A runtime's call.
+    /// A call from a container runtime.
     Call(Args),
-    /// A delegated call: the calling plugin's environment, with only the command replaced.
+    /// A call from another plugin: the calling plugin's environment, with only the command
+    /// replaced.
     Delegate {
-        /// The command.
+        /// The value for `CNI_COMMAND`.
         command: String,
     },
     /// This process's environment, unchanged.
@@ -28,8 +29,8 @@ impl CniArgs {
         self.over(std::env::vars_os().collect())
     }
 
-    /// Returns the `parent` environment with these arguments applied. They override variables of
-    /// the same name.
+    /// Returns the `parent` environment with these arguments applied. The arguments override
+    /// variables of the same name.
     #[must_use]
     pub fn over(&self, parent: Environment) -> Environment {
         let own = match self {
@@ -44,7 +45,8 @@ impl CniArgs {
     }
 }
 
-/// The arguments of a runtime's call. All six variables are set, even if empty.
+/// The arguments of a call from a container runtime. All six environment variables are set, even if
+/// their values are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Args {
     /// CNI_COMMAND.

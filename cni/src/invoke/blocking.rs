@@ -157,7 +157,8 @@ pub fn delegate_status(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result
     now(super::delegate_status(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// Implements `Exec` for a reference, for use by the free functions.
+/// Implements `Exec` for `&dyn Exec`, so that this module's functions can wrap a borrowed executor
+/// in an `Adapter`.
 struct Borrowed<'a>(&'a dyn Exec);
 
 impl Exec for Borrowed<'_> {
@@ -236,8 +237,8 @@ fn collect(
 ) -> io::Result<Option<Output>> {
     if let Some(mut pipe) = child.stdin.take() {
         let stdin = stdin.to_vec();
-        // Write from a thread, because a plugin that does not read would block this one. A closed
-        // pipe is not an error.
+        // Write from a separate thread, because a plugin that does not read its input would block
+        // the calling thread. It is not an error if the plugin closes the pipe.
         thread::spawn(move || drop(pipe.write_all(&stdin)));
     }
     let (stdout, stderr) = (child.stdout.take().map(drain), child.stderr.take().map(drain));
@@ -254,7 +255,8 @@ fn collect(
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Ok(None);
         }
-        // The plugin has closed its pipes and is about to exit, so this loops once or twice.
+        // The plugin has closed its output pipes and is about to exit, so this loop normally runs
+        // only once or twice.
         thread::sleep(Duration::from_micros(200));
     }
 }
@@ -265,7 +267,7 @@ fn drain(mut pipe: impl Read + Send + 'static) -> Receiver<io::Result<Vec<u8>>> 
     thread::spawn(move || {
         let mut bytes = Vec::new();
         let read = pipe.read_to_end(&mut bytes).map(|_| bytes);
-        // The receiver is gone if the plugin was killed.
+        // Sending fails if the plugin was killed and the caller has dropped the receiver.
         let _ignored = sender.send(read);
     });
     receiver

@@ -95,7 +95,8 @@ pub async fn exec_plugin_without_result(
 /// # Errors
 /// Any error from [`Exec::exec_plugin`] or [`Exec::decode`].
 pub async fn get_version_info(path: &Path, exec: &dyn Exec) -> Result<PluginInfo, Error> {
-    // Very old plugins require these three variables before they check the command.
+    // Very old plugins fail without `CNI_NETNS`, `CNI_IFNAME` and `CNI_PATH` before they look at
+    // the command, so pass dummy values.
     let args = CniArgs::Call(Args {
         command: "VERSION".to_owned(),
         netns: "dummy".to_owned(),

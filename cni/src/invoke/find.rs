@@ -20,7 +20,8 @@ pub fn find_in_path(plugin: &str, paths: &[PathBuf]) -> Result<PathBuf, Error> {
     if paths.is_empty() {
         return Err(Error::NoPaths);
     }
-    // Skip empty elements, which would unintentionally search the working directory.
+    // Skip empty paths, because joining the plugin's name to one would search the working
+    // directory.
     let directories = paths.iter().filter(|path| !path.as_os_str().is_empty());
     directories.map(|directory| directory.join(plugin)).find(|file| file.is_file()).ok_or_else(
         || Error::PluginNotFound {

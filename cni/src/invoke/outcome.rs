@@ -11,8 +11,8 @@ use nix::unistd::Pid;
 use crate::error::Error;
 use crate::types::{PluginError, fold_keys};
 
-/// The number of attempts, one second apart, to start a plugin whose executable is being written,
-/// for example by a package manager.
+/// The number of attempts, one second apart, to start a plugin whose executable is open for writing
+/// (`ETXTBSY`), for example during a package upgrade.
 pub(super) const BUSY_TRIES: u32 = 6;
 
 /// The destination for the standard error of successful plugins.
@@ -50,9 +50,9 @@ impl StderrSink {
     }
 }
 
-/// Kills a plugin and its children, such as its IPAM plugin. A surviving child could reverse the
-/// effect of the following DEL. The plugin leads its process group, and `id` cannot be reused until
-/// the plugin has been reaped.
+/// Kills a plugin and its children, such as its IPAM plugin. A surviving child could still allocate
+/// resources after the runtime has cleaned up with DEL. `id` is the plugin's PID, which is also its
+/// process group id and cannot be reused until the plugin has been reaped.
 pub(super) fn kill_group(id: u32) {
     let Ok(id) = i32::try_from(id) else { return };
     // Ignore the error: the group may already have exited.

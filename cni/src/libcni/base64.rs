@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-/// Go accepts non-zero trailing bits.
+/// Standard base64 that, like Go's decoder, accepts non-zero unused bits in the last character.
 const GO: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 

@@ -98,7 +98,8 @@ pub trait Cni: Send + Sync {
 /// Implements [`Cni`] with plugin directories and an on-disk cache.
 #[derive(Clone, Debug)]
 pub struct CniConfig {
-    // Its executor is an `Adapter`, so all its futures are ready at the first poll.
+    // The async implementation. It runs plugins through a blocking `Adapter`, so all its futures
+    // are ready at the first poll.
     inner: super::CniConfig,
 }
 

@@ -133,7 +133,8 @@ impl Cache {
             .and_then(|()| fs::rename(&temporary, file))
             .and_then(|()| File::open(&self.results)?.sync_all());
         if written.is_err() {
-            // The temporary file exists only if the rename did not happen.
+            // Remove the temporary file. This fails harmlessly if the file was never created or was
+            // already renamed.
             let _ignored = fs::remove_file(&temporary);
         }
         written
@@ -150,7 +151,8 @@ impl Cache {
         }
     }
 
-    /// Removes temporary files left by killed writers. They are harmless, so errors are ignored.
+    /// Removes the temporary files of processes that were killed while writing a cache entry. Such
+    /// files are harmless, so errors are ignored.
     pub(super) fn sweep(&self) {
         for entry in fs::read_dir(&self.results).into_iter().flatten().flatten() {
             let is_unfinished = entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX);
@@ -177,7 +179,8 @@ impl Cache {
                 }
                 CniResult::from_slice(Value::Object(entry.result).to_string().as_bytes())?
             }
-            // Legacy entries have no kind and contain only the result.
+            // Cache files from old libcni versions have no `kind` field and contain only the
+            // result.
             Ok(_) | Err(_) => CniResult::from_slice(&bytes)?,
         };
         let converted = cached.to_version(version).map_err(|cause| Error::ConvertCached {
@@ -238,8 +241,8 @@ impl Cache {
     }
 }
 
-/// The name prefix of temporary files. It has no hyphen, because Go finds a container's entries by
-/// searching for `-<container>-`.
+/// The name prefix of temporary files. It has no hyphen, so that Go's libcni, which finds a
+/// container's entries by searching file names for `-<container>-`, never matches these files.
 const TEMP_PREFIX: &str = ".new.";
 
 /// The age after which a temporary file is considered abandoned.

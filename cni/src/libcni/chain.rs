@@ -80,7 +80,8 @@ impl CniConfig {
         exec_plugin_without_result(&plugin, &request.bytes, &args, self.exec()).await
     }
 
-    /// Runs a plugin with a network-wide command, which has no attachment.
+    /// Runs a plugin with a command that applies to a whole network (GC or STATUS), and so has no
+    /// container or interface arguments.
     pub(super) async fn run_for_network<'a>(
         &self,
         command: &str,
@@ -209,7 +210,8 @@ impl CniConfig {
         Ok(())
     }
 
-    /// Returns the `prevResult` for DEL, which exists from version 0.4.0.
+    /// Returns the cached result to pass to DEL as `prevResult`. DEL receives `prevResult` only
+    /// from specification version 0.4.0.
     fn result_for_del(
         &self,
         network: &str,
@@ -282,7 +284,8 @@ impl CniConfig {
     }
 }
 
-/// Returns the fields that are injected for network-wide commands.
+/// Returns the fields that are added to each plugin's configuration for the commands that apply to
+/// a whole network (GC and STATUS).
 pub(super) fn network_members(list: &NetworkConfigList) -> Vec<(&'static str, Value)> {
     vec![
         ("name", Value::from(list.name.as_str())),

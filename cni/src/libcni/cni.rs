@@ -17,8 +17,8 @@ use crate::version::PluginInfo;
 /// The return type of async [`Cni`] methods.
 type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// How DEL of a single configuration handles an unusable cache entry. DEL of a list always removes
-/// the entry.
+/// How DEL of a single-plugin configuration handles a cache entry that cannot be used. DEL of a
+/// configuration list always removes such an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BadCache {
     /// Fail, as libcni 1.2.3 does.
@@ -31,10 +31,11 @@ pub enum BadCache {
 /// The configuration that garbage collection uses to delete a stale attachment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StaleConfig {
-    /// The configuration passed to the call, as in libcni.
+    /// The configuration passed to `gc_network_list`, as in libcni.
     #[default]
     Given,
-    /// The cached configuration of the attachment, falling back to the one passed to the call.
+    /// The configuration that was cached when the attachment was added, falling back to the
+    /// configuration passed to `gc_network_list`.
     Cached,
 }
 
@@ -161,9 +162,11 @@ pub trait Cni: Send + Sync {
     /// The plugin is missing, fails, or does not support the version.
     fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> ResultFuture<'a, Vec<String>>;
 
-    /// Calls DEL for each of the network's cached attachments that `args` does not list, and from
-    /// version 1.1.0 calls GC on each plugin. Without `args`, no attachment is stale and the
-    /// plugins receive no list of valid attachments.
+    /// Garbage-collects a network's stale attachments.
+    ///
+    /// Calls DEL for each of the network's cached attachments that `args` does not list. From
+    /// version 1.1.0, also calls GC on each plugin. Without `args`, no attachment counts as stale
+    /// and the plugins receive no list of valid attachments.
     ///
     /// # Errors
     /// [`Error::Gc`] with every failure. The other steps still ran.
@@ -271,7 +274,8 @@ impl CniConfig {
     ) -> Result<CniResult, Error> {
         let cause = match self.add_list(list, rt).await {
             Ok(result) => return Ok(result),
-            // No plugin ran, and DEL would fail for the same reason.
+            // No plugin ran, so there is nothing to roll back. DEL would also fail with the same
+            // error.
             Err(error) if error.failed_before_plugins() => return Err(error),
             Err(error) => error,
         };

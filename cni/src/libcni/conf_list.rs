@@ -19,8 +19,8 @@ pub struct NetworkConfigList {
     pub disable_check: bool,
     /// Whether GC is disabled.
     pub disable_gc: bool,
-    /// Whether to ignore the plugins in the directory named after the network. Introduced in libcni
-    /// 1.3.0; see [`PluginSources`].
+    /// Whether to ignore the plugin configuration files in the directory that is named after the
+    /// network and is next to the list's file. Introduced in libcni 1.3.0; see [`PluginSources`].
     pub load_only_inlined_plugins: bool,
     /// The plugins.
     pub plugins: Vec<NetworkConfig>,
@@ -31,18 +31,18 @@ pub struct NetworkConfigList {
 /// Where the plugin configurations of a list file are loaded from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PluginSources {
-    /// Only from the list, which must therefore not be empty (libcni 1.2).
+    /// Only from the list's `plugins` field, which must therefore not be empty (libcni 1.2).
     #[default]
     Inlined,
-    /// Also from the `.conf` files in the adjacent directory named after the network, unless the
-    /// list sets `loadOnlyInlinedPlugins` (libcni 1.3).
+    /// From the list, and from the `.conf` files in the adjacent directory named after the network,
+    /// unless the list sets `loadOnlyInlinedPlugins` (libcni 1.3).
     InlinedAndDirectory,
 }
 
 /// Decodes a configuration list.
 ///
-/// If the list has `cniVersions`, the newest version that this library supports is selected from
-/// those and `cniVersion`. Otherwise `cniVersion` is used unchanged.
+/// If the list has `cniVersions`, the version is the newest one among `cniVersions` and
+/// `cniVersion` that this library supports. Otherwise `cniVersion` is used unchanged.
 ///
 /// # Errors
 /// [`Error::ParseConfList`] if it is not a JSON object, [`Error::InvalidConfList`] if a field is

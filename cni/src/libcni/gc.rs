@@ -26,7 +26,8 @@ impl CniConfig {
         if let Some(args) = args {
             match self.cache(None).attachments(None) {
                 Ok(cached) => errors.extend(self.delete_stale(list, args, &cached).await),
-                // Still call GC on the plugins, which track their own resources.
+                // The cache cannot be read. Continue with GC on the plugins, which track their own
+                // resources.
                 Err(error) => errors.push(error),
             }
         }
@@ -83,8 +84,8 @@ impl CniConfig {
                 })
             });
             let valid: Value = valid.collect();
-            // Send the list under both keys. An earlier specification used `cni.dev/attachments`,
-            // and some plugins still read that key.
+            // Send the list of valid attachments under two keys. An earlier specification used
+            // `cni.dev/attachments`, and some plugins still read that key.
             members.push(("cni.dev/valid-attachments", valid.clone()));
             members.push(("cni.dev/attachments", valid));
         }
@@ -99,7 +100,7 @@ impl CniConfig {
     }
 }
 
-/// Returns the list that an attachment was created with, if the cache has it.
+/// Returns the configuration list that an attachment was created with, if the cache has that list.
 fn cached_list(attachment: &NetworkAttachment) -> Option<NetworkConfigList> {
     conf_list_from_bytes(&attachment.config)
         .or_else(|_| {

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use serde::Serialize;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 
-/// Encodes compactly, and escapes the characters that Go escapes for HTML and JavaScript, so that
-/// the output is byte-identical.
+/// Encodes compact JSON that is byte-identical to the output of Go's encoder, which escapes the
+/// characters that are unsafe in HTML and JavaScript.
 pub(super) fn to_vec(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
     let mut bytes = Vec::new();
     value.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, Go))?;

@@ -18,7 +18,8 @@ pub struct RuntimeConf {
     pub if_name: String,
     /// CNI_ARGS, in order.
     pub args: Vec<(String, String)>,
-    /// Values by capability. A plugin receives those that it declares, in `runtimeConfig`.
+    /// Argument values by capability name, such as `portMappings`. In `runtimeConfig`, a plugin
+    /// receives the values of the capabilities that its configuration declares.
     pub capability_args: BTreeMap<String, Value>,
     /// The cache directory, unless the [`CniConfig`](super::CniConfig) sets one.
     #[deprecated = "set the cache directory of the `CniConfig`"]
@@ -61,7 +62,7 @@ pub struct NetworkAttachment {
     pub netns: String,
     /// CNI_ARGS.
     pub cni_args: Vec<(String, String)>,
-    /// Values by capability.
+    /// Argument values by capability name, such as `portMappings`.
     pub capability_args: BTreeMap<String, Value>,
 }
 

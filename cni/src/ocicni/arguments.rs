@@ -39,8 +39,8 @@ pub(super) fn name_interfaces(wanted: &[NetAttachment]) -> Result<Vec<NetAttachm
     Ok(named)
 }
 
-/// Builds the plugin arguments for one of a pod's networks. In CNI_ARGS, `more` comes after the
-/// pod's identity and before its requested addresses.
+/// Builds the plugin arguments for one of a pod's networks. In `CNI_ARGS`, the pairs in `more` come
+/// after the `K8S_POD_*` pairs and before the pod's requested `IP` and `MAC`.
 pub(super) fn runtime_conf(
     pod: &PodNetwork,
     attachment: &NetAttachment,
@@ -58,7 +58,8 @@ pub(super) fn runtime_conf(
         ("K8S_POD_INFRA_CONTAINER_ID", "container id", &pod.id),
         ("K8S_POD_UID", "pod uid", &pod.uid),
     ] {
-        // A semicolon would let the pod inject its own arguments.
+        // Semicolons separate the pairs in `CNI_ARGS`, so a value with a semicolon could inject
+        // additional arguments.
         if value.contains([';', '\0']) {
             return Err(Error::PodArgument { what, value: value.clone() });
         }

@@ -1,4 +1,4 @@
-//! State shared by the async and blocking pod layers: networks, plugins and locks.
+//! State shared by the async and blocking pod APIs: networks, plugins and locks.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,8 @@ pub(super) struct Plugins {
 }
 
 impl Plugins {
-    /// Returns the `CniConfig` for one network, with its plugins' vendor directories in the path.
+    /// Returns the `CniConfig` for one network. Its plugin search path includes the vendor
+    /// directory (`/opt/TYPE/bin`) of each of the network's plugins.
     pub(super) fn of(&self, list: &NetworkConfigList) -> CniConfig {
         let mut path = self.bin_dirs.clone();
         for conf in &list.plugins {
@@ -46,7 +47,7 @@ impl Plugins {
     }
 }
 
-/// The state of the pod layer.
+/// The state behind both the async and the blocking `Ocicni`.
 pub(super) struct Engine {
     conf_dir: PathBuf,
     pub(super) plugins: Plugins,
@@ -54,7 +55,8 @@ pub(super) struct Engine {
     pub(super) watch: Watch,
     default_network: Option<String>,
     networks: RwLock<Arc<Networks>>,
-    /// Held during a reload, so that an older result never replaces a newer one.
+    /// Held during a reload of the configurations, so that the result of an older reload never
+    /// replaces that of a newer one.
     reload_lock: Mutex<()>,
     /// Write-locked by garbage collection and shutdown, and read-locked by every pod operation.
     pub(super) work: Arc<tokio::sync::RwLock<()>>,
@@ -62,7 +64,7 @@ pub(super) struct Engine {
     is_shut_down: AtomicBool,
 }
 
-/// Exclusive access to a pod. It also blocks garbage collection until it is dropped.
+/// Exclusive access to a pod. Garbage collection also waits until this permit is dropped.
 #[derive(Debug)]
 pub(super) struct PodPermit {
     _pod: PodGuard,
@@ -114,8 +116,9 @@ impl Engine {
         self.networks.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the default network: the explicitly chosen one if it is configured, or the first
-    /// network if none was chosen.
+    /// Returns the default network. If the options name a network, that is the default, provided
+    /// that it is configured. If the options name none, the default is the network of the first
+    /// file.
     fn select_default<'a>(&'a self, networks: &'a Networks) -> Option<&'a str> {
         match &self.default_network {
             Some(name) => networks.get(name).map(|_| name.as_str()),

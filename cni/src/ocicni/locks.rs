@@ -7,8 +7,8 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::pod::PodNetwork;
 
-/// A pod's Kubernetes namespace and name. A pod that is recreated with a new container id therefore
-/// uses the same lock.
+/// A lock's key: the pod's Kubernetes namespace and name. The container id is left out, so a pod
+/// that is recreated with a new container id uses the same lock.
 type Key = (String, String);
 
 /// A lock, and the number of tasks that hold it or wait for it.
@@ -27,12 +27,14 @@ pub(super) struct PodLocks {
 /// Exclusive access to a pod, until dropped.
 #[derive(Debug)]
 pub(super) struct PodGuard {
-    // Dropped before the reference, so the lock is never removed from the map while it is held.
+    // Declared before `_lock_ref` and therefore dropped first, so the lock is never removed from
+    // the map while it is held.
     _held: OwnedMutexGuard<()>,
     _lock_ref: LockRef,
 }
 
-/// A counted reference to a lock. It is also released if the waiter is cancelled.
+/// A counted reference to a pod's lock. Dropping the reference decrements the count, even if the
+/// task is cancelled while it waits for the lock.
 #[derive(Debug)]
 struct LockRef {
     key: Key,

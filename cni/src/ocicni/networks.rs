@@ -29,7 +29,7 @@ impl Networks {
         self.known.get(name)
     }
 
-    /// Returns the network of the first file in name order.
+    /// Returns the name of the network whose configuration file sorts first by name.
     pub(super) fn first(&self) -> Option<&str> {
         self.first.as_deref()
     }
@@ -39,8 +39,9 @@ impl Networks {
     }
 }
 
-/// Loads the directory. An unusable file is skipped and reported, so that one provider's mistake
-/// does not affect the others. If two networks have the same name, the first wins.
+/// Loads the networks configured in `dir`. An unusable file is skipped and reported, so that one
+/// broken file does not disable the other networks. If two files define the same network name, the
+/// first file wins.
 pub(super) async fn load_networks(dir: &Path, plugins: &Plugins) -> Result<Networks, Error> {
     let mut networks = Networks::default();
     for file in conf_files(dir, &EXTENSIONS)? {

@@ -62,8 +62,10 @@ impl Options {
         }
     }
 
-    /// Sets the network for pods that list none. It need not be configured yet. The default is the
-    /// network of the first file in name order, selected again whenever the files change.
+    /// Sets the network for pods that list no networks.
+    ///
+    /// The network need not be configured yet. The default is the network of the first file in name
+    /// order, selected again whenever the files change.
     #[must_use]
     pub fn default_network(self, name: impl Into<String>) -> Self {
         Self { default_network: Some(name.into()), ..self }
@@ -82,8 +84,8 @@ impl Options {
         Self { vendor_prefix: dir.into(), ..self }
     }
 
-    /// Sets extra plugin arguments, which follow those that identify the pod. The default is the
-    /// pairs in this process's CNI_ARGS.
+    /// Sets extra `CNI_ARGS` pairs, which follow the pairs that identify the pod. The default is
+    /// the pairs in this process's own `CNI_ARGS`.
     #[must_use]
     pub fn args(self, args: Vec<(String, String)>) -> Self {
         Self { args, ..self }

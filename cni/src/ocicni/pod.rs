@@ -77,7 +77,8 @@ pub struct RuntimeConfig {
     pub port_mappings: Vec<PortMapping>,
     /// Bandwidth limits (`bandwidth`).
     pub bandwidth: Option<Bandwidth>,
-    /// Ranges to allocate addresses from (`ipRanges`). Each inner list is a set of alternatives.
+    /// Ranges to allocate addresses from (`ipRanges`). The pod gets one address for each inner
+    /// list, from any range in that list.
     pub ip_ranges: Vec<Vec<IpRange>>,
     /// The pod's cgroup (`cgroupPath`).
     pub cgroup_path: Option<String>,
@@ -104,13 +105,13 @@ pub struct PortMapping {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bandwidth {
-    /// Rate to the pod.
+    /// Rate limit for traffic to the pod.
     pub ingress_rate: u64,
-    /// Burst size to the pod.
+    /// Burst size for traffic to the pod.
     pub ingress_burst: u64,
-    /// Rate from the pod.
+    /// Rate limit for traffic from the pod.
     pub egress_rate: u64,
-    /// Burst size from the pod.
+    /// Burst size for traffic from the pod.
     pub egress_burst: u64,
 }
 

@@ -27,7 +27,8 @@ use crate::error::Error;
 /// The name of the loopback interface.
 pub(super) const LOOPBACK: &str = "lo";
 
-/// The maximum attempts at a dump that the kernel marks as interrupted by concurrent changes.
+/// The maximum number of attempts at a netlink dump. A dump is repeated when the kernel reports
+/// that a concurrent change interrupted it.
 const DUMPS_MAX: u32 = 5;
 
 /// An interface in a pod.
@@ -89,7 +90,7 @@ async fn in_namespace<T: Send + 'static>(
     let path = netns.to_owned();
     let run = move || {
         let done = open_inside(&path).and_then(|socket| work(&socket));
-        // The receiver is gone if the future was dropped.
+        // Sending fails if the caller has dropped the future, and with it the receiver.
         let _ignored = sender.send(done);
     };
     thread::Builder::new().name("netns".to_owned()).spawn(run).map_err(failed)?;
@@ -154,7 +155,7 @@ fn address(message: &RouteNetlinkMessage) -> Option<(u32, Address)> {
     Some((message.header.index, Address { net, is_global }))
 }
 
-/// Dumps all objects of a kind, retrying if they change during the dump.
+/// Dumps all links or addresses, as `message` requests. Retries if they change during the dump.
 fn dump(socket: &Socket, message: &RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
     for _ in 1..DUMPS_MAX {
         match send_request(socket, message.clone(), NLM_F_DUMP) {

@@ -23,9 +23,10 @@ struct StartedAttachment {
 struct RollbackGuard {
     engine: Arc<Engine>,
     started: Vec<StartedAttachment>,
-    /// The runtime that the call ran on, because the future may be dropped outside it.
+    /// The tokio runtime on which the setup started. The rollback is spawned on this runtime,
+    /// because the setup future may be dropped outside any runtime.
     runtime: Option<Handle>,
-    /// Held until the rollback finishes, to keep other operations off the pod.
+    /// Held until the rollback finishes, so that no other operation runs on the pod meanwhile.
     permit: Option<PodPermit>,
 }
 
@@ -47,7 +48,8 @@ impl Drop for RollbackGuard {
         }
         let (engine, permit) = (self.engine.clone(), self.permit.take());
         let mut started = std::mem::take(&mut self.started);
-        // If the runtime shuts down, this task is dropped, and a later teardown uses the cache.
+        // If the tokio runtime shuts down, this rollback task is dropped unfinished. A later
+        // teardown of the pod then removes the attachments that are still in the cache.
         let undoing = async move {
             for error in undo(&engine, &mut started).await {
                 tracing::error!(%error, "cannot roll back cancelled pod setup");
@@ -61,8 +63,8 @@ impl Drop for RollbackGuard {
     }
 }
 
-/// Detaches in reverse order. Each entry stays in the list until it is detached, because this
-/// future may be dropped partway.
+/// Detaches the `started` attachments in reverse order. Each stays in the list until it is
+/// detached, so that the rollback can resume if this future is dropped partway.
 async fn undo(engine: &Engine, started: &mut Vec<StartedAttachment>) -> Vec<Error> {
     let mut failed = Vec::new();
     while let Some(StartedAttachment { list, rt }) = started.last() {
@@ -88,8 +90,8 @@ impl Engine {
         }
         let present = sandbox::raise_loopback(&pod.netns).await?;
         for (attachment, _) in &planned {
-            // Refuse an existing interface, because a rollback would delete it although this call
-            // did not create it.
+            // Fail if the pod already has an interface of this name. Otherwise a rollback would
+            // delete an interface that this call did not create.
             if present.iter().any(|seen| seen.name == attachment.if_name) {
                 let if_name = attachment.if_name.clone();
                 return Err(Error::InterfaceExists { if_name, netns: pod.netns.clone() });

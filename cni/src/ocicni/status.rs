@@ -16,8 +16,9 @@ impl Engine {
     /// Checks that pods can be attached to the default network.
     pub(super) async fn status(&self) -> Result<(), Error> {
         self.ensure_running()?;
-        // Reload only if the directory is not watched. Runtimes call this twice a second while
-        // there is no default network, and a watch already keeps the networks current.
+        // Reload the configurations only if the directory is not watched. Container runtimes call
+        // `status` twice a second while there is no default network, and a directory watch already
+        // keeps the networks current.
         if self.watch == Watch::Off && self.default_list().is_err() {
             self.reload().await?;
         }

@@ -14,7 +14,8 @@ use crate::libcni::{
 };
 use crate::types::GcAttachment;
 
-/// The network that older pod layers attached the loopback interface to.
+/// The network name under which older versions of Go's ocicni attached a pod's loopback interface.
+/// Cache entries with this name are ignored.
 const LOOPBACK_NETWORK: &str = "cni-loopback";
 
 impl Engine {
@@ -31,7 +32,8 @@ impl Engine {
         if failed.is_empty() { Ok(()) } else { Err(Error::TearDownPod(failed)) }
     }
 
-    /// Returns a pod's attachments: the listed ones, or else the cached ones, or else the default.
+    /// Returns a pod's attachments: those that the pod lists, or else those in the cache, or else
+    /// one on the default network.
     pub(super) async fn attachments_of(
         &self,
         pod: &PodNetwork,
@@ -43,7 +45,8 @@ impl Engine {
         let mut wanted = pod.networks.clone();
         cached.retain(|cached| !wanted.contains(cached));
         for wanted in wanted.iter_mut().filter(|wanted| wanted.if_name.is_empty()) {
-            // Use the interface name assigned at setup, even if the pod's list has changed.
+            // Use the interface name that was cached at setup, even if the pod's list of networks
+            // has changed since.
             if let Some(at) = cached.iter().position(|cached| cached.name == wanted.name) {
                 *wanted = cached.remove(at);
             }
@@ -101,7 +104,8 @@ impl Engine {
         let Some((config, rt)) = cached else { return Ok(None) };
         let mut list = conf_list_from_bytes(&config)
             .or_else(|_| conf_from_bytes(&config).and_then(|conf| conf_list_from_conf(&conf)))?;
-        // A list that was named after its file has no name in its JSON.
+        // The cached JSON has no name if the network was named after its configuration file, so
+        // take the name from the attachment.
         list.name.clone_from(&attachment.name);
         Ok(Some((list, rt)))
     }
@@ -121,8 +125,9 @@ impl Engine {
         if failed.is_empty() { Ok(()) } else { Err(Error::Gc(failed)) }
     }
 
-    /// Returns the valid pods' attachments by network. Cached attachments are included, because a
-    /// pod stays on the default network that it was created with.
+    /// Returns the attachments that garbage collection must keep, by network. The pods' cached
+    /// attachments are included, because the default network may have changed since a pod was
+    /// attached to it.
     fn valid_attachments(
         &self,
         pods: &[PodNetwork],

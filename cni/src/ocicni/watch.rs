@@ -15,9 +15,9 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 
-/// A change is complete after this long without events.
+/// A burst of file changes is considered complete after this long without inotify events.
 const DEBOUNCE_QUIET: Duration = Duration::from_millis(20);
-/// The maximum time to wait for a change to complete.
+/// The maximum time to wait for a burst of file changes to complete.
 const DEBOUNCE_MAX: Duration = Duration::from_millis(300);
 /// The polling interval for directories that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,9 +34,11 @@ pub(super) enum WaitOutcome {
 /// The events that are relevant in a watched directory.
 #[derive(Clone, Debug, Default)]
 struct Interest {
-    /// Whether this is a target directory, in which every event is relevant.
+    /// Whether this is one of the directories that the caller asked to watch, in which every event
+    /// is relevant.
     whole: bool,
-    /// For an ancestor of a target directory, the relevant child names.
+    /// If this is an ancestor of a directory that the caller asked to watch: the names of the
+    /// children that lead to such a directory.
     names: Vec<OsString>,
 }
 
@@ -46,7 +48,7 @@ pub(super) struct DirectoryWatch {
     directories: Vec<PathBuf>,
     inotify: Inotify,
     interests: BTreeMap<WatchDescriptor, Interest>,
-    /// Whether every watch was installed. If not, the directories are polled.
+    /// Whether every inotify watch was added successfully. If not, the directories are polled.
     is_fully_watched: bool,
     stop: UnixStream,
 }
@@ -108,14 +110,15 @@ impl DirectoryWatch {
         WaitOutcome::Changed
     }
 
-    /// Watches all directories and their ancestors, as far as they exist.
+    /// Adds inotify watches for all directories and their ancestors, skipping those that do not
+    /// exist.
     fn arm(&mut self) {
         let mut interests = BTreeMap::new();
         let mut whole = true;
         for directory in &self.directories {
             if let Err(errno) = arm_one(&self.inotify, directory, &mut interests) {
                 whole = false;
-                // Log only on the first failure.
+                // Log only when polling begins, not on every retry.
                 if self.is_fully_watched {
                     let directory = directory.display();
                     tracing::warn!(
@@ -189,8 +192,8 @@ fn changes() -> AddWatchFlags {
         | AddWatchFlags::IN_ONLYDIR
 }
 
-/// Watches a directory and its ancestors, starting at the root, so that a component created between
-/// two steps is reported by its parent's watch.
+/// Watches a directory and its ancestors. The watches are added from the root down, so a
+/// subdirectory that is created meanwhile is reported by the watch on its parent.
 fn arm_one(
     inotify: &Inotify,
     directory: &Path,
@@ -205,7 +208,8 @@ fn arm_one(
     for depth in 0..=names.len() {
         let descriptor = match inotify.add_watch(&path, changes()) {
             Ok(descriptor) => descriptor,
-            // The path is missing or not a directory. Its parent is already watched.
+            // The path is missing or not a directory. Its parent is already watched, so the
+            // creation of the directory will be detected.
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => return Ok(()),
             Err(errno) => return Err(errno),
         };
@@ -232,8 +236,8 @@ fn is_relevant(interests: &BTreeMap<WatchDescriptor, Interest>, event: &InotifyE
     }
 }
 
-/// Returns whether the next path component was created, deleted or moved. Writes and attribute
-/// changes are reported by that component's own watch.
+/// Returns whether a child that leads to a watched directory was created, deleted or moved. Writes
+/// and attribute changes are left out, because the child's own watch reports them.
 fn changes_path_component(interest: &Interest, name: &OsString, mask: AddWatchFlags) -> bool {
     let moved = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE;
     mask.intersects(moved) && interest.names.contains(name)

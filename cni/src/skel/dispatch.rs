@@ -114,9 +114,9 @@ fn check_version(command: Command, conf: &str, versions: &PluginInfo) -> Result<
     })
 }
 
-/// Rejects a call that targets the plugin's own network namespace, unless CNI_NETNS_OVERRIDE is
-/// set. A namespace that cannot be inspected is left to the plugin, because for DEL it may no
-/// longer exist.
+/// Rejects a call whose `CNI_NETNS` is the plugin's own network namespace, unless
+/// `CNI_NETNS_OVERRIDE` is set. A namespace that cannot be inspected passes this check, because for
+/// DEL the namespace may no longer exist.
 fn refuse_own_netns(args: &CmdArgs) -> Result<(), PluginError> {
     let overridden = args.netns_override == "1"
         || args.netns_override.eq_ignore_ascii_case("true")

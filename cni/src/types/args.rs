@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 
-/// Whether a set of arguments has a field for a key.
+/// Whether a plugin's argument type has a field for a `CNI_ARGS` key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recognised {
     /// The value was stored.
@@ -20,8 +20,8 @@ pub trait ArgFields {
     fn set(&mut self, key: &str, value: &str) -> Result<Recognised, String>;
 }
 
-/// The argument that every plugin supports. With only this type, `load_args` rejects all other keys
-/// unless `IgnoreUnknown` is set.
+/// The `CNI_ARGS` key that every plugin supports, `IgnoreUnknown`. If a plugin uses this type as
+/// its arguments, `load_args` rejects all other keys unless `IgnoreUnknown` is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommonArgs {
     /// Whether unknown keys are ignored. Kubernetes runtimes always set this.
@@ -140,7 +140,7 @@ mod tests {
     fn ignore_unknown_allows_unknown_arguments() {
         let common = load_args("IgnoreUnknown=True;Unk=nown", &mut Fields::default()).unwrap();
         assert!(common.ignore_unknown);
-        // The order does not matter.
+        // `IgnoreUnknown` also applies to keys that precede it.
         load_args("Unk=nown;IgnoreUnknown=1", &mut Fields::default()).unwrap();
     }
 

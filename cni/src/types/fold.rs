@@ -5,8 +5,9 @@ use serde_json::{Map, Value};
 /// Renames keys that match `known` case-insensitively to the known spelling, and drops `null`
 /// fields, because Go accepts both.
 ///
-/// If a key appears twice in different case, the exact spelling wins. The argument is a map rather
-/// than a value, because serde would deserialise an array into a struct by position.
+/// If a key appears twice in different case, the spelling in `known` wins. The argument is a map
+/// rather than any JSON value, so that arrays are rejected: serde would deserialise an array into a
+/// struct by position.
 pub(crate) fn fold_keys(members: Map<String, Value>, known: &[&str]) -> Value {
     let mut exact = Map::new();
     let mut folded = Vec::new();
@@ -27,7 +28,8 @@ pub(crate) fn fold_keys(members: Map<String, Value>, known: &[&str]) -> Value {
     Value::Object(exact)
 }
 
-/// Applies [`fold_keys`] recursively. Use it only for data without free-form fields.
+/// Applies [`fold_keys`] recursively. Use it only for data without free-form objects, whose keys
+/// must not be renamed.
 pub(crate) fn fold_keys_deep(value: Value, known: &[&str]) -> Value {
     match value {
         Value::Object(members) => {

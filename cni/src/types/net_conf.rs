@@ -62,8 +62,8 @@ impl NetConf {
     /// Decodes a plugin configuration.
     ///
     /// Keys are matched case-insensitively, as in Go. The list of valid attachments is also
-    /// accepted under its old key. There, `null` means an empty list, because Go encodes it that
-    /// way.
+    /// accepted under its old key, `cni.dev/attachments`. Under either key, `null` means an empty
+    /// list, because Go encodes a nil slice as `null`.
     ///
     /// # Errors
     /// If the bytes are not a JSON object or a field has the wrong type.

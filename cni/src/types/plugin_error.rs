@@ -19,7 +19,7 @@ impl Code {
     pub const UNSUPPORTED_FIELD: Self = Self(2);
     /// The container is unknown; the runtime need not call DEL.
     pub const UNKNOWN_CONTAINER: Self = Self(3);
-    /// A CNI_ variable is missing or malformed.
+    /// A `CNI_*` environment variable is missing or malformed.
     pub const INVALID_ENVIRONMENT: Self = Self(4);
     /// Reading or writing failed.
     pub const IO_FAILURE: Self = Self(5);
@@ -80,7 +80,8 @@ impl PluginError {
     /// # Errors
     /// If writing to `out` fails.
     pub fn print_to(&self, conf_version: Option<&str>, out: &mut dyn Write) -> io::Result<()> {
-        /// The printed form, with the version that the specification requires.
+        /// The error object as it is printed, with the `cniVersion` field that the specification
+        /// requires.
         #[derive(Serialize)]
         struct Printed<'a> {
             #[serde(rename = "cniVersion", skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,5 @@
-//! Test fixture: plugin and cache directories, debug files, and an exec that records calls.
+//! Test fixture: plugin and cache directories, debug files that control the test plugin, and a
+//! plugin executor that records calls.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ pub(crate) struct Bench {
     pub(crate) exec: Arc<RecordingExec>,
 }
 
-/// Wraps the default exec and records the command of each call.
+/// Wraps the default plugin executor and records the command of each call.
 #[derive(Default)]
 pub(crate) struct RecordingExec {
     inner: RawExec,

@@ -49,7 +49,7 @@ fn every_call_works_on_processes() {
     assert_eq!(commands, expected);
 }
 
-/// An exec that starts no processes.
+/// A plugin executor that starts no processes. It records each call and returns a fixed response.
 #[derive(Default)]
 struct Scripted {
     seen: Mutex<Vec<(String, String)>>,

@@ -31,7 +31,7 @@ fn keeping(if_names: &[&str]) -> GcArgs {
     GcArgs { valid_attachments: if_names.iter().map(attachment).collect() }
 }
 
-/// The commands other than ADD, with their interfaces.
+/// The logged plugin calls other than ADD, as pairs of command and interface name.
 fn since_add(bench: &Bench) -> Vec<(String, String)> {
     let text = |call: &Value, key: &str| call[key].as_str().unwrap_or_default().to_owned();
     let all = bench.log("log");
@@ -139,7 +139,7 @@ async fn stale_attachment_can_be_deleted_with_its_cached_configuration() {
     let bench = Bench::new();
     let made_with = network(&bench, "1.1.0");
     bench.cni.add_network_list(&made_with, &interface("eth0")).await.unwrap();
-    // The configuration now names a missing plugin.
+    // Change the configuration so that it names a plugin that does not exist.
     let mut now = made_with.clone();
     now.plugins[0].network.plugin_type = "gone".into();
     let args = GcArgs::default();

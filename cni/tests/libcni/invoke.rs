@@ -27,7 +27,7 @@ fn environment(debug: &str) -> Environment {
     .as_env()
 }
 
-/// Returns a scripted response and records its calls.
+/// A plugin executor that returns a scripted response and records its calls.
 struct Scripted {
     answer: Box<dyn Fn() -> Result<Vec<u8>, Error> + Send + Sync>,
     seen: Mutex<Vec<(String, Vec<u8>, Environment)>>,
@@ -136,7 +136,8 @@ async fn busy_plugin_file_is_not_a_silent_success() {
     let path = bench.bin().join("busy");
     std::fs::copy(PLUGIN, &path).unwrap();
     let written = std::fs::OpenOptions::new().append(true).open(&path).unwrap();
-    // Linux 6.11 and 6.12 execute files that are open for writing, so there the call succeeds.
+    // Executing a file that is open for writing normally fails with `ETXTBSY`. Linux 6.11 and 6.12
+    // allow it, so success is accepted too.
     match get_version_info(&path, &RawExec::default()).await {
         Ok(info) => assert!(info.lists("1.1.0")),
         Err(Error::Execute { cause, .. }) => {

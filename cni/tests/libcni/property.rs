@@ -152,7 +152,7 @@ fn name() -> impl Strategy<Value = String> {
     ]
 }
 
-/// Returns the same bytes for every call.
+/// A plugin executor that returns the same bytes for every call.
 struct FixedOutput(Vec<u8>);
 
 impl Exec for FixedOutput {
@@ -355,7 +355,7 @@ proptest! {
 }
 
 proptest! {
-    // Each case starts a process.
+    // Run fewer cases than usual, because each case starts a process.
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]

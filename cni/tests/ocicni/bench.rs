@@ -1,4 +1,4 @@
-//! Test fixture: configuration and plugin directories, a fake exec, and pods.
+//! Test fixture: configuration and plugin directories, a fake plugin executor, and pods.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,19 +32,20 @@ pub(crate) struct RecordedCall {
 }
 
 impl RecordedCall {
-    /// Command, network and interface.
+    /// The call's command, network and interface, such as `ADD blue eth0`.
     pub(crate) fn brief(&self) -> String {
         format!("{} {} {}", self.command, self.network, self.if_name).trim_end().to_owned()
     }
 }
 
-/// An exec that simulates plugins.
+/// A plugin executor that simulates plugins without starting processes.
 #[derive(Default)]
 pub(crate) struct Fake {
     seen: Mutex<Vec<RecordedCall>>,
     refusals: Mutex<BTreeMap<String, PluginError>>,
     answers: Mutex<BTreeMap<String, Value>>,
-    /// Calls with these keys wait for a permit.
+    /// Semaphores by command and network, such as `ADD blue`. A matching call blocks until the test
+    /// adds a permit.
     gates: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
@@ -76,7 +77,8 @@ impl Fake {
         self.answers.lock().expect("unpoisoned").insert(call.to_owned(), result);
     }
 
-    /// Makes a command on a network wait for a permit.
+    /// Blocks the calls that match `call`, such as `ADD blue`, until the test adds a permit to the
+    /// returned semaphore.
     pub(crate) fn gate(&self, call: &str) -> Arc<Semaphore> {
         let gate = Arc::new(Semaphore::new(0));
         self.gates.lock().expect("unpoisoned").insert(call.to_owned(), gate.clone());
@@ -221,7 +223,7 @@ pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// An interface in a pod, with these addresses.
+/// Creates an interface with these addresses in a pod's namespace.
 pub(crate) fn interface(sandbox: &Sandbox, name: &str, addresses: &[&str]) {
     sandbox.ip(&format!("link add {name} type veth peer name peer-{name}"));
     sandbox.ip(&format!("link set peer-{name} up"));

@@ -25,7 +25,8 @@ async fn calls_for_one_pod_are_serialised() {
         callers.spawn(async move { plugin.set_up_pod_networks(&pod(&sandbox, "web")).await });
     }
     until("the first call is running", async || bench.fake.seen().len() == 1).await;
-    // Another pod is not blocked by this one: its call also reaches the gate.
+    // The running call for `web` does not block another pod: the ADD for `db` starts too, and waits
+    // at the same semaphore.
     let (plugin2, sandbox2) = (plugin.clone(), Arc::new(Sandbox::new()));
     callers.spawn(async move { plugin2.set_up_pod_networks(&pod(&sandbox2, "db")).await });
     until("another pod's call is running", async || bench.fake.seen().len() == 2).await;

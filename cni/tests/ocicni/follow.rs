@@ -56,10 +56,10 @@ async fn first_file_by_name_is_always_the_default() {
     bench.network("20.conflist", "b");
     bench.remove("10.conflist");
     becomes(&plugin, Some("b")).await;
-    // A rename, as in an atomic write.
+    // Rename a configuration file, as an atomic write does.
     fs::rename(bench.conf_dir().join("30.conflist"), bench.conf_dir().join("05.conflist")).unwrap();
     becomes(&plugin, Some("c")).await;
-    // An in-place change.
+    // Overwrite a configuration file in place.
     bench.network("05.conflist", "d");
     becomes(&plugin, Some("d")).await;
     bench.remove("05.conflist");

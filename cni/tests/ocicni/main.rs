@@ -1,4 +1,5 @@
-//! Tests the pod layer on temporary network namespaces, with a fake exec or the test plugin.
+//! Tests the pod API (`ocicni`) on temporary network namespaces, with a fake plugin executor or the
+//! test plugin.
 //!
 //! The cases follow the tests of Go's ocicni and the problems that its users found. Needs root.
 

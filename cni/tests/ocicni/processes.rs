@@ -59,7 +59,8 @@ async fn pod_is_set_up_and_torn_down_by_plugin_processes() {
 async fn dropped_call_kills_its_plugin_and_rolls_back() {
     let bench = with_processes();
     let log = network(&bench, "1.conflist", "blue");
-    // The second network's plugin responds to VERSION now, and hangs later.
+    // The second network's plugin responds to VERSION while the configuration is loaded. It is then
+    // replaced by a script that hangs.
     let exec =
         cni::invoke::RawExec { timeout: Some(Duration::from_millis(300)), ..Default::default() };
     let stuck = json!({"cniVersion": "1.0.0", "name": "stuck", "plugins": [{"type": "turn"}]});
@@ -70,7 +71,7 @@ async fn dropped_call_kills_its_plugin_and_rolls_back() {
     let sandbox = Sandbox::new();
     let mut pod = PodNetwork::new(sandbox.path(), "ns", "web", "id");
     pod.networks = ["blue", "stuck"].map(NetAttachment::to).into();
-    // From now on the plugin sleeps until the exec's timeout.
+    // Replace the plugin with a script that sleeps until the executor's timeout kills it.
     fs::remove_file(bench.bin_dir().join("turn")).unwrap();
     let script = bench.bin_dir().join("turn");
     fs::write(&script, "#!/bin/sh\nexec sleep 60\n").unwrap();

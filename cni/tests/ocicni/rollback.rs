@@ -75,7 +75,8 @@ async fn dropped_call_is_rolled_back_before_the_next_call() {
         })
         .await;
     }
-    // The next call waits for the rollback.
+    // Dropping the first setup call started a rollback. The next setup call must wait for that
+    // rollback to finish.
     gate.add_permits(1);
     plugin.set_up_pod_networks(&pod).await.unwrap();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A network namespace that is held by a thread, so it is deleted even if the test fails.
+//! A network namespace that only a thread keeps alive, so it is deleted even if the test fails.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

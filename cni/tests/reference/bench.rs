@@ -22,8 +22,9 @@ const BIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 /// Timeout for a connection that is expected to succeed.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The addresses of the host and of a client on one link.
+/// The host's address on the link between the host and the external client.
 pub(crate) const HOST: &str = "192.0.2.1";
+/// The external client's address on the same link.
 pub(crate) const CLIENT: &str = "192.0.2.2";
 
 pub(crate) struct Bench {
@@ -73,7 +74,7 @@ impl Bench {
         })
     }
 
-    /// A network of these plugins.
+    /// A configuration list with these plugins.
     ///
     /// CHECK is disabled for lists with `portmap`. Version 1.1.1 of that plugin fails CHECK for a
     /// pod with one address of each family or none, because it looks for one family's rules in the
@@ -86,7 +87,7 @@ impl Bench {
         conf_list_from_bytes(list.to_string().as_bytes()).expect("a list")
     }
 
-    /// Makes a call on the host.
+    /// Makes a libcni call inside the namespace that acts as the host.
     pub(crate) fn call<T: Send + 'static>(
         &self,
         list: &NetworkConfigList,

@@ -50,7 +50,7 @@ fn addresses_are_allocated_in_order_and_released() {
     assert_eq!(bench.allocated("order"), Vec::<String>::new());
 }
 
-/// A chain in which each plugin modifies the previous plugin's work.
+/// A long plugin chain, in which each plugin modifies what the earlier plugins set up.
 fn long_chain(bench: &Bench) -> Vec<Value> {
     vec![
         bench.bridge(&["10.85.0.0/24"]),

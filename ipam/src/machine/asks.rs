@@ -1,5 +1,5 @@
-//! Requests to other owners for address ranges, called asks. At most one ask is in progress for
-//! each `Target`, and all local requests that wait for that target share it.
+//! Requests to peers for address ranges that they own, called asks. At most one ask is in progress
+//! for each `Target`, and all local requests that wait for that target share the same ask.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,15 +15,15 @@ use crate::message::{AskWant, Message, Refusal, Terms, TransferId, Urgency};
 use crate::ranges::{Mark, Ranges};
 use crate::space::Space;
 
-/// The maximum number of asks in progress.
+/// The maximum number of range requests to peers (asks) in progress.
 pub(super) const ASKS_MAX: usize = 256;
-/// A value for an ask's `last` field that also accepts an address in its reuse delay. It is used
-/// when no owner has a free address.
+/// A special value for the `last` field of a range request. It means that the requester also
+/// accepts a recently released address, and is sent when no node has a free address.
 pub(super) const ACCEPT_DELAYED: u128 = u128::MAX;
-/// The number of attempts per owner before the next owner is tried.
+/// The number of times that a range request is sent to one peer before the next peer is tried.
 const TRIES_MAX: u32 = 3;
 
-/// The values that an ask requests, and the space that they belong to.
+/// The addresses, VNIs or default pools that this node requests from a peer, and their space.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) space: Space,
@@ -35,7 +35,8 @@ pub(super) struct Target {
 pub(super) enum Span {
     Exact(u128),
     Ranges(Vec<(u128, u128)>),
-    /// One address that its owner should allocate without transferring it.
+    /// One address that the owning peer should allocate on this node's behalf. The peer remains the
+    /// address's owner.
     Held {
         at: u128,
         kind: Kind,
@@ -43,24 +44,24 @@ pub(super) enum Span {
     },
 }
 
-/// The addresses that an ask for intervals accepts.
+/// Which addresses are acceptable in a request to a peer for any range from a set of intervals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Free,
-    /// Also addresses in their reuse delay, because no owner has a free address.
+    /// Free addresses, and also recently released ones. Used when no node has a free address.
     Resting,
 }
 
-/// An ask in progress.
+/// A range request to peers that is in progress. `donor` is the peer that is currently being asked.
 #[derive(Debug)]
 pub(super) struct Ask {
     id: TransferId,
     donor: NodeId,
     urgency: Urgency,
     scope: Scope,
-    /// The number of attempts with this donor.
+    /// The number of times that the request was sent to the current `donor`.
     tries: u32,
-    /// Donors that refused or did not respond.
+    /// Peers that refused the request or did not respond.
     tried: BTreeSet<NodeId>,
     silent: BTreeSet<NodeId>,
     /// The time of the next attempt.
@@ -68,8 +69,9 @@ pub(super) struct Ask {
 }
 
 impl Ask {
-    /// Restarts the ask so that it also accepts addresses in their reuse delay. Returns `false` if
-    /// it already did. Donors that did not respond are not tried again.
+    /// Restarts the range request so that it also accepts recently released addresses. Returns
+    /// `false` if the request already accepted them. Peers that did not respond are not tried
+    /// again.
     pub(super) fn widen(&mut self, id: TransferId) -> bool {
         if self.scope == Scope::Resting {
             return false;
@@ -81,11 +83,12 @@ impl Ask {
 }
 
 impl Ipam {
-    /// Starts an ask for `target`, unless one is in progress.
+    /// Requests `target` from the peers that own it, unless such a request is already in progress.
     pub(super) fn ask(&mut self, target: Target, urgency: Urgency, now: Instant) {
-        // A donor may refuse a top-up (an ask made in advance) but grant the same ranges to a
-        // waiting request. A top-up in progress therefore restarts under a new id, so that a late
-        // refusal of the top-up is ignored.
+        // A peer may refuse a top-up (a range request made before the addresses are needed) but
+        // grant the same ranges once a local request is waiting for them. A top-up in progress is
+        // therefore replaced by an urgent request with a new id, so that a late refusal of the
+        // top-up is ignored.
         match self.asks.get(&target) {
             Some(ask) if urgency == Urgency::Waiting && ask.urgency == Urgency::TopUp => {}
             Some(_) => return,
@@ -111,7 +114,8 @@ impl Ipam {
         self.advance(&target, now);
     }
 
-    /// Sends the ask to the next donor, or fails it if no donor is left.
+    /// Sends the range request to the next peer that owns part of `target`, or fails the request if
+    /// no such peer is left.
     pub(super) fn advance(&mut self, target: &Target, now: Instant) {
         let Some(ask) = self.asks.get(target) else { return };
         let is_top_up = ask.urgency == Urgency::TopUp;
@@ -121,7 +125,8 @@ impl Ipam {
                 (ask.donor, ask.tries) = (donor, 0);
                 self.send_ask(target, now);
             }
-            // The range arrived by another path, or its owner is no longer known.
+            // There is no peer to ask, for example because this node has meanwhile become the
+            // owner, or because no owner is known. Retry the waiting requests locally.
             Next::Nobody => {
                 self.asks.remove(target);
                 self.retry(|w| matches!(&w.wait, Wait::Ask(t) if t == target), now);
@@ -140,8 +145,9 @@ impl Ipam {
     fn next_donor(&self, target: &Target, tried: &BTreeSet<NodeId>) -> Next {
         match &target.span {
             Span::Exact(at) => self.holder(target.space, *at, tried),
-            // The owner is unreachable, so no peer is asked. The replay request is retried, and
-            // this node then records the allocation itself.
+            // A new Swarm leader is repeating an earlier allocation, and the address's owner is
+            // unreachable. Ask no peer: when the waiting request is retried, this node records the
+            // allocation itself.
             Span::Held { at, .. }
                 if target.is_replay() && self.is_owner_unreachable(target.space, *at) =>
             {
@@ -155,7 +161,7 @@ impl Ipam {
         }
     }
 
-    /// The live, untried peer that owns the largest part of `ranges`.
+    /// The live peer that owns the largest part of `ranges`, excluding the peers in `tried`.
     pub(super) fn best_donor(
         &self,
         space: Space,
@@ -169,7 +175,7 @@ impl Ipam {
             .map(|(node, _)| node)
     }
 
-    /// The donor for a specific integer, which can only be its owner.
+    /// The peer to ask for one specific address or VNI, which can only be the value's owner.
     fn holder(&self, space: Space, at: u128, tried: &BTreeSet<NodeId>) -> Next {
         let owner = self.pools.get(&space).and_then(|pool| pool.owner(at));
         match owner.filter(|&owner| owner != self.node) {
@@ -181,7 +187,7 @@ impl Ipam {
         }
     }
 
-    /// Whether an integer has an owner that is not alive.
+    /// Whether the value `at` is owned by a peer that is not alive.
     pub(super) fn is_owner_unreachable(&self, space: Space, at: u128) -> bool {
         let owner = self.pools.get(&space).and_then(|pool| pool.owner(at));
         owner.is_some_and(|owner| owner != self.node && !self.alive.contains(&owner))
@@ -291,13 +297,14 @@ impl Ipam {
         }
         let Some(target) = self.asked(id, space) else { return };
         let Some(ask) = self.asks.get_mut(&target).filter(|ask| ask.donor == from) else { return };
-        // The owner will soon be ready or declared failed. Retry until then.
+        // A Swarm leader's repeated allocation must not fail just because the address's owner is
+        // not ready. The owner will soon be ready or declared failed, so keep resending until then.
         if refusal == Refusal::NotReady && target.is_replay() {
             return;
         }
         ask.tried.insert(from);
-        // The ask was forwarded to the next owner. If that message is lost, this node retries
-        // there.
+        // The refusing peer forwarded the request to `next`, so wait for `next` to respond. If the
+        // forwarded message is lost, this node resends the request directly to `next`.
         if let Some(next) = passed
             && self.alive.contains(&next)
             && !ask.tried.contains(&next)
@@ -346,7 +353,8 @@ impl Ipam {
         }
     }
 
-    /// Drops asks that no request waits for. Their late grants are still accepted.
+    /// Drops the range requests to peers that no local request waits for, except those made in
+    /// advance (top-ups). A grant that arrives for a dropped request is still accepted.
     pub(super) fn drop_idle_asks(&mut self) {
         let waiting = &self.waiting;
         self.asks.retain(|target, ask| {
@@ -354,7 +362,7 @@ impl Ipam {
         });
     }
 
-    /// The error for a request that timed out while an ask was in progress.
+    /// The error for a local request that timed out while waiting for a peer's response.
     pub(super) fn unanswered(&self, target: &Target, job: &Job) -> Error {
         match (&target.span, job) {
             (Span::Ranges(ranges), _) => self.shortage(target, ranges),
@@ -382,10 +390,12 @@ impl Target {
     }
 }
 
-/// Whether a granted range can be used without a reuse delay. A grant of a single address may still
-/// be in its delay if the address was requested explicitly, or because no owner had a free address.
-/// Such an address keeps the delay, so only the waiting requests can take it. A single address that
-/// no request waits for any more also keeps the delay.
+/// Whether a range that a peer granted can be allocated immediately, without a reuse delay.
+///
+/// A single granted address may have been released recently, if it was requested explicitly or
+/// because no node had a free address. Such an address keeps its reuse delay, so only the requests
+/// that wait for it can take it. A single address that no request waits for any more also keeps the
+/// delay, because the reason for requesting it is unknown.
 fn skips_reuse_delay(
     space: Space,
     target: Option<&Target>,

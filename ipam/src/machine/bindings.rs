@@ -11,7 +11,8 @@ use crate::request::Purpose;
 use crate::space::Space;
 
 impl Ipam {
-    /// The purpose of an address: a local endpoint, or a cluster-wide allocation.
+    /// What an address is allocated for: an endpoint on this node, or a cluster-wide purpose such
+    /// as a gateway. `None` if neither applies.
     pub fn purpose(&self, space: Space, address: IpAddr) -> Option<Purpose> {
         let pool = self.pools.get(&space)?;
         let at = space.offset(address)?;
@@ -31,7 +32,8 @@ impl Ipam {
         self.pools.get(&space)?.owner(space.offset(address)?)
     }
 
-    /// All allocations without an endpoint in a space, on any owner, sorted by address.
+    /// A space's allocations without an endpoint, such as gateways, sorted by address. Includes the
+    /// addresses that other nodes own.
     pub fn allocations(&self, space: Space) -> Vec<(IpAddr, Purpose)> {
         let allocated = self.pools.get(&space).into_iter().flat_map(Pool::allocated);
         allocated

@@ -15,19 +15,21 @@ use crate::pool::{Cause, Pool};
 use crate::request::{Block, BlockWant, Granted, ReturnReason, Ticket};
 use crate::space::Space;
 
-/// A node with fewer free VNIs than this requests more.
+/// A node with fewer free VNIs than this requests more from a peer.
 const VNIS_LOW: u128 = 256;
-/// A node with fewer free default pools than this requests more.
+/// A node with fewer free default pools than this requests more from a peer.
 const BLOCKS_LOW: u128 = 4;
-/// The delay before retrying a top-up that no owner could grant.
+/// The delay before this node again requests ranges in advance, after no peer could grant any.
 const TOP_UP_PAUSE: Duration = Duration::from_secs(30);
-/// The maximum number of intervals in an ask. If a host's routes leave more gaps, the widest are
-/// used.
+/// The maximum number of intervals in a range request to a peer. If excluding the hosts' routes
+/// splits a space into more intervals, only the widest are requested.
 pub(super) const ASK_RANGES_MAX: usize = 64;
 
 impl Ipam {
-    /// Allocates a block for a new network that overlaps neither `avoid` nor an active network. The
-    /// result arrives in [`crate::Output::Done`]. Default routes in `avoid` are ignored.
+    /// Allocates a VNI or default pool for a new network.
+    ///
+    /// A pool overlaps neither `avoid` nor an active network. Default routes in `avoid` are
+    /// ignored. The result arrives in [`crate::Output::Done`].
     pub fn take_block(
         &mut self,
         ticket: Ticket,
@@ -40,7 +42,8 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Returns a block that this node allocated.
+    /// Releases a VNI or default pool that this node allocated. `fate` determines whether and when
+    /// it can be reused.
     pub fn return_block(&mut self, block: Block, fate: ReturnReason, now: Instant) {
         let spaces: Vec<Space> = self.pools.keys().copied().collect();
         for space in spaces {
@@ -110,7 +113,8 @@ impl Ipam {
         };
         let target = Target { space, span: Span::Exact(vni) };
         match pool.owner(vni) {
-            // A ready node has all facts, so a VNI without an owner is outside the cluster's range.
+            // A ready node knows the owners of all the cluster's VNIs, so a VNI without an owner is
+            // outside the cluster's range.
             None => Attempt::Done(Err(Error::IpOutOfRange)),
             Some(owner) if owner != self.node => Attempt::Wait(Wait::Ask(target)),
             Some(_) if pool.is_free(vni) => Attempt::Done(self.take(space, vni)),
@@ -139,8 +143,8 @@ impl Ipam {
         Ok(Granted::Block(block))
     }
 
-    /// Requests more VNIs or default pools if few are free. A new node has none, so it requests
-    /// them immediately.
+    /// Requests more VNIs or default pools from peers if few are free on this node. A new node owns
+    /// none, so it requests them immediately.
     pub(super) fn top_up(&mut self, now: Instant) {
         if self.phase != Phase::Ready {
             return;
@@ -177,8 +181,8 @@ impl Ipam {
     }
 }
 
-/// The number of free values below which a node requests more in advance (a top-up). A node that
-/// grants a top-up keeps at least twice this number for itself.
+/// The number of free values below which a node requests more from a peer in advance (a top-up). A
+/// node that grants a top-up keeps at least twice this number for itself.
 pub(super) fn low_water(space: Space) -> u128 {
     match space {
         Space::Subnet { .. } => ADDRESSES_LOW,
@@ -187,12 +191,15 @@ pub(super) fn low_water(space: Space) -> u128 {
     }
 }
 
-/// Addresses are topped up only after an allocation, because a node may never use a network.
+/// Whether this node should request more VNIs or default pools in advance. Always `false` for a
+/// subnet: more addresses are requested only after a local allocation, because a node may never use
+/// the network.
 fn is_low(pool: &Pool) -> bool {
     !matches!(pool.space, Space::Subnet { .. }) && pool.free_total() < low_water(pool.space)
 }
 
-/// The parts of a space that do not overlap `avoid`, limited to the `ASK_RANGES_MAX` widest.
+/// The intervals of a space that do not overlap `avoid`. If there are more than `ASK_RANGES_MAX`,
+/// only the widest are returned.
 fn open(pool: &Pool, avoid: &[IpNetwork]) -> Vec<(u128, u128)> {
     let (low, high) = pool.space.bounds();
     let Space::Blocks(blocks) = pool.space else { return vec![(low, high)] };

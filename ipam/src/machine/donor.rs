@@ -15,12 +15,13 @@ use crate::ranges::encode_marks;
 use crate::record::{Donation, Key};
 use crate::space::Space;
 
-/// The number of grants stored per requester, so that a repeated ask gets the same response. A
-/// requester has one ask in progress per target. Asks older than all stored grants are ignored.
+/// The number of grants stored per requesting peer, so that a resent range request gets the same
+/// response. A peer has at most one request in progress for each set of values that it wants. Once
+/// the limit is reached, a request that is older than all stored grants is ignored.
 const DONATIONS_MAX: usize = 64;
 /// The maximum number of requesters whose grants are stored.
 const REQUESTERS_MAX: usize = 1024;
-/// The maximum number of times that an ask is forwarded.
+/// The maximum number of times that a range request is forwarded from one peer to the next.
 const FORWARDS_MAX: usize = 16;
 
 impl Ipam {
@@ -47,7 +48,8 @@ impl Ipam {
                 return;
             }
         }
-        // Ignore a departing node's asks, unless they come from a later boot.
+        // Ignore range requests from a peer that has announced that it is leaving, unless the peer
+        // has restarted since the announcement.
         if self.leaves_since(from, id) {
             return;
         }
@@ -63,8 +65,9 @@ impl Ipam {
         }
     }
 
-    /// Forwards an ask for intervals to the next owner, and returns that owner. The requester is
-    /// notified. Forwarding saves half a round trip, compared with the requester sending a new ask.
+    /// Forwards a range request that this node cannot satisfy to another peer that owns part of the
+    /// ranges, and returns that peer. The caller notifies the requester. Forwarding saves half a
+    /// round trip, compared with the requester sending a new request.
     fn forward_ask(
         &mut self,
         asker: NodeId,
@@ -102,7 +105,8 @@ impl Ipam {
                 Err((Refusal::NotOwner, Some(at)))
             }
             &AskWant::Exact(at) if pool.is_free(at) => Ok((at, at)),
-            // The address was requested explicitly and is unused.
+            // The address is unused but still in its reuse delay, which does not apply to an
+            // explicit request.
             &AskWant::Exact(at) if is_subnet && pool.is_open(at) => Ok((at, at)),
             &AskWant::Exact(at) => Err(match pool.resting(at) {
                 Some(rest) if pool.endpoint(at).is_none() => {
@@ -123,7 +127,7 @@ impl Ipam {
         }
     }
 
-    /// Transfers the range durably and responds.
+    /// Transfers ownership of `piece` to the peer `to`, stores the grant on disk, and sends it.
     fn grant(&mut self, to: NodeId, id: TransferId, space: Space, piece: (u128, u128)) {
         let Some(pool) = self.pools.get_mut(&space) else { return };
         let delta = encode_marks(&pool.give(&[piece], to, &mut self.out));
@@ -152,8 +156,8 @@ impl Ipam {
         }
     }
 
-    /// Selects the range to grant for an ask. If no live peer owns enough of the pool to continue
-    /// after this node fails, the grant is enlarged to give the requester such a reserve.
+    /// Selects the range to grant to a requesting peer. If no live peer owns enough of the pool to
+    /// keep allocating after this node fails, the grant is enlarged so that the requester does.
     fn piece_for(
         &mut self,
         space: Space,
@@ -178,7 +182,7 @@ impl Ipam {
     }
 
     /// Selects up to `size` values from the largest free interval. The result is at most half of
-    /// the interval, rounded up, so the last address can be donated too.
+    /// the interval. The half is rounded up, so that an interval of one address can be granted too.
     pub(super) fn piece_of_size(
         &mut self,
         space: Space,
@@ -192,11 +196,13 @@ impl Ipam {
         }
         let (low, high) = largest_hole(pool, ranges)?;
         let size = size.min(width(low, high).div_ceil(2));
-        // Donate the upper end, which does not disturb serial and first-available allocation.
+        // Grant the upper end of the interval, because this node allocates in ascending order from
+        // the lower end.
         (size > 0).then(|| (high - (size - 1), high))
     }
 
-    /// The encoded ownership mark of `at`, for a requester that contacted the wrong node.
+    /// The encoded owner and version of `at`, to redirect a requester that contacted the wrong
+    /// node.
     pub(super) fn owner_delta(&self, space: Space, at: Option<u128>) -> Option<Vec<u8>> {
         let at = at?;
         let mark = self.pools.get(&space)?.marks.get(at)?;
@@ -208,6 +214,7 @@ impl Ipam {
 
 fn largest_hole(pool: &Pool, ranges: &[(u128, u128)]) -> Option<(u128, u128)> {
     let holes = ranges.iter().flat_map(|&(low, high)| pool.free_in(low, high));
-    // On a tie this selects the last interval, far from where this node allocates.
+    // On a tie, `max_by_key` selects the highest interval, which is farthest from the low addresses
+    // that this node allocates first.
     holes.max_by_key(|&(low, high)| width(low, high))
 }

@@ -1,4 +1,4 @@
-//! Handling of facts written by peers.
+//! Handles changes that peers make to facts, the records that are replicated to all nodes.
 
 use std::time::Instant;
 
@@ -13,8 +13,8 @@ use crate::record::parse_at;
 use crate::space::Space;
 
 impl Ipam {
-    /// Handles a changed fact, given its full bytes, which are already durable. Malformed facts are
-    /// counted and ignored.
+    /// Handles a change to a fact (a replicated record). `bytes` is the fact's complete state,
+    /// which the caller has already stored on disk. Malformed facts are counted and ignored.
     pub fn handle_fact(&mut self, kind: FactKind, subject: &[u8], bytes: &[u8], now: Instant) {
         let known = match kind {
             FactKind::Ranges => self.on_ranges(subject, bytes, now),
@@ -55,8 +55,9 @@ impl Ipam {
         Some(())
     }
 
-    /// Merges ownership marks from a peer. Gained ranges start a reuse delay. Losing a range that
-    /// this node did not transfer means that its disk was rolled back.
+    /// Merges a peer's information about who owns which ranges. Ranges that this node gains start a
+    /// reuse delay. If this node loses a range that it has no record of transferring, and the cause
+    /// is not a takeover after `weft forget`, its disk was rolled back.
     pub(super) fn merge_remote_marks(
         &mut self,
         space: Space,
@@ -83,13 +84,15 @@ impl Ipam {
                 gained = true;
             }
         }
-        // Take over newly reported ranges of a forgotten member whose successor is this node. Only
-        // a peer that was unreachable when the member was forgotten knew of these ranges.
+        // The merge revealed more ranges of a member that was removed with `weft forget` and whose
+        // ranges this node inherits, so take them over too. These ranges were known only to a peer
+        // that was unreachable during the removal.
         if changes.iter().any(|change| self.inherited.contains(&change.after.owner)) {
             self.take_over(space, now);
             gained = true;
         }
-        // A transfer or grant that was in transit when the leave began goes to the successor.
+        // This node is leaving the cluster, but gained a range that was already in transit when it
+        // began to leave. Hand that range over too.
         if gained && matches!(self.phase, Phase::Leaving { .. }) {
             self.hand_over(space, now);
         }

@@ -1,8 +1,11 @@
-//! Allocations without an endpoint at a specific address. The owner decides and writes the fact.
+//! Allocation of a specific address without an endpoint, such as a gateway. The node that owns the
+//! address decides, and writes the replicated record of the allocation.
 //!
-//! Another node writes the fact only in a replay, while the owner is unreachable. Two writers are
-//! safe because the merge is a total order, and any unreplicated write of the owner is either the
-//! same allocation or within [`HOLD_LEAP`] generations. Section 8 of the protocol lists each case.
+//! Another node writes the record only when a new Swarm leader repeats an earlier allocation (a
+//! replay) while the owner is unreachable. Two writers are safe because all nodes merge the record
+//! by the same total order, and because any write that the owner has not replicated is either the
+//! same allocation or fewer than [`HOLD_LEAP`] generations ahead, and so loses the merge. Section 8
+//! of `docs/design/protocol.md` lists each case.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -21,9 +24,10 @@ use crate::record::allocation_subject;
 use crate::request::Granted;
 use crate::space::Space;
 
-/// The number of generations that a node skips when it records an allocation for an unreachable
-/// owner, which may have unreplicated writes. The owner would have to allocate the address this
-/// many times to catch up, so its writes, including releases, never override the allocation.
+/// The amount that a node adds to an address's allocation counter (its generation) when it records
+/// an allocation on behalf of an unreachable owner. The owner may have writes that are not yet
+/// replicated, and the higher generation wins a merge. The owner would have to allocate the address
+/// this many times to catch up, so its writes, including releases, never override the allocation.
 const HOLD_LEAP: u64 = 1 << 16;
 
 /// A peer's request to allocate an address.
@@ -31,23 +35,26 @@ const HOLD_LEAP: u64 = 1 << 16;
 pub(super) struct Hold {
     pub(super) at: u128,
     pub(super) kind: Kind,
-    /// The last generation that the requester knows to be released.
+    /// The latest generation (allocation count) of the address that the requester knows to be
+    /// released.
     pub(super) after: u64,
 }
 
 /// The node that decides on the allocation of a specific address.
 enum Decider {
-    /// This node, with its decision.
+    /// This node decides. Contains the decision.
     Here(Result<(), Error>),
-    /// The live owner, or an owner that is not known yet.
+    /// A peer decides: the address's live owner, or an owner that is not known yet. The request
+    /// waits.
     Other(Wait),
-    /// The owner is unreachable, so no node can decide. The allocation that the Swarm leader
-    /// replays is accepted without the owner's confirmation.
+    /// The address's owner is unreachable, so no node can decide. An earlier allocation that a new
+    /// Swarm leader repeats is accepted without the owner's confirmation.
     OwnerUnreachable,
 }
 
 impl Ipam {
-    /// Tries to allocate a specific address. [`Terms::Replay`] is only for Swarm.
+    /// Tries to allocate a specific address without an endpoint. [`Terms::Replay`] is only for a
+    /// new Swarm leader that repeats an earlier allocation.
     pub(super) fn attempt_hold(
         &mut self,
         space: Space,
@@ -58,7 +65,8 @@ impl Ipam {
         let refused = |error| Attempt::Done(Err(error));
         let Some(at) = space.offset(address) else { return refused(Error::IpOutOfRange) };
         let Some(pool) = self.pools.get(&space) else { return refused(Error::BadPool) };
-        // For a replay, an allocation with a pending release counts as released.
+        // When a Swarm leader repeats an allocation whose release is still pending, treat the
+        // address as released. It is then allocated again, so the pending release cannot free it.
         let ends = terms == Terms::Replay && self.releases.contains_key(&(space, at));
         let held = pool.held(at).filter(|_| !ends);
         if held != Some(&kind) {
@@ -98,9 +106,9 @@ impl Ipam {
         }
     }
 
-    /// Whether `kind` is forbidden at an address on any owner: the address is unusable, the kind
-    /// already has another address, or the network's definition reserves the address for another
-    /// kind.
+    /// Whether `at` must not be allocated as `kind`, regardless of which node owns it. That is so
+    /// if the address is unusable, if this gateway or auxiliary name already has another address,
+    /// or if the network's definition reserves the address for something else.
     fn is_barred(&self, pool: &Pool, at: u128, kind: &Kind) -> bool {
         let (low, high) = pool.space.usable();
         !(low..=high).contains(&at)
@@ -108,8 +116,8 @@ impl Ipam {
             || self.reserved_for(pool.space, at).is_some_and(|other| other != *kind)
     }
 
-    /// The kind for which the network's definition reserves an address. This is known even before
-    /// the allocation fact arrives.
+    /// The purpose (gateway or auxiliary) for which the network's definition reserves an address.
+    /// This is known even before the replicated record of the allocation arrives.
     fn reserved_for(&self, space: Space, at: u128) -> Option<Kind> {
         let mut aside = self.reserved_addresses(space).into_iter();
         aside.find(|(other, _)| *other == at).map(|(_, kind)| kind)
@@ -120,7 +128,8 @@ impl Ipam {
         self.hold_after(space, at, kind, 0);
     }
 
-    /// Like `hold`, but skips `leap` generations.
+    /// Like `hold`, but advances the address's allocation counter (its generation) by an extra
+    /// `leap`.
     fn hold_after(&mut self, space: Space, at: u128, kind: Kind, leap: u64) {
         let known = self.pools.get(&space).map_or(0, |pool| pool.generation(at));
         let generation = known.saturating_add(leap).saturating_add(1);
@@ -139,7 +148,8 @@ impl Ipam {
         self.end_release(space, at);
     }
 
-    /// Applies a peer's allocation fact. A release in this node's ranges starts a reuse delay.
+    /// Applies an allocation record that a peer wrote. If the record releases an address that this
+    /// node owns, the address starts its reuse delay.
     pub(super) fn take_allocation(
         &mut self,
         space: Space,
@@ -184,8 +194,9 @@ impl Ipam {
         }
     }
 
-    /// Allocates the address for a peer if possible. If this node has a later generation than the
-    /// peer knows, it succeeds without allocating, and the response contains that generation.
+    /// Allocates the address for a peer if possible. If the address has been allocated again since
+    /// the last release that the peer knows of, this succeeds without allocating, and the caller
+    /// responds with the address's current state.
     fn answer_hold(&mut self, space: Space, hold: &Hold) -> Result<(), Refusal> {
         let Hold { at, kind, after } = hold;
         let at = *at;
@@ -207,7 +218,9 @@ impl Ipam {
         if pool.endpoint(at).is_some() {
             return Err(Refusal::InUse);
         }
-        // The requester knows that the current allocation is released, so a new generation follows.
+        // Refuse an address that is neither allocated nor available. An address that is allocated
+        // may be allocated again here, because the requester knows that this allocation was
+        // released.
         if held.is_none() && !pool.is_open(at) {
             return Err(Refusal::InUse);
         }
@@ -226,7 +239,8 @@ impl Ipam {
         let Some(target) = self.asked(id, space) else { return };
         let Span::Held { at, .. } = target.span else { return };
         self.asks.remove(&target);
-        // Write the owner's bytes unchanged, so that both writers store the same state.
+        // Store the allocation exactly as the address's owner sent it, so that both nodes write the
+        // same state to the replicated record.
         self.out.push_back(Output::Fact {
             kind: FactKind::Allocation,
             subject: allocation_subject(&space, at),

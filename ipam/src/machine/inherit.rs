@@ -1,11 +1,12 @@
-//! Takeover of the ranges of forgotten members.
+//! Takeover of the address ranges of members that were removed with `weft forget`.
 //!
-//! Only the current owner of a range writes its mark (owner and version). A member removed with
-//! `weft forget` never writes again, so its successor writes instead. The successor is the node
-//! that proposed the removal, and it knows every range that the member transferred to a node that
-//! accepted the removal. If the removal was forced, a node that was not asked may hold a later mark
-//! from the member. The successor therefore raises the version by far more than any owner does, so
-//! that a takeover can be recognised.
+//! Each range has an ownership record (a mark: owner and version), which only the range's current
+//! owner writes. A removed member never writes again, so its successor writes instead. The
+//! successor is the node that proposed the removal. It knows of every range that the member
+//! transferred to any node that accepted the removal. If the removal was forced, a node that was
+//! not asked may have received a range from the member, with a version that the successor has not
+//! seen. The successor therefore raises the version by far more than an ordinary transfer does, so
+//! that such a node can recognise the takeover.
 
 use std::time::Instant;
 
@@ -18,15 +19,18 @@ use crate::ranges::{Change, Mark};
 use crate::record::Key;
 use crate::space::Space;
 
-/// The amount that a successor adds to the forgotten owner's version.
+/// The amount that a node adds to a range's ownership version when it takes the range over from a
+/// member removed with `weft forget`.
 pub(super) const LEAP: u64 = 1 << 16;
 
 impl Ipam {
-    /// Makes this node the successor of forgotten members. It takes over all their ranges,
-    /// including those that it learns of later, and applies the reuse delay to them. It also
-    /// initialises the ranges of networks that they created but did not initialise. `taken` lists
-    /// the VNIs of all networks that were ever active, because a VNI is never reused. Call this in
-    /// the drain that forgets the members.
+    /// Makes this node the successor of members that were removed with `weft forget`.
+    ///
+    /// This node takes over all their ranges, including ranges that it learns of later, and applies
+    /// the reuse delay to these ranges. It also initialises the ranges of networks that the members
+    /// created but did not initialise. `taken` lists the VNIs of all networks that were ever
+    /// active, because a VNI is never reused. Call this method in the same transaction that records
+    /// the members' removal.
     pub fn inherit(&mut self, forgotten: &[NodeId], taken: &[Vni], now: Instant) {
         match self.phase {
             Phase::Starting | Phase::Ready | Phase::Unready { .. } | Phase::Leaving { .. } => {}
@@ -59,10 +63,12 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Whether this node knows the owners of the cluster's VNIs and default pools, and may own
-    /// ranges itself. Otherwise it must not forget a member, because the unreachable member may be
-    /// the only node with that information. Peers do not accept marks from a node whose disk was
-    /// rolled back.
+    /// Whether this node knows who owns the cluster's VNIs and default pools, and is still allowed
+    /// to own ranges.
+    ///
+    /// If not, this node must not run `weft forget`, because the member to be removed may be the
+    /// only node that knows the owners. A node whose disk was rolled back is not allowed to own
+    /// ranges, because peers do not accept its ownership records.
     pub fn knows_owners(&self) -> bool {
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return false;
@@ -73,15 +79,18 @@ impl Ipam {
             && self.pools.iter().any(|(space, pool)| shared(space) && known(pool))
     }
 
-    /// Whether `node` is this node, or a forgotten member whose successor is this node.
+    /// Whether `node` is this node, or a member removed with `weft forget` whose ranges this node
+    /// inherits.
     pub(super) fn acts_for(&self, node: NodeId) -> bool {
         node == self.node || self.inherited.contains(&node)
     }
 
-    /// Takes over the ranges of the members whose successor is this node. Only those members knew
-    /// which addresses were recently used, so the reuse delay applies to all of them.
+    /// Takes over the ranges of removed members whose successor is this node. Only those members
+    /// knew which addresses were recently used, so the reuse delay applies to every address in the
+    /// ranges.
     pub(super) fn take_over(&mut self, space: Space, now: Instant) {
-        // A node that has left or stopped must not take over ranges, because they would be lost.
+        // A node that has left the cluster or stopped allocating must not take over ranges, because
+        // nobody could then use them.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
@@ -108,7 +117,8 @@ impl Ipam {
         for &(low, high) in &pieces {
             self.start_reuse_delay(space, low, high, Cause::Released, now);
         }
-        // The allocations for reserved addresses may have been lost with the creator.
+        // Allocate the gateway and auxiliary addresses if no allocation is known. The network's
+        // creator may have failed before it replicated these allocations.
         for (at, kind) in self.reserved_addresses(space) {
             let is_taken = pieces.iter().any(|piece| (piece.0..=piece.1).contains(&at));
             let is_known = |pool: &Pool| pool.allocation(at).is_some();
@@ -123,9 +133,10 @@ impl Ipam {
         }
     }
 
-    /// The parts of a partly owned subnet that have no known owner, if its creator is forgotten.
-    /// Any other owner would have reported them, so they belonged to the creator, whose initial
-    /// fact was lost with it.
+    /// The parts of a subnet that have no known owner, if other parts have one and this node
+    /// inherits from the network's creator. Any other owner would have reported these parts, so
+    /// they belonged to the creator, which failed before it replicated its initial ownership
+    /// record.
     fn unowned_ranges(&self, space: Space) -> Vec<(u128, u128)> {
         let Space::Subnet { network, .. } = space else { return Vec::new() };
         let creator = self.definitions.get(&network).map(|definition| definition.stamp.node);

@@ -1,11 +1,11 @@
-//! The announcement that this node is leaving.
+//! The messages with which a node announces that it is leaving the cluster.
 //!
 //! A peer that has received `Leave` transfers no more ranges to the departing node, whether
-//! requested or not. Once all peers have acknowledged the handover, the node sends a final `Leave`.
-//! Each peer replies with `Farewell`, which lists the ranges that it still attributes to the node.
-//! This includes recent transfers that are in transit or were lost, and the node hands those over
-//! too. When all peers have replied, the node knows every range that it owns, and can receive no
-//! more.
+//! requested or not. Once all peers have acknowledged the handover of the departing node's ranges,
+//! that node sends a final `Leave`. Each peer replies with `Farewell`, which lists the ranges that
+//! the peer still records as owned by the departing node. The list includes recent transfers that
+//! are in transit or were lost, and the departing node hands those ranges over too. When all peers
+//! have replied, the departing node knows every range that it owns, and can receive no more.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -24,18 +24,19 @@ const DEPARTING_MAX: usize = 1024;
 /// The state of a departing peer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DepartingPeer {
-    /// The boot in which it announced the leave.
+    /// The peer's start count when it announced that it is leaving.
     boot: u64,
-    /// Whether it has handed over all its ranges.
+    /// Whether the peer has handed over all its ranges.
     last: bool,
 }
 
-/// The size limit of a `Farewell`. The departing node's VNIs and the few ranges in transit need far
-/// less. Ranges that do not fit stay with the departing node.
+/// The size limit, in bytes, for the ranges that a `Farewell` message lists as still owned by a
+/// departing node. That node's used VNIs and the few ranges in transit need far less. Ranges that
+/// do not fit are not reported, and stay with the departing node.
 const FAREWELL_BYTES_MAX: usize = 256 << 10;
 
 impl Ipam {
-    /// Announces the start of the leave to all live peers.
+    /// Announces to all live peers that this node is starting to leave the cluster.
     pub(super) fn announce_leave(&mut self) {
         let id = self.next_id();
         for node in self.alive.clone() {
@@ -43,8 +44,8 @@ impl Ipam {
         }
     }
 
-    /// Sends the final `Leave` to the live peers that have not been sent it. Returns `false` if
-    /// there are none.
+    /// Sends the final `Leave` message to each live peer that has not been sent one. Returns
+    /// `false` if there is no such peer.
     pub(super) fn send_final_leave(&mut self, now: Instant) -> bool {
         let to: BTreeSet<NodeId> = self.alive.difference(&self.final_leave_sent).copied().collect();
         if to.is_empty() {
@@ -56,7 +57,8 @@ impl Ipam {
         true
     }
 
-    /// Handles the restart of a member, which then no longer knows that this node is leaving.
+    /// Handles the restart of a peer. A restarted peer no longer knows that this node is leaving,
+    /// so the announcement is repeated if necessary.
     pub fn on_new_life(&mut self, node: NodeId, now: Instant) {
         if matches!(self.phase, Phase::Leaving { .. }) && self.final_leave_sent.remove(&node) {
             let id = self.next_id();
@@ -106,7 +108,8 @@ impl Ipam {
         self.on_received(from, id, now);
     }
 
-    /// Whether a node announced its leave in the boot that created `id`, or in a later one.
+    /// Whether `node` has announced that it is leaving, and had not restarted since that
+    /// announcement when it created the request `id`.
     pub(super) fn leaves_since(&self, node: NodeId, id: TransferId) -> bool {
         self.departing.get(&node).is_some_and(|leaver| id.boot <= leaver.boot)
     }
@@ -116,13 +119,14 @@ impl Ipam {
         self.departing.get(&node).is_some_and(|leaver| leaver.last)
     }
 
-    /// Whether a node's last known state is leaving.
+    /// Whether a peer has announced that it is leaving the cluster.
     pub fn leaves(&self, node: NodeId) -> bool {
         self.departing.contains_key(&node)
     }
 }
 
-/// The ranges of a space that a node owns, as a fact's subject and delta.
+/// The ranges of a space that `node` owns, as the encoded space and the encoded ownership records.
+/// `None` if the node owns nothing in the space.
 fn owned_by(pool: &Pool, node: NodeId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut marks = IntervalMap::default();
     for (low, high, mark) in pool.marks.iter().filter(|(_, _, mark)| mark.owner == node) {

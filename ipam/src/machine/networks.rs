@@ -15,7 +15,8 @@ use crate::ranges::{Mark, Ranges};
 use crate::record::{Key, allocation_subject};
 use crate::space::{ClusterPools, Space};
 
-/// The number of live peers that receive a reserve when a network is created.
+/// The number of live peers that receive part of a new network's subnet, so that they can still
+/// allocate addresses if the creating node fails.
 const INITIAL_RECEIVERS: usize = 2;
 
 impl Ipam {
@@ -31,9 +32,11 @@ impl Ipam {
         self.retry_held(now);
     }
 
-    /// Handles an active network from any source. At startup, call it for every network. Once
-    /// ready, the creator initialises the subnets' ranges, allocates the gateway and auxiliary
-    /// addresses, and immediately donates to two live members.
+    /// Handles the definition of an active network, whichever node created it.
+    ///
+    /// At startup, call this method for every network. Once the creating node is ready, it takes
+    /// ownership of the subnets, allocates the gateway and auxiliary addresses, and immediately
+    /// transfers part of each subnet to two live members.
     pub fn on_definition(&mut self, definition: &Definition, now: Instant) {
         if self.deleted.contains(&definition.id) {
             return;
@@ -42,8 +45,8 @@ impl Ipam {
         for pool in self.pools.values_mut() {
             for (low, high) in overlapped(pool.space, definition) {
                 pool.block_more(low, high);
-                // A VNI that was ever active stays used, regardless of which node allocated or owns
-                // it.
+                // Mark the network's VNI as used for good if this node owns it, even if another
+                // node allocated it. A VNI is never reused.
                 if pool.space == Space::Vni
                     && !pool.is_spent(low)
                     && !pool.ours(low, low).is_empty()
@@ -57,8 +60,9 @@ impl Ipam {
                 self.init_network(definition, now);
                 self.top_up(now);
             }
-            // This node was creating the network when it began to leave. No other node would
-            // initialise the network's ranges, so this node does that and then hands them over.
+            // This node may have been creating the network when it began to leave the cluster. No
+            // other node would take initial ownership of the network's subnets, so this node does
+            // so and then hands the ranges over.
             Phase::Leaving { .. } => {
                 self.init_network(definition, now);
                 for subnet in &definition.subnets {
@@ -72,8 +76,8 @@ impl Ipam {
         }
     }
 
-    /// Handles a deleted network. At startup, call it for every deleted network. Drops its ranges,
-    /// and frees its default pools after the reuse delay. Its VNIs are never reused.
+    /// Handles a deleted network: drops its ranges, and frees its default pools after the reuse
+    /// delay. Its VNIs are never reused. At startup, call this method for every deleted network.
     pub fn forget_network(&mut self, network: NetworkId, now: Instant) {
         self.deleted.insert(network);
         let spaces: Vec<Space> = self.pools.keys().copied().filter(|s| of(*s, network)).collect();
@@ -97,8 +101,8 @@ impl Ipam {
         }
     }
 
-    /// Initialises the networks without known ranges that were created by this node, or by a member
-    /// whose successor it is.
+    /// Takes initial ownership of the subnets that have no known owner, in the networks created by
+    /// this node or by a removed member whose ranges this node inherits.
     pub(super) fn init_pending_networks(&mut self, now: Instant) {
         let mine: Vec<Definition> =
             self.definitions.values().filter(|d| self.acts_for(d.stamp.node)).cloned().collect();
@@ -115,11 +119,13 @@ impl Ipam {
             let space = Space::Subnet { network: definition.id, pool: subnet.pool };
             let (low, high) = space.bounds();
             let is_creator = definition.stamp.node == self.node;
-            // A successor's version must be far ahead of any marks of other owners that arrive
-            // later.
+            // If this node acts for a removed creator, use a much higher ownership version. It must
+            // override any ownership records that the creator wrote and that arrive later.
             let version = if is_creator { 1 } else { 1 + LEAP };
             if !self.found(space, (low, high), version) {
-                // Ranges of another node's network can arrive before its definition.
+                // The subnet already has owners, because a network's ownership records can arrive
+                // before its definition. Take over only the parts that belonged to a removed
+                // member.
                 self.take_over(space, now);
                 continue;
             }
@@ -165,7 +171,8 @@ impl Ipam {
         }
     }
 
-    /// Makes this node the owner of a space, if no part of it has an owner.
+    /// Makes this node the owner of `low..=high`, if no part of the space has an owner. Returns
+    /// whether it did.
     fn found(&mut self, space: Space, (low, high): (u128, u128), version: u64) -> bool {
         let owner = self.node;
         let mut out = std::mem::take(&mut self.out);
@@ -184,7 +191,7 @@ impl Ipam {
         founded
     }
 
-    /// The parts of a cluster-wide space that active networks use.
+    /// The VNIs or default pools in `space` that active networks use.
     pub(super) fn blocked_of(&self, space: Space) -> IntervalSet {
         let mut blocked = IntervalSet::default();
         for definition in self.definitions.values() {
@@ -232,7 +239,8 @@ impl Ipam {
 
     fn free_blocks(&mut self, space: Space, freed: &[(u128, u128)], now: Instant) {
         match space {
-            // A VNI is never freed, because a member that was unreachable may still use it.
+            // A VNI is never freed, because a member that was unreachable during the deletion may
+            // still use the VNI for the deleted network.
             Space::Subnet { .. } | Space::Vni => {}
             Space::Blocks(_) => {
                 for &(low, high) in freed {
@@ -253,7 +261,7 @@ fn of(space: Space, of: NetworkId) -> bool {
     }
 }
 
-/// The parts of a cluster-wide space that a network uses.
+/// The VNIs or default pools in `space` that a network uses.
 fn overlapped(space: Space, definition: &Definition) -> Vec<(u128, u128)> {
     let subnets = definition.subnets.iter();
     match space {

@@ -1,4 +1,5 @@
-//! Releases of allocations without an endpoint. The request is retried until the owner performs it.
+//! Releases of addresses without an endpoint, such as gateways. Only the node that owns an address
+//! can release it, so the request is resent until that node has done so.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +10,12 @@ use crate::pool::Cause;
 use crate::record::Key;
 use crate::space::Space;
 
-/// The initial retry interval, which doubles with each attempt.
+/// The initial interval for resending a release request. It doubles with each attempt.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The maximum number of doublings, which gives about half a minute.
+/// The maximum number of times that the retry interval doubles, which limits it to 32 s.
 const DOUBLINGS_MAX: u32 = 5;
 
-/// A pending release.
+/// A release that the address's owner has not yet performed.
 #[derive(Debug)]
 pub(super) struct Release {
     pub(super) generation: u64,
@@ -54,7 +55,8 @@ impl Ipam {
         self.drive_picked(|at, _| at.0 == space, now);
     }
 
-    /// Removes a pending release if the allocation's state shows that it is complete.
+    /// Stops retrying the release of an address once its allocation record shows that the
+    /// allocation has ended.
     pub(super) fn end_release(&mut self, space: Space, at: u128) {
         let Some(release) = self.releases.get(&(space, at)) else { return };
         let held = self.pools.get(&space).and_then(|pool| pool.allocation(at));
@@ -90,7 +92,8 @@ impl Ipam {
         self.end_release(space, at);
     }
 
-    /// Releases an address in this node's ranges, if `generation` is still the current allocation.
+    /// Releases an address that this node owns, unless the address has been released or allocated
+    /// again since the allocation that `generation` identifies.
     fn release_owned(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
         if self.phase != Phase::Ready {
             return;

@@ -1,4 +1,4 @@
-//! Address requests, which are served from this node's ranges or wait for other owners.
+//! Address requests, which are served from this node's ranges or wait for a range from a peer.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -39,9 +39,10 @@ pub(super) enum Job {
 /// The event that a request waits for.
 #[derive(Debug)]
 pub(super) enum Wait {
-    /// A response from other owners.
+    /// A response from a peer that owns the requested values.
     Ask(Target),
-    /// A local state change. The request fails with this error if it times out.
+    /// A change in this node's state, such as becoming ready. If the request times out first, it
+    /// fails with this error.
     Hold(Error),
 }
 
@@ -52,8 +53,8 @@ pub(super) enum Attempt {
 }
 
 impl Ipam {
-    /// Requests an address. The result arrives in [`Output::Done`], immediately or after contacting
-    /// other owners.
+    /// Requests an address. The result arrives in [`Output::Done`], either immediately or after
+    /// this node has contacted the peers that own suitable addresses.
     pub fn request(&mut self, ticket: Ticket, request: Request, now: Instant) {
         self.submit(ticket, Job::Address(request), now);
     }
@@ -78,9 +79,10 @@ impl Ipam {
         }
     }
 
-    /// Moves an address from one local endpoint to another that has no address in the space. The
-    /// address stays in use, so no reuse delay applies. Returns `false` and changes nothing if
-    /// `from` does not have the address or `to` has another.
+    /// Moves an address from one local endpoint to another that has no address in the space.
+    ///
+    /// The address stays in use, so no reuse delay applies. Returns `false` and changes nothing if
+    /// `from` does not have the address, or if `to` already has an address in the space.
     pub fn rebind(
         &mut self,
         space: Space,
@@ -234,7 +236,8 @@ impl Ipam {
                 }
             }
             (Want::First | Want::Serial, _) if existing.is_some() => existing,
-            // All nodes request the same address, so that its owner decides between them.
+            // A gateway without an explicit address gets the first usable address. Every node thus
+            // requests the same address, and its owner resolves concurrent requests.
             (Want::First | Want::Serial, Some(Kind::Gateway)) => {
                 let first = request.space.address(request.space.usable().0);
                 let Some(first) = first else { return Attempt::Done(Err(Error::NoIpReturned)) };
@@ -259,8 +262,9 @@ impl Ipam {
         }
     }
 
-    /// Binds a local address that is free or in its reuse delay, unless it is already bound to this
-    /// purpose.
+    /// Assigns the address `at`, which this node owns, to the request. The address may be free or
+    /// in its reuse delay. Changes nothing if `existing` shows that the request already has this
+    /// address.
     pub(super) fn bind(
         &mut self,
         request: &Request,
@@ -283,8 +287,9 @@ impl Ipam {
         space.address(at).map(Granted::Address).ok_or(Error::NoIpReturned)
     }
 
-    /// Checks an endpoint's explicit request. Returns the address to bind (or that is already
-    /// bound), or else the failure or the event to wait for.
+    /// Checks an endpoint's request for a specific address. `Ok` contains the offset of the
+    /// address, which is available or already assigned to this endpoint. `Err` contains the failure
+    /// or the event to wait for.
     fn exact(
         &self,
         pool: &Pool,
@@ -312,8 +317,9 @@ impl Ipam {
         }
     }
 
-    /// Whether a VNI is in its reuse delay only because the fact of its transfer arrived before the
-    /// donor's response, which will lift the delay.
+    /// Whether a requested VNI is in its reuse delay only because this node learned of the transfer
+    /// through replication before the granting peer's response arrived. That response will end the
+    /// delay.
     pub(super) fn expects(&self, target: &Target, rest: ReuseDelay) -> bool {
         rest.cause == Cause::Gained && self.asks.contains_key(target)
     }

@@ -15,7 +15,8 @@ use crate::record::{Bound, Cursor, Donation, Key, parse_at};
 use crate::space::Space;
 
 impl Ipam {
-    /// Restores the durable state: the facts of both kinds, and the records of `Space::Ipam`.
+    /// Restores the allocator from disk: `facts` are the replicated ownership and allocation
+    /// records, and `restored` are this node's own records in the store's `Space::Ipam`.
     ///
     /// # Errors
     /// A record or a fact cannot be decoded. Nothing is restored in that case.
@@ -141,7 +142,8 @@ impl Ipam {
         Some(())
     }
 
-    /// The pool for a record. Pools of deleted networks exist too, until [`Self::drop_deleted`].
+    /// The pool to restore a record into, created if necessary. A pool is created even for a
+    /// deleted network, so that [`Self::drop_deleted`] can remove its records.
     fn restored_pool(&mut self, space: Space) -> &mut Pool {
         let node = self.node;
         self.pools.entry(space).or_insert_with(|| Pool::new(space, node))
@@ -164,8 +166,9 @@ impl Ipam {
         }
     }
 
-    /// Merges the stored grants again, so that a transferred range stays transferred even if its
-    /// fact was lost and only the grant's record survived.
+    /// Applies the stored grants to peers again. A granted range thus stays with its new owner,
+    /// even if the replicated ownership record was lost and only the local record of the grant
+    /// survived.
     fn repeat_donations(&mut self) {
         let donations: Vec<_> =
             self.donations.values().flat_map(BTreeMap::values).cloned().collect();

@@ -1,6 +1,8 @@
 //! The reuse delay. A released address is not assigned automatically during the delay, because
-//! peers may still send traffic to its previous endpoint. An explicit request gets it regardless.
-//! If the pool has no free address, any request gets the address that was released longest ago.
+//! peers may still send traffic to its previous endpoint.
+//!
+//! A request for that specific address ignores the delay. If the pool has no free address, any
+//! request gets the address that was released longest ago.
 
 use std::time::Instant;
 
@@ -10,8 +12,8 @@ use super::requests::{Attempt, Job};
 use crate::space::Space;
 
 impl Ipam {
-    /// Ends the reuse delay of an address that is about to be bound. Returns `false` if it is in
-    /// use.
+    /// Ends the reuse delay of an address that is about to be assigned. Returns `false` if the
+    /// address is in use.
     pub(super) fn cancel_reuse_delay(&mut self, space: Space, at: u128) -> bool {
         let Some(pool) = self.pools.get_mut(&space).filter(|pool| pool.is_open(at)) else {
             return false;
@@ -22,9 +24,10 @@ impl Ipam {
         true
     }
 
-    /// Handles an ask for which no reachable owner has a free address. Waiting requests first take
-    /// local addresses in their reuse delay, and then ask peers for theirs. Returns `false` if that
-    /// has already failed.
+    /// Falls back to recently released addresses when no reachable node has a free address. The
+    /// waiting requests first take this node's addresses that are in their reuse delay, and then
+    /// this node asks its peers for theirs. Returns `false` if the peers were already asked for
+    /// those.
     pub(super) fn fall_back(&mut self, target: &Target, now: Instant) -> bool {
         let (Space::Subnet { .. }, Span::Ranges(_)) = (target.space, &target.span) else {
             return false;
@@ -43,8 +46,8 @@ impl Ipam {
         true
     }
 
-    /// Assigns the local addresses that were released longest ago to waiting requests, oldest
-    /// first.
+    /// Gives each waiting request, oldest request first, the local address that has been in its
+    /// reuse delay longest.
     pub(super) fn assign_delayed(&mut self, target: &Target, now: Instant) {
         let Span::Ranges(ranges) = &target.span else { return };
         let waiting = self.waiting.iter().filter(|(_, waiting)| waiting.waits_for(target));
@@ -54,7 +57,8 @@ impl Ipam {
             let pool = self.pools.get(&target.space);
             let rested = pool.and_then(|pool| pool.oldest_delayed(ranges));
             match (self.attempt(&waiting.job, now), &waiting.job, rested) {
-                // An earlier request was for the same endpoint.
+                // The request needs no recently released address, for example because an earlier
+                // request in this loop got an address for the same endpoint.
                 (Attempt::Done(result), ..) => self.done(waiting.ticket, result),
                 (Attempt::Wait(_), Job::Address(request), Some(at)) => {
                     let bound = self.bind(request, at, None);

@@ -1,8 +1,10 @@
-//! The sizes of transfers (ADR 38).
+//! How many addresses, VNIs or default pools a node transfers to a peer at a time (ADR 38).
 //!
-//! A failed node's share is unusable until the node returns or is forgotten. A share therefore
-//! starts small and doubles with demand. Most of a pool stays with its creator, and peers hold
-//! reserves in case the creator fails. No size affects safety, because only an owner transfers.
+//! The part of a pool that a node owns (its share) is unusable from the node's failure until the
+//! node returns or is removed with `weft forget`. A share therefore starts small and doubles with
+//! demand. Most of a pool stays with its creator, and some peers get a larger share (a reserve) in
+//! case the creator fails. No choice of size can cause a duplicate allocation, because only a
+//! range's owner transfers it.
 
 use std::time::Instant;
 
@@ -13,27 +15,32 @@ use crate::interval::width;
 use crate::message::Urgency;
 use crate::space::Space;
 
-/// The limits of a first grant of addresses, which is otherwise 1/32 of the pool.
+/// The minimum number of addresses in a peer's first grant, which is normally 1/32 of the pool.
 const FIRST_GRANT_MIN: u128 = 4;
+/// The maximum number of addresses in a peer's first grant.
 const FIRST_GRANT_MAX: u128 = 16;
-/// The size at which grants stop doubling. Only waiting requests justify a larger grant.
+/// The size at which successive grants to a peer stop doubling. An ordinary grant is larger only if
+/// more requests than this are waiting on the peer.
 const GRANT_MAX: u128 = 1024;
-/// The minimum reserve of addresses, unless that is more than a quarter of the pool.
+/// The minimum number of addresses in a reserve, the share that lets a peer keep allocating if the
+/// pool's main owner fails. For small pools, the minimum is a quarter of the pool instead.
 const RESERVE_MIN: u128 = 64;
-/// A node with fewer free addresses than this requests more before it needs them.
+/// A node with fewer free addresses than this requests more from a peer before it runs out.
 pub(super) const ADDRESSES_LOW: u128 = 8;
-/// Pools up to this size have too few addresses to request any in advance.
+/// In a pool of up to this many addresses, nodes request addresses from peers only when they have
+/// run out, because there are too few to request in advance.
 const SMALL_POOL_MAX: u128 = 256;
 
-/// The division of some intervals of a space among their owners.
+/// How much of some intervals of a space this node and its peers own. Transfer sizes are computed
+/// from these numbers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shares {
     space: Space,
     /// The number of usable values that have a known owner.
     total: u128,
-    /// This node's share.
+    /// The number of values that this node owns.
     own: u128,
-    /// The largest share of a live peer.
+    /// The largest number of values that any one live peer owns.
     largest_peer: u128,
 }
 
@@ -45,23 +52,26 @@ impl Shares {
         }
     }
 
-    /// The value for the `last` field of this node's ask. Donors of every Weft version grant twice
-    /// this value, which doubles this node's share. The value is never zero, because version 0.2.0
-    /// responds to zero by granting a large part of the pool.
+    /// The value for the `last` field of this node's range request. Peers of every Weft version
+    /// grant twice this value, which doubles the number of values that this node owns. The value is
+    /// never zero, because version 0.2.0 responds to zero by granting a large part of the pool.
     pub(super) fn half_of_next_grant(&self) -> u128 {
         self.own.clamp(self.first_grant(), GRANT_MAX).div_ceil(2)
     }
 
-    /// The size of an ordinary grant for an ask with this `last` field.
+    /// The number of values to grant for a range request: twice the request's `last` field, within
+    /// the size limits.
     pub(super) fn grant(&self, last: u128) -> u128 {
         last.saturating_mul(2).clamp(self.first_grant(), GRANT_MAX)
     }
 
-    /// The size of a full reserve: about 1/16 of the pool.
+    /// The size of a reserve, the share that lets a peer keep allocating if the pool's main owner
+    /// fails: about 1/16 of the pool.
     pub(super) fn reserve(&self) -> u128 {
         let sixteenth = self.total / 16;
         match self.space {
-            // With one address less, the first reserve of an IPv4 pool starts at .1 and not at .0.
+            // Subtract one so that the first reserve, which is taken from the top of an IPv4 pool,
+            // starts at an address ending in .1 rather than .0.
             Space::Subnet { .. } => sixteenth
                 .saturating_sub(1)
                 .max(RESERVE_MIN.min(self.total / 4))
@@ -70,9 +80,10 @@ impl Shares {
         }
     }
 
-    /// The size of the reserve to grant, or zero if a live peer already has one. A node that owns
-    /// at most half of the pool grants a reserve only once, which `has_split` records. If the
-    /// receiver then failed, this node is the more stable one and should keep its remaining share.
+    /// The number of values to grant so that a peer can keep allocating if this node fails (a
+    /// reserve), or zero if a live peer already owns enough. A node that owns at most half of the
+    /// pool grants a reserve only once, which `has_split` records. If the peer with that reserve
+    /// has since failed, this node has proved more stable and should keep its remaining values.
     pub(super) fn missing_reserve(&self, has_split: bool) -> u128 {
         let size = self.reserve().min(self.own / 2);
         match (self.largest_peer >= size / 2, self.is_majority()) {
@@ -83,8 +94,9 @@ impl Shares {
     }
 
     /// The most values to grant for a request made in advance (a top-up). Every new node requests
-    /// default pools, but few nodes create networks. A node that owns most of the default pools
-    /// therefore keeps three quarters of all pools for requests that need one immediately.
+    /// default pools in advance, but few nodes create networks. A node that owns most of the
+    /// default pools therefore keeps three quarters of all pools for peers that need one
+    /// immediately.
     pub(super) fn top_up_max(&self) -> u128 {
         match self.space {
             Space::Blocks(_) if self.is_majority() => self.own.saturating_sub(self.total / 4 * 3),
@@ -111,8 +123,8 @@ impl Ipam {
         Shares { space, total, own, largest_peer }
     }
 
-    /// Requests more addresses of `range` if few are free, so that the next requests need not wait
-    /// and still succeed in a partition.
+    /// Requests more addresses of `range` from a peer if few are free on this node. Later
+    /// allocations then need not wait for a peer, and still succeed during a network partition.
     pub(super) fn top_up_addresses(&mut self, space: Space, range: (u128, u128), now: Instant) {
         let Some(pool) = self.pools.get(&space) else { return };
         let free = pool.free_in(range.0, range.1).flat_map(|(low, high)| low..=high);
@@ -121,7 +133,8 @@ impl Ipam {
             return;
         }
         let target = Target { space, span: Span::Ranges(vec![range]) };
-        // Waiting requests send their own ask, which would replace this one.
+        // Skip the advance request if local requests are waiting for the same range. They send an
+        // urgent request to a peer, which would replace the advance request.
         let is_awaited = self.waiting.values().any(|waiting| waiting.waits_for(&target));
         if !is_awaited && self.asks.len() < ASKS_MAX && self.has_donor(&target) {
             self.ask(target, Urgency::TopUp, now);

@@ -1,5 +1,5 @@
-//! Unsolicited transfers: the initial ranges of a new network, and the handover when this node
-//! leaves.
+//! Range transfers that the receiver did not request: the initial ranges of a new network, and the
+//! handover when this node leaves the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -15,8 +15,9 @@ use crate::output::Output;
 use crate::ranges::{Mark, Ranges, encode_marks};
 use crate::space::Space;
 
-/// The number of attempts for an initial transfer. The facts deliver the ranges in any case; the
-/// message only lets the new owner skip the reuse delay.
+/// The number of times that the message for a new network's initial range transfer is sent. The
+/// receiver learns of the ranges through replication in any case; the message only lets it use them
+/// without a reuse delay.
 const INITIAL_TRANSFER_TRIES_MAX: u32 = 5;
 
 /// A transfer that not all its receivers have acknowledged.
@@ -29,9 +30,11 @@ pub(super) struct Transfer {
 }
 
 impl Ipam {
-    /// Hands over all ranges to live members. [`Output::LeaveDone`] follows when every member has
-    /// stored the handover durably and stopped transferring to this node, or on timeout. Addresses
-    /// of local endpoints are not handed over, so delete the endpoints first.
+    /// Starts leaving the cluster by handing over all ranges to live members.
+    ///
+    /// [`Output::LeaveDone`] follows when every member has stored the handover on disk and stopped
+    /// transferring ranges to this node, or on timeout. Addresses of local endpoints are not handed
+    /// over, so delete the endpoints first.
     pub fn leave(&mut self, now: Instant) {
         let until = now + self.config.leave_timeout;
         match self.phase {
@@ -41,8 +44,8 @@ impl Ipam {
             }
             Phase::Ready => self.leave_until(until, now),
             Phase::Unready { .. } | Phase::Leaving { .. } => {}
-            // After a disk rollback, the ranges that this node considers its own may belong to a
-            // peer.
+            // Hand nothing over. Either this node has already left, or its disk was rolled back and
+            // the ranges that it considers its own may belong to a peer.
             Phase::Left | Phase::Stopped => self.end_leave(),
         }
     }
@@ -61,8 +64,8 @@ impl Ipam {
     }
 
     pub(super) fn hand_over(&mut self, space: Space, now: Instant) {
-        // Choose a departing peer only if there is no other peer. A departing peer passes the
-        // ranges on in its own handover.
+        // Prefer a receiver that is not leaving the cluster itself. If all peers are leaving, the
+        // chosen peer passes the ranges on in its own handover.
         let order = |&node: &NodeId| (!self.leaves(node), self.weight(&space, node), node);
         let stays = |node: &NodeId| !self.has_handed_over(*node);
         let successor = self.alive.iter().copied().filter(stays).max_by_key(order);
@@ -132,7 +135,8 @@ impl Ipam {
             self.counters.malformed += 1;
             return;
         };
-        // Ranges accepted by a node that has left or stopped would be lost.
+        // Do not accept ranges after this node has left the cluster or stopped allocating, because
+        // nobody could then use them.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
@@ -147,7 +151,8 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Merges the marks from a message, and emits them as a fact to make them durable.
+    /// Merges the ownership records from a peer's message, and emits them as a replicated record so
+    /// that they are stored on disk.
     pub(super) fn merge_received_marks(
         &mut self,
         space: Space,

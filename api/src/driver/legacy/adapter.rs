@@ -15,9 +15,10 @@ use crate::id::{EndpointId, NetworkId};
 
 /// Wraps a [`LegacyDriver`] as a [`Driver`].
 ///
-/// The adapter stores the data that the current API cannot represent, for the endpoint's lifetime:
-/// additional interfaces, and the paths set in `join`. The data is not persisted. After a restart
-/// the driver is called again, like any other driver.
+/// Some legacy data has no equivalent in the current API: additional interfaces, and the file paths
+/// set in `join`. The adapter keeps this data in memory for the endpoint's lifetime. The data is
+/// not persisted, because after a restart the calls to the driver are repeated, as for any other
+/// driver.
 pub struct LegacyAdapter<D> {
     driver: D,
     endpoints: Mutex<BTreeMap<(NetworkId, EndpointId), EndpointRecord>>,
@@ -51,8 +52,8 @@ impl<D: LegacyDriver> LegacyAdapter<D> {
         self.known().get(&(nid, eid)).and_then(|known| known.joined.clone())
     }
 
-    /// Returns the driver's operational data for an endpoint. This is the legacy API's name for the
-    /// call.
+    /// Returns the driver's operational data for an endpoint. `driver_info` is the legacy API's
+    /// name for `endpoint_oper_info`.
     ///
     /// # Errors
     /// The driver's error.

@@ -11,7 +11,7 @@ use crate::id::Mac;
 /// One interface of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyInterface {
-    /// Unique within the endpoint.
+    /// The interface's id, unique within the endpoint.
     pub id: i32,
     /// MAC address.
     pub mac: Option<Mac>,
@@ -55,15 +55,17 @@ enum InterfaceSource {
 }
 
 impl LegacyEndpoint {
-    /// Creates the list that is passed to a driver. The driver populates an empty list.
+    /// Creates the list that is passed to a driver. If `interfaces` is empty, the driver may add
+    /// interfaces; otherwise the list is read-only.
     pub fn new(interfaces: Vec<LegacyInterface>) -> Self {
         let filled_by =
             if interfaces.is_empty() { InterfaceSource::Driver } else { InterfaceSource::Caller };
         Self { interfaces, filled_by }
     }
 
-    /// Converts from the current API: one interface with id 0 if there is an IP address. With only
-    /// a MAC address, the list is empty and the driver populates it.
+    /// Converts an interface of the current driver API to a legacy list. If the interface has an IP
+    /// address, the list contains it with id 0. Otherwise the list is empty, even if a MAC address
+    /// is set, and the driver populates the list.
     pub(super) fn of(interface: &dyn InterfaceInfo) -> Self {
         let given = LegacyInterface {
             id: 0,

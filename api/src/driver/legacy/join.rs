@@ -25,7 +25,8 @@ impl LegacyInterfaceNameInfo for LegacyNames {
     }
 
     fn set_names(&mut self, src_name: &str, dst_name: &str) -> Result<(), Error> {
-        // Reuse the current API's validation.
+        // Validate the names with `JoinResult::set_names`, so that the legacy and current driver
+        // APIs apply the same rules.
         let mut names =
             JoinResult { src_name: std::mem::take(&mut self.src_name), ..Default::default() };
         let result = names.set_names(src_name, dst_name);
@@ -67,7 +68,8 @@ impl LegacyJoin {
     /// gateways.
     pub(super) fn apply_to(&self, info: &mut dyn JoinInfo) -> Result<(), Error> {
         if let Some(first) = self.names.first().filter(|names| !names.src_name.is_empty()) {
-            // The current API appends a number to a prefix, so strip the trailing digits.
+            // A legacy driver gives a full name such as `eth0`. The current API expects a prefix
+            // and appends a number itself, so strip the trailing digits.
             let prefix = first.dst_name.trim_end_matches(|c: char| c.is_ascii_digit());
             info.interface_name().set_names(&first.src_name, prefix)?;
         }

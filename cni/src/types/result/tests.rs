@@ -95,7 +95,7 @@ fn downgrade_to_0_4_drops_interface_fields_and_adds_families() {
     );
     assert_eq!(old["ips"][0]["version"], "4");
     assert_eq!(old["ips"][1]["version"], "6");
-    // Routes keep their newer fields, as in the reference implementation.
+    // Routes keep the fields added in 1.1.0 even in an older version, as in Go's libcni.
     assert_eq!(old["routes"], v110()["routes"]);
 }
 

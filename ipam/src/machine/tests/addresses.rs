@@ -140,7 +140,8 @@ fn explicit_request_ignores_the_reuse_delay() {
         cluster.release(0, space, named, e);
         cluster.run(Duration::from_secs(pause));
     }
-    // A restart resets the reuse delay, which explicit requests ignore.
+    // A restart starts the address's reuse delay again, but an explicit request still gets the
+    // address.
     cluster.exact(0, space, "10.0.0.50", 7).unwrap();
     cluster.release(0, space, named, 7);
     cluster.kill(0);

@@ -1,5 +1,7 @@
 //! An in-memory cluster: allocators, their disks, a network that loses, duplicates and reorders
-//! packets, and facts that spread by push and anti-entropy. It follows the agent's durability rule.
+//! packets, and replicated records that spread by push and by periodic sync.
+//!
+//! Like the agent, it commits an allocator's writes before it acts on the other outputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,9 +23,10 @@ pub(super) type Answer = Result<Granted, Error>;
 /// The point at which a node next crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crash {
-    /// Nothing from the drain is durable, and nothing was sent.
+    /// The node crashes before it stores the writes of its pending outputs, and sends nothing.
     BeforeCommit,
-    /// The whole drain is durable, but nothing was sent.
+    /// The node crashes after it stores the writes of its pending outputs, but before it sends
+    /// anything.
     AfterCommit,
 }
 
@@ -35,7 +38,7 @@ pub(super) struct Disk {
 
 pub(super) struct Node {
     pub(super) disk: Disk,
-    /// `None` while it is down.
+    /// The node's allocator; `None` while the node is down.
     pub(super) ipam: Option<Ipam>,
     pub(super) crash: Option<Crash>,
     left: bool,
@@ -53,12 +56,15 @@ pub(super) struct Cluster {
     wire: BTreeMap<(Instant, u64), (usize, Payload)>,
     sent: u64,
     random: u64,
-    /// The packets per thousand that are lost, and that are duplicated.
+    /// The number of packets per thousand that are lost.
     pub(super) loss: u64,
+    /// The number of packets per thousand that are duplicated.
     pub(super) duplicate: u64,
-    /// Facts wait for anti-entropy instead of being pushed.
+    /// If set, changes to replicated records are not pushed to peers, and spread only when two
+    /// nodes sync.
     pub(super) no_push: bool,
-    /// One side of a partition. No packets pass between it and the other nodes.
+    /// The nodes on one side of a network partition. No packets pass between these nodes and the
+    /// others.
     pub(super) isolated: Option<BTreeSet<usize>>,
     next_sync: Instant,
     tickets: u64,
@@ -72,7 +78,7 @@ pub(super) struct Cluster {
     named: BTreeSet<EndpointId>,
     /// Addresses that must not be bound to an endpoint.
     pub(super) in_use: BTreeSet<(Space, u128)>,
-    /// The node that was granted each block.
+    /// The node that was granted each VNI or default pool.
     pub(super) blocks: BTreeMap<Block, usize>,
 }
 
@@ -170,7 +176,8 @@ impl Cluster {
         let node = &mut self.nodes[i];
         let facts = node.disk.facts.iter().map(|((k, s), b)| (*k, s.clone(), b.clone()));
         let mut config = Config::new(id(i), [7; 32]);
-        // This timeout is not a multiple of the other timeouts, so their deadlines do not coincide.
+        // The leave timeout is not a multiple of the other timeouts, so its deadline does not
+        // coincide with theirs.
         config.leave_timeout = Duration::from_millis(9700);
         let ipam = Ipam::new(config, facts, node.disk.records.clone(), self.now).unwrap();
         (node.ipam, node.crash) = (Some(ipam), None);
@@ -233,7 +240,7 @@ impl Cluster {
         self.released.extend(held.map(|(at, _)| (at, now)));
     }
 
-    // ---- driving
+    // ---- running the cluster
 
     /// Runs `act` on a node and processes the outputs.
     pub(super) fn act<T>(
@@ -300,7 +307,8 @@ impl Cluster {
         });
     }
 
-    /// Moves an address to another endpoint, without counting it as bound twice.
+    /// Moves an address to another endpoint. The harness's check for duplicate allocations does not
+    /// count the move as a duplicate.
     pub(super) fn rebind(
         &mut self,
         i: usize,
@@ -387,7 +395,8 @@ impl Cluster {
         }
     }
 
-    /// Merges a fact into a node's disk. Returns the full bytes if they changed.
+    /// Merges a change to a replicated record into a node's disk. Returns the record's complete
+    /// state if it changed.
     fn put(&mut self, i: usize, kind: FactKind, subject: &[u8], delta: &[u8]) -> Option<Vec<u8>> {
         let key = (kind, subject.to_vec());
         let facts = &mut self.nodes[i].disk.facts;
@@ -460,8 +469,9 @@ impl Cluster {
         }
     }
 
-    /// Writes a record, and checks that no address is bound twice or during its reuse delay. The
-    /// delay does not apply to explicit requests, or if the node has no free address.
+    /// Writes a record, and checks that no address is assigned to two endpoints, or during its
+    /// reuse delay. The delay does not apply to explicit requests, or if the node has no free
+    /// address.
     fn persist(&mut self, i: usize, key: &[u8], value: Option<Vec<u8>>) {
         if let Some(Key::Endpoint(space, at)) = Key::parse(key) {
             match &value {

@@ -67,7 +67,7 @@ fn departing_node_gets_no_range_of_a_new_network() {
 #[test]
 fn restarted_peer_receives_the_leave_again() {
     let (mut cluster, _) = cluster(3);
-    // An unresponsive peer delays the leave.
+    // Make node 2 unresponsive, so that node 1 cannot finish leaving.
     let silent = cluster.nodes[2].ipam.take();
     cluster.act(1, |ipam, now| ipam.leave(now));
     cluster.run(MOMENT);
@@ -115,11 +115,11 @@ fn departing_successor_hands_over_inherited_ranges() {
     cluster.act(1, |ipam, now| ipam.inherit(&[id(0)], &[], now));
     cluster.loss = 0;
     cluster.run(SECOND * 2);
-    // Node 0 failed before it responded.
+    // Node 0 failed before it acknowledged node 1's handover, so it is reported as unacknowledged.
     assert_eq!(cluster.leave_done[&1], [id(0)]);
     cluster.remove(1);
     assert_eq!(cluster.owners(2, space), [(id(2), 256)].into());
-    // Only the network's VNI stays, because it must never be reused.
+    // The departed node keeps only the network's VNI, because that VNI must never be reused.
     assert_eq!(cluster.owners(2, Space::Vni)[&id(1)], 1);
 }
 

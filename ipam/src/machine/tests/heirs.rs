@@ -11,8 +11,8 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Simulates networkdb's part of a `Forget` claim: the victims are down, and all remaining nodes
-/// have sent their facts to the successor.
+/// Simulates `weft forget`: stops the `victims` permanently, syncs the successor's replicated
+/// records with all remaining nodes, and lets the successor take over the victims' ranges.
 fn forget(cluster: &mut Cluster, successor: usize, victims: &[usize]) {
     for &victim in victims {
         cluster.destroy(victim);
@@ -28,7 +28,7 @@ fn inherit(cluster: &mut Cluster, successor: usize, victims: &[usize]) {
     cluster.act(successor, |ipam, now| ipam.inherit(&victims, &[], now));
 }
 
-/// Three nodes, each of which owns a part.
+/// Three nodes, each of which owns a part of `pool`.
 fn three(pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(3, 1);
     let space = cluster.define(&definition(1, 0, pool));
@@ -56,7 +56,7 @@ fn successor_takes_over_all_ranges_with_a_reuse_delay() {
 fn ranges_granted_by_a_forgotten_node_stay_with_their_owner() {
     let (mut cluster, space) = three("10.0.0.0/24");
     cluster.no_push = true;
-    // The grant is durable at its receiver, and no other node knows of it.
+    // Node 2 gets this address from node 0 and stores the grant. No other node learns of the grant.
     cluster.exact(2, space, "10.0.0.3", 1).unwrap();
     forget(&mut cluster, 1, &[0]);
     cluster.assert_partition(space);
@@ -86,7 +86,8 @@ fn successor_takes_over_ranges_learnt_after_a_restart() {
     forget(&mut cluster, 1, &[0]);
     cluster.kill(1);
     cluster.start(1);
-    // A network that only the unreachable node knows.
+    // The successor now learns of a network whose ranges the removed node 0 still owns, as if from
+    // a node that was unreachable during the removal.
     let late = super::cluster::space_of(&definition(2, 0, "10.0.1.0/28"));
     let mut marks = crate::interval::IntervalMap::default();
     let (low, high) = late.bounds();
@@ -103,7 +104,8 @@ fn successor_initialises_a_forgotten_creators_network() {
     let mut cluster = Cluster::new(3, 1);
     forget(&mut cluster, 1, &[0]);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
-    // No node knows whether the creator had allocated addresses.
+    // No node knows whether the removed creator had allocated addresses, so wait for the reuse
+    // delay to end.
     cluster.run(SECOND * 61);
     cluster.any(2, space, 1).unwrap();
     cluster.assert_partition(space);
@@ -116,7 +118,8 @@ fn unreachable_owner_loses_taken_over_ranges_and_continues() {
     cluster.exact(2, space, "10.0.0.3", 1).unwrap();
     cluster.isolated = Some([2].into());
     cluster.members_changed();
-    // A forced claim: node 2 is not asked, so the successor does not know of its address.
+    // A forced removal: the isolated node 2 is not asked, so the successor does not know that node
+    // 2 owns 10.0.0.3.
     forget(&mut cluster, 1, &[0]);
     cluster.isolated = None;
     cluster.members_changed();
@@ -183,7 +186,8 @@ fn check_unowned_ranges(late_definition: bool) {
     } else {
         cluster.define(&network)
     };
-    // Of the creator's writes, only one initial transfer has arrived.
+    // All the creator's messages were lost so far. Let only a resent initial range transfer reach
+    // its receiver.
     cluster.loss = 0;
     cluster.run(SECOND / 4 * 3);
     let before = cluster.owners(1, space);
@@ -206,7 +210,8 @@ fn check_unowned_ranges(late_definition: bool) {
 fn late_marks_after_a_successors_initialisation_stop_no_node() {
     let mut cluster = Cluster::new(4, 1);
     cluster.no_push = true;
-    // The creator and node 3 are partitioned. The creator grants a range to node 3, then fails.
+    // Isolate the creator and node 3 from the other nodes. The creator grants a range to node 3,
+    // then fails.
     cluster.isolated = Some([0, 3].into());
     cluster.members_changed();
     let network = definition(1, 0, "10.0.0.0/24");
@@ -216,8 +221,8 @@ fn late_marks_after_a_successors_initialisation_stop_no_node() {
     let space = super::cluster::space_of(&network);
     cluster.exact(3, space, "10.0.0.200", 1).unwrap();
     cluster.destroy(0);
-    // A forced claim, as node 3 is unreachable. The successor gets the definition before the
-    // ranges.
+    // The creator's removal is forced, because node 3 is unreachable. The successor receives the
+    // network's definition before its ownership records.
     inherit(&mut cluster, 1, &[0]);
     for node in [1, 2] {
         cluster.act(node, |ipam, now| ipam.on_definition(&network, now));

@@ -1,7 +1,9 @@
 //! Randomised tests of Swarm leaders under loss, duplication, crashes, partitions and elections,
-//! while endpoints are created and deleted. An address in the leader's store is never assigned to
-//! an endpoint (the harness checks each durable record) or to Swarm again, and every later leader
-//! can replay it.
+//! while endpoints are created and deleted.
+//!
+//! An address in Swarm's Raft store is never assigned to an endpoint (the harness checks each
+//! durable record) or to Swarm again, and every later leader can allocate that address again
+//! (replay it).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,12 +17,13 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A Swarm: its leader and the store, which every later leader receives.
+/// A simulated Swarm: its leader, and the Raft store of allocated addresses that every later leader
+/// receives.
 struct Raft {
     leader: usize,
     store: BTreeSet<IpAddr>,
     asked: Option<Ticket>,
-    /// The allocations that the leader must replay before it allocates.
+    /// The stored addresses that a new leader must request again before it allocates new ones.
     replays: Vec<IpAddr>,
     replaying: Option<(IpAddr, Ticket)>,
     replayed: u64,
@@ -66,7 +69,8 @@ impl Raft {
         } else if cluster.random(3) > 0 {
             self.asked = Some(cluster.submit(leader, swarm(space, Want::Serial)));
         } else if let Some(at) = self.store.pop_first() {
-            // Remove it from the store first, or a later leader would replay the released address.
+            // Remove the address from Swarm's store before releasing it. Otherwise a later leader
+            // would request the released address again.
             cluster.in_use.remove(&(space, space.offset(at).unwrap()));
             free(cluster, leader, space, at);
         }
@@ -115,7 +119,7 @@ fn live(seed: u64) -> (u64, Vec<Vec<u8>>) {
     }
     cluster.members_changed();
     cluster.run(SECOND * 90);
-    // The leader can replay every allocation, and all nodes know them.
+    // The leader can request every stored address again, and all nodes know these allocations.
     let leader = raft.leader;
     for at in raft.store.clone() {
         assert_eq!(address(&replay(&mut cluster, leader, space, at)), at);

@@ -1,4 +1,4 @@
-//! Fixed schedules, each of which tests one rule of the protocol.
+//! Tests with a fixed order of events, each of which checks one rule of the protocol.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -61,7 +61,8 @@ fn a_donor_that_crashed_between_fsync_and_answer_loses_no_space() {
     assert!(!cluster.is_live(0));
     cluster.drop_in_flight();
     assert!(matches!(cluster.answer(ticket), Err(Error::NoAvailableIps(_))));
-    // The requester learns of its range only from the facts, so the reuse delay applies.
+    // The grant message was lost, so the requester learns of its range only through replication.
+    // The range therefore has a reuse delay, which the test waits out.
     cluster.start(0);
     cluster.run(SECOND * 62);
     cluster.kill(0);
@@ -118,7 +119,8 @@ fn a_repeated_ask_is_answered_alike_also_after_a_restart() {
     assert_eq!(ask(&mut cluster, 1), once);
     let twice = ask(&mut cluster, 2);
     assert_ne!(twice, once);
-    // Storage is bounded, so an ask older than all stored grants is ignored.
+    // Only a limited number of grants is stored, so a range request that is older than all stored
+    // grants is ignored.
     for serial in 3..100 {
         ask(&mut cluster, serial);
     }
@@ -173,7 +175,7 @@ fn explicit_request_on_another_node_ignores_the_reuse_delay() {
         assert_eq!(other, Err(Error::IpAlreadyAllocated));
         cluster.release(node, space, given, e);
     }
-    // Without another explicit request, the reuse delay applies.
+    // The released address is not free for automatic assignment until its reuse delay ends.
     let at = space.offset(ip("10.0.0.50")).unwrap();
     let free = |cluster: &Cluster, i: usize| {
         cluster.nodes[i].ipam.as_ref().unwrap().pools[&space].is_free(at)
@@ -254,7 +256,8 @@ fn unresponsive_owner_is_skipped() {
     cluster.kill(2);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
     cluster.start(2);
-    // Only node 1's range is reachable, but no node has detected the partition.
+    // Isolate node 0 without the other nodes detecting it. Node 2 can then get addresses only from
+    // node 1.
     cluster.isolated = Some([0].into());
     let before = cluster.now;
     cluster.any(2, space, 1).unwrap();

@@ -1,4 +1,5 @@
-//! The sizes of shares, and what stays usable when nodes are replaced but never forgotten.
+//! How much of a pool each node owns, and how much stays usable when failed nodes are replaced but
+//! never removed with `weft forget`.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ const SLASH_16: &str = "10.0.0.0/16";
 struct Fleet {
     cluster: Cluster,
     space: Space,
-    /// The current node in each position. A replacement takes the position of the failed node.
+    /// The index of the node that currently fills each slot of the fleet. A replacement node takes
+    /// the slot of the failed node.
     slots: Vec<usize>,
     endpoints: u64,
 }
@@ -44,7 +46,8 @@ impl Fleet {
         limit
     }
 
-    /// Adds a node that allocates `endpoints` addresses, slowly enough for top-ups to complete.
+    /// Adds a node that allocates `endpoints` addresses, slowly enough for its advance requests for
+    /// more addresses to complete.
     fn join(&mut self, endpoints: usize) -> usize {
         let node = self.cluster.add();
         self.cluster.run(SECOND / 10);
@@ -55,7 +58,7 @@ impl Fleet {
         node
     }
 
-    /// Replaces the nodes in these positions in turn. Each new node has one endpoint.
+    /// Replaces the nodes in these slots, one after the other. Each new node has one endpoint.
     fn replace(&mut self, slots: impl IntoIterator<Item = usize>) {
         for slot in slots {
             self.cluster.destroy(self.slots[slot]);
@@ -80,7 +83,7 @@ impl Fleet {
     }
 }
 
-/// The agent's default, which has only 256 IPv4 subnets.
+/// The agent's default pools, which have room for only 256 IPv4 subnets.
 fn default_pools() -> crate::ClusterPools {
     let mut pools = pools();
     pools.default4.pool = "10.64.0.0/12".parse().unwrap();
@@ -225,7 +228,7 @@ fn replaced_swarm_leaders_lose_shares_in_proportion_to_their_tasks() {
 
 #[test]
 fn ask_without_a_size_gets_a_first_grant() {
-    // Release 0.2.0 sends zero in its first ask.
+    // Weft 0.2.0 sends `last` = 0 in its first range request.
     for last in [0, ACCEPT_DELAYED] {
         let mut fleet = Fleet::new(3, SLASH_16);
         let (node, space) = (fleet.join(0), fleet.space);

@@ -1,6 +1,7 @@
-//! Randomised tests with loss, duplication, reordering, crashes at every point, and partitions. The
-//! invariants must hold after each event (the harness checks each durable record). Conservation and
-//! liveness must hold once the faults stop.
+//! Randomised tests with loss, duplication, reordering, crashes at every point, and partitions.
+//!
+//! The invariants must hold after each event (the harness checks each durable record). Once the
+//! faults stop, every address must still have an owner, and every node must be able to allocate.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,11 +12,12 @@ use crate::Error;
 use crate::request::{Purpose, Request, Ticket, Want};
 use crate::space::Space;
 
-/// The simulated users' requests. An endpoint stays on its node.
+/// The simulated users' address requests and endpoints. An endpoint never moves to another node.
 #[derive(Default)]
 struct Users {
     endpoints: u64,
-    /// Unanswered requests: the node, and the ticket from its current boot.
+    /// Unanswered requests by endpoint: the node that received the request, and the ticket that is
+    /// valid until that node restarts.
     asked: BTreeMap<u64, (usize, Ticket)>,
     held: BTreeMap<u64, (usize, IpAddr)>,
 }
@@ -71,11 +73,12 @@ const ROUND_TRIP: Duration = Duration::from_micros(2 * 3200);
 /// Statistics from filling pools.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Filled {
-    /// The number of usable addresses, and of those that were allocated.
+    /// The number of usable addresses.
     usable: u64,
+    /// The number of addresses that were allocated.
     bound: u64,
-    /// A histogram of requests by round trips, starting at zero. The last bucket includes higher
-    /// counts.
+    /// A histogram of requests by the number of round trips that they took, starting at zero. The
+    /// last bucket includes higher counts.
     trips: [u64; 6],
 }
 
@@ -181,7 +184,7 @@ fn fill(cluster: &mut Cluster, users: &mut Users, space: Space) -> Filled {
     filled
 }
 
-/// The default number of schedules, which `WEFT_IPAM_SCHEDULES` overrides.
+/// The default number of random event sequences to run, which `WEFT_IPAM_SCHEDULES` overrides.
 const SCHEDULES: u64 = 150;
 
 #[test]
@@ -196,14 +199,16 @@ fn no_schedule_binds_twice_loses_space_or_starves() {
     }
     println(&format!("{schedules} schedules held: {filled:?}"));
     assert_eq!(filled.bound, filled.usable, "a pool is usable to its last address");
-    // An owner without free addresses refuses and forwards the ask, which saves round trips.
+    // A peer without free addresses forwards the range request to the next peer, so no request
+    // takes more than two round trips.
     let [_, one, two, more @ ..] = filled.trips;
     let more: u64 = more.iter().sum();
     assert!(one + two > 0, "something is donated");
     assert_eq!(more, 0, "of {} some took more than two trips", one + two + more);
 }
 
-/// The other schedules use pools that are too small for top-ups.
+/// The other random tests use pools that are too small for nodes to request addresses in advance
+/// (top-ups).
 #[test]
 fn no_schedule_with_top_ups_binds_twice_loses_space_or_starves() {
     for seed in 0..SCHEDULES / 3 {

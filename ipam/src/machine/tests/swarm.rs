@@ -1,4 +1,5 @@
-//! Allocations of a Swarm leader and their replay by the next leader, with fixed schedules.
+//! Allocations of a Swarm leader, and how the next leader requests them again (a replay). The order
+//! of events is fixed.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A cluster in which only the first node was up when the network was created, and owns all of it.
+/// A cluster whose first node owns the whole pool, because no other node was up when the network
+/// was created.
 fn with_one_owner(n: usize, pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(n, 1);
     for i in 1..n {
@@ -196,7 +198,8 @@ fn allocate_unreplicated(cluster: &mut Cluster, space: Space) -> IpAddr {
 fn returning_owner_honours_a_hold() {
     let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let taken = allocate_unreplicated(&mut cluster, space);
-    // The owner never allocated this address, but it is in the leader's store.
+    // The pool's owner never allocated this address, but the new Swarm leader has it in its Raft
+    // store.
     let never = ip("10.0.0.77");
     for at in [taken, never] {
         assert_eq!(address(&replay(&mut cluster, 1, space, at)), at);
@@ -317,7 +320,8 @@ fn a_replay_after_a_release_that_is_under_way_outlives_it() {
         cluster.kill(0);
         free(&mut cluster, 1, space, taken);
         if back {
-            // The owner is alive, and receives the release late.
+            // Restart the address's owner while all packets are lost, so that the owner is alive
+            // but receives the release late.
             cluster.loss = 1000;
             cluster.start(0);
             cluster.run(SECOND / 2);
