@@ -27,8 +27,8 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
         checks.push(Check::warn(
             ID,
             format!(
-                "{} TCP connections through other hosts were missing from the flow table, which \
-                 holds 65536; their replies were lost until the client sent again",
+                "{} TCP segments belonged to connections that were missing from the flow table, \
+                 which holds 65536; replies were lost until the client sent again",
                 status.evicted_flows
             ),
             "spread the backends over more hosts, or enable TCP keepalive in the clients",
