@@ -1,5 +1,6 @@
-//! The sets of addresses, VNIs and default pools (spaces) that nodes divide among themselves, and
-//! the mapping of their values to integers.
+//! A space is a set of addresses, VNIs or default subnets that nodes divide among themselves.
+//!
+//! This module maps each element of a space to an integer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;

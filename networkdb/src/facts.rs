@@ -36,8 +36,8 @@ impl FactKind {
     /// An exposed network or a published service; the subject starts with the network's id.
     pub const ACCESS: Self = Self(13);
 
-    /// The kinds that record address ownership. When a node is forgotten, its peers send these
-    /// facts to the node that takes over its addresses.
+    /// The record types that store address ownership. When `weft forget` removes a node, its peers
+    /// send records of these types to the node that takes over its addresses.
     pub(crate) const CEDED: [Self; 2] = [Self::RANGES, Self::ALLOCATION];
 
     /// Facts that a node publishes about itself, which are obsolete once it is removed.

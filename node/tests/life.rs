@@ -106,8 +106,8 @@ impl Host {
         host
     }
 
-    /// Processes effects like the agent: first all writes of a batch, then the other effects. Stops
-    /// after `dies_after` driver operations, to simulate a crash.
+    /// Performs the actions that the state machine requests, in the agent's order: disk writes
+    /// first, then the rest. Stops after `dies_after` driver operations, to simulate a crash.
     fn drain(&mut self) {
         loop {
             let mut outputs = Vec::new();

@@ -60,7 +60,7 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
         T::TooLarge { .. } | T::Reserved(_) => ErrorKind::InvalidParameter,
     };
     let hint = match &error {
-        T::NotAttached(_) => "attach an endpoint or create an entry here first",
+        T::NotAttached(_) => "first attach an endpoint or create a table entry on this node",
         T::NotOwner { .. } => {
             "delete it on the node that owns it; `weft table get --json` names it"
         }

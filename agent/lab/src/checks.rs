@@ -33,7 +33,8 @@ const STREAM_GRACE: Duration = Duration::from_millis(500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_millis(5);
 
-/// Creates the lab in `plan` and measures it. The caller removes it.
+/// Creates the test cluster that `plan` describes and runs the checks on it. The caller removes the
+/// cluster.
 pub(super) async fn run(plan: Plan, options: Options) -> Result<Report, Failure> {
     let begin = Instant::now();
     let lab = Lab::build(plan, &options).await?;

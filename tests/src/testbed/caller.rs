@@ -101,10 +101,10 @@ pub struct CallLog {
 }
 
 impl Calls {
-    /// Stops connecting.
+    /// Stops the background client, and returns the results of its connections.
     ///
     /// # Panics
-    /// The client's thread panicked.
+    /// Panics if the client's thread panicked.
     pub fn end(self) -> CallLog {
         self.ends.store(true, Ordering::Relaxed);
         self.work.join().expect("calls")

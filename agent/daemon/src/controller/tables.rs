@@ -238,7 +238,7 @@ impl Controller {
             definition.name
         ))
         .with_hint(format!(
-            "attach an endpoint or create an entry here first, or query an attached node \
+            "attach an endpoint or create a table entry on this node, or query an attached node \
              (`weft network inspect {} --verbose` lists them)",
             definition.name
         )))

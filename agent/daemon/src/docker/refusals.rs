@@ -11,7 +11,8 @@ use weft_api::control::ControlError;
 
 use super::Plugin;
 
-/// How long a refusal is reported. A leader repeats a failed call every five minutes.
+/// How long a refused plugin call stays in the diagnostics. The Swarm leader retries a failed call
+/// every five minutes, so a lasting problem is reported without a gap.
 const REPORTED_FOR: Duration = Duration::from_secs(330);
 /// Maximum number of refusals that are kept. The oldest is dropped first.
 const REFUSALS_MAX: usize = 16;

@@ -66,7 +66,8 @@ pub struct Evidence {
     pub unresolved: Option<IpAddr>,
     /// The server.
     pub server: Party,
-    /// The server is a node's host, so the port may be published for a container.
+    /// The trace's destination is a host address and not a container. The destination port may then
+    /// be a published port that leads to a container.
     pub is_host: bool,
     /// The server's listening sockets.
     pub listeners: Vec<Listener>,

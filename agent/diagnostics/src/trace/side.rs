@@ -239,7 +239,7 @@ impl HostObservation {
             }
             ContainerState::Hidden(why) => {
                 let detail = format!("cannot inspect `{name}`: {why}");
-                let hint = "an agent in a container needs `--pid host` and the engine's namespaces";
+                let hint = "an agent in a container needs `--pid host` and `/run/docker/netns`";
                 return vec![hops.unknown("container", detail, hint)];
             }
             ContainerState::Bare => {
