@@ -61,8 +61,18 @@ fn no_command_takes_a_token_in_its_arguments() {
 fn every_reader_has_json_and_every_client_a_socket() {
     let local =
         ["weft", "weft agent", "weft completions", "weft man", "weft lab up", "weft lab down"];
-    let writers =
-        ["leave", "rm", "detach", "create", "update", "delete", "pod del", "weft ui", "bugreport"];
+    let writers = [
+        "leave",
+        "rm",
+        "detach",
+        "unexpose",
+        "create",
+        "update",
+        "delete",
+        "pod del",
+        "weft ui",
+        "bugreport",
+    ];
     let without_agent = ["weft lab", "weft pod"];
     walk(&command(), "weft", &mut |command, path| {
         if local.contains(&path) || path == "weft version" || command.has_subcommands() {
