@@ -96,7 +96,7 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
         reporter::report_of(&eventually("the port is free again", reuse).await).unwrap();
     }
     let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
-    assert!(doctor.contains("their client port was in use"), "{doctor}");
+    assert!(doctor.contains("connection attempts were dropped"), "{doctor}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
