@@ -3,29 +3,27 @@
 use weft_api::control::Check;
 use weft_overlay::netlink::executor::AccessStatus;
 
-const ID: &str = "host-access";
-
 /// Reports this host's faults. `is_used` is whether the cluster has any exposed network or
 /// published service.
 pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
     let mut checks = Vec::new();
     if let Some(error) = &status.error {
         checks.push(Check::fail(
-            ID,
+            "host-access",
             format!("exposed networks and published services do not work here: {error}"),
             "they need eBPF and nftables; the agent retries every few seconds",
         ));
     }
     for port in &status.busy_ports {
         checks.push(Check::fail(
-            ID,
+            "host-access",
             format!("published port `{port}` is closed here: another program or service uses it"),
             format!("`ss -lntup 'sport = :{}'` shows the program", port.port),
         ));
     }
     if status.evicted_flows > 0 {
         checks.push(Check::warn(
-            ID,
+            "host-access",
             format!(
                 "{} TCP segments belonged to connections that were missing from the flow table, \
                  which holds 65536; replies were lost until the client sent again",
@@ -43,7 +41,7 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
                  connection to the backend through another node"
             ),
         };
-        checks.push(Check::ok(ID, detail));
+        checks.push(Check::ok("host-access", detail));
     }
     checks
 }
