@@ -104,3 +104,15 @@ async fn connections_past_the_relays_limit_wait_for_a_free_slot() {
     served.pop();
     assert!(is_answered(&mut waiting, PATIENCE));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_has_closed_its_sending_side_gets_a_delayed_response() {
+    let relay = Relay::start(OPEN_FILES_MAX).await;
+    let mut stream = UnixStream::connect(relay.socket()).expect("a connection");
+    stream.write_all(b"POST /NetworkDriver.Join HTTP/1.1\r\n\r\n").expect("a request");
+    stream.shutdown(std::net::Shutdown::Write).expect("a connection");
+    // No agent runs, so the call must wait. A closed connection would read as end of file.
+    stream.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
+    let read = stream.read(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(read, Err(std::io::ErrorKind::WouldBlock));
+}

@@ -75,8 +75,10 @@ impl Proxy {
                         let proxy = proxy.clone();
                         async move { Ok::<_, Infallible>(proxy.respond(request).await) }
                     });
-                    let stream = TokioIo::new(stream);
-                    connections.spawn(http1::Builder::new().serve_connection(stream, service));
+                    // Like the agent, respond to a client that has closed its sending side.
+                    let mut http = http1::Builder::new();
+                    http.half_close(true);
+                    connections.spawn(http.serve_connection(TokioIo::new(stream), service));
                 }
                 Err(error) => {
                     log(&format!("cannot accept a connection: {error}"));
