@@ -57,7 +57,7 @@ impl FromStr for PortMapping {
         }
         let mut parts = ports.rsplitn(3, ':');
         let (Some(target), Some(port)) = (parts.next(), parts.next()) else {
-            return Err("write `[ADDRESS:]PORT:TARGET[/udp]`, such as `8080:80`".to_owned());
+            return Err("expected `[ADDRESS:]PORT:TARGET[/udp]`, such as `8080:80`".to_owned());
         };
         let number = |text: &str| {
             let number = text.parse().ok().filter(|number| *number != 0);
@@ -70,7 +70,7 @@ impl FromStr for PortMapping {
         });
         let address = address.transpose()?;
         if address.is_some_and(|ip| ip.is_multicast() || ip.is_ipv6() && ip.is_loopback()) {
-            return Err("the kernel cannot forward from `::1` or a multicast address".to_owned());
+            return Err("cannot publish a port on `::1` or a multicast address".to_owned());
         }
         Ok(Self { address, port: number(port)?, target: number(target)?, is_udp })
     }
@@ -130,7 +130,7 @@ impl Publication {
         }
         if self.from.len() > SOURCES_MAX {
             let count = self.from.len();
-            let error = format!("a service can have {SOURCES_MAX} source prefixes, not {count}");
+            let error = format!("at most {SOURCES_MAX} source prefixes are allowed, not {count}");
             return Err(ControlError::invalid(error));
         }
         for (index, port) in self.ports.iter().enumerate() {

@@ -72,7 +72,8 @@ impl Definition {
     /// as keepalived adds inside a container, and that are then reachable from all hosts.
     pub const FLOATING: &'static str = "floating";
 
-    /// Returns whether an address added inside a container is reachable from all hosts.
+    /// Returns whether this network supports floating addresses: an address that a program adds
+    /// inside a container is then reachable from all hosts. The `multicast` option implies this.
     pub fn is_floating(&self) -> bool {
         self.is_multicast() || self.options.get(Self::FLOATING).is_some_and(|value| value == "true")
     }

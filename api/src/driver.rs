@@ -139,7 +139,8 @@ pub trait Driver: Discover {
     /// Sets up the external connectivity that `options` specify.
     ///
     /// # Errors
-    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers tolerate that.
+    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers do not treat
+    /// that error as a failure.
     async fn program_external_connectivity(
         &self,
         nid: NetworkId,
@@ -150,7 +151,8 @@ pub trait Driver: Discover {
     /// Reverts [`Driver::program_external_connectivity`].
     ///
     /// # Errors
-    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers tolerate that.
+    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers do not treat
+    /// that error as a failure.
     async fn revoke_external_connectivity(
         &self,
         nid: NetworkId,
@@ -179,7 +181,7 @@ pub trait Driver: Discover {
         value: &[u8],
     ) -> (String, BTreeMap<String, String>);
 
-    /// Returns the type of the networks that this driver creates.
+    /// Returns the driver's name, such as `overlay`, which libnetwork calls the network type.
     fn network_type(&self) -> &str;
 
     /// Returns whether the driver is part of Weft rather than a remote plugin.

@@ -14,14 +14,14 @@ pub enum Space {
     /// Cluster-wide records that every node stores, such as network definitions. Owned by
     /// `networkdb`.
     Facts = 4,
-    /// The table entries that this node wrote, and the list of networks that each node is attached
-    /// to. Owned by `networkdb`.
+    /// The entries that this node wrote to the networks' replicated key-value tables, and the list
+    /// of networks that each node is attached to. Owned by `networkdb`.
     Logs = 5,
-    /// Proposals that this node made or accepted to create something that must be unique in the
-    /// cluster, such as a network. Owned by `networkdb`.
+    /// Proposals to create an object that must be unique in the cluster, such as a network, which
+    /// this node either made or accepted from a peer. Owned by `networkdb`.
     Claims = 6,
-    /// Addresses allocated from this node's ranges, and unfinished transfers of ranges between
-    /// nodes. Owned by `ipam`.
+    /// The addresses that this node allocated from the address ranges it owns, and unfinished
+    /// transfers of address ranges between nodes. Owned by `ipam`.
     Ipam = 7,
     /// The cluster's keys after a rotation. Owned by `networkdb`.
     Keys = 8,

@@ -85,10 +85,12 @@ pub enum Error {
     /// [`inject_conf`](crate::libcni::inject_conf) was given bytes that are not a JSON object.
     #[error("unmarshal existing network bytes: {0}")]
     InjectBytes(serde_json::Error),
-    /// A key to inject is empty.
+    /// [`inject_conf`](crate::libcni::inject_conf) was asked to add a field with an empty name to a
+    /// configuration.
     #[error("keys cannot be empty")]
     InjectEmptyKey,
-    /// A value to inject is null.
+    /// [`inject_conf`](crate::libcni::inject_conf) was asked to set this configuration field to
+    /// null.
     #[error("key '{0}' value must not be nil")]
     InjectNull(String),
 
@@ -132,7 +134,7 @@ pub enum Error {
         /// The requested version.
         to: String,
     },
-    /// A result's `cniVersion` is not in the version family that it was decoded as.
+    /// A result declares a `cniVersion` that does not use the result format it was decoded with.
     #[error("result type supports {supported:?} but unmarshalled CNIVersion is {version:?}")]
     ResultFamily {
         /// The versions of the family.
@@ -140,7 +142,7 @@ pub enum Error {
         /// The version that the result declares.
         version: String,
     },
-    /// Results before 0.3.0 need an address, and this one has none.
+    /// A result without an IP address cannot be converted to a version before 0.3.0.
     #[error("cannot convert: no valid IP addresses")]
     NoIpAddresses,
     /// A result is malformed.
@@ -231,7 +233,8 @@ pub enum Error {
     CheckNotSupported {
         /// The configuration's version.
         version: String,
-        /// The error that callers match on.
+        /// The cause, as a separate type so that callers can recognise this error by matching on
+        /// it.
         cause: ErrorCheckNotSupp,
     },
     /// The network name, container id or interface name is empty. The cache key needs all three.
@@ -247,7 +250,8 @@ pub enum Error {
         /// The interface name as given.
         if_name: String,
     },
-    /// A name would escape the cache directory.
+    /// A network name, container id or interface name contains `/` or NUL, so it cannot safely be
+    /// part of a cache file's name.
     #[error("the name {0:?} contains characters that are not allowed in a cache file name")]
     CacheKeyCharacters(String),
     /// The cache could not be written or listed.
@@ -294,7 +298,7 @@ pub enum Error {
         /// The parse error.
         cause: serde_json::Error,
     },
-    /// The cache entry has an unknown kind.
+    /// The cache entry's `kind` field, which names its file format, has an unknown value.
     #[error("read cached network {network:?} config has wrong kind: {kind}")]
     CacheKind {
         /// The network's name.
@@ -382,7 +386,7 @@ pub enum Error {
         /// The pod's network namespace.
         netns: PathBuf,
     },
-    /// The interface exists, but has no address that is reachable from outside.
+    /// The pod's interface exists, but has no global-scope IP address.
     #[error("interface {if_name:?} in {netns} has no address")]
     NoAddress {
         /// The interface.
@@ -436,11 +440,11 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the underlying CNI error object, if the cause is a plugin or a violated rule of the
-    /// specification that has an error code.
+    /// Returns the CNI error object inside this error, if any. There is one if a plugin returned
+    /// it, or if validation failed with an error code that the CNI specification defines.
     #[must_use]
     pub fn plugin_error(&self) -> Option<&PluginError> {
-        #[expect(clippy::wildcard_enum_match_arm, reason = "only these variants wrap another")]
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other variant has a plugin error")]
         match self {
             Error::Plugin(error) | Error::Invalid(error) => Some(error),
             Error::PrevResult(cause)

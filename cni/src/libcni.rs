@@ -62,5 +62,6 @@ pub use crate::error::{Error, ErrorCheckNotSupp, NoConfigsFound, NotFound};
 /// The default cache directory.
 pub const CACHE_DIR: &str = "/var/lib/cni";
 
-/// The kind of cache entry this library writes and reads.
+/// The value of the `kind` field, which names the file format, in the cache entries that this
+/// library writes and reads.
 pub const CNI_CACHE_V1: &str = "cniCacheV1";

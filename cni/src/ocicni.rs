@@ -111,7 +111,7 @@ pub fn vendor_cni_dir(prefix: &Path, plugin: &str) -> PathBuf {
 /// The return type of async [`CniPlugin`] methods.
 type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// The operations of a pod runtime.
+/// The network operations that a container runtime, such as CRI-O, performs on pods.
 ///
 /// The five methods from the 2017 API of Go's ocicni use the default network, and identify a pod by
 /// network namespace path, Kubernetes namespace, name and container id. The other methods take a

@@ -105,8 +105,8 @@ pub trait Plugin {
     /// The error object to print.
     fn del(&self, args: &CmdArgs) -> Result<(), PluginError>;
 
-    /// Removes resources that no valid attachment uses. Available from version 1.1.0. The default
-    /// implementation does nothing.
+    /// Handles GC: removes the resources of attachments that the runtime does not list as still in
+    /// use. Available from version 1.1.0. The default implementation does nothing.
     ///
     /// # Errors
     /// The error object to print.

@@ -34,7 +34,8 @@ pub enum Querier<'n> {
     /// A container. Its connections to virtual IPs are load-balanced, so a service's name resolves
     /// to the service's virtual IPs.
     Container(&'n [InNetwork]),
-    /// A program on the host. A service's name resolves to the addresses of its containers.
+    /// A program on the host. For this querier, a service's name resolves to the addresses of the
+    /// service's containers instead of a virtual IP.
     Host(&'n [InNetwork]),
 }
 
@@ -99,8 +100,9 @@ pub(crate) fn respond(
     fit(reply, usize::from(room))
 }
 
-/// Truncates a response to the records that fit in `room` bytes. The remaining records are kept
-/// rather than sending an empty response, because busybox and older musl never retry over TCP.
+/// Truncates a response to the records that fit in `room` bytes. A truncated response still
+/// contains those records instead of being empty, because busybox and older musl never retry over
+/// TCP.
 fn fit(mut reply: Packet<'_>, room: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = reply.build_bytes_vec_compressed().ok()?;
@@ -174,8 +176,9 @@ pub fn fail(query: &[u8]) -> Option<Vec<u8>> {
     refuse(query, |_| RCODE::ServerFailure)
 }
 
-/// Builds the negative response to a host's query: NXDOMAIN for a name below a network's zone, an
-/// empty answer for a zone's own name, and REFUSED for a name outside the zones.
+/// Builds the negative response to a query from a program on the host. Each network's name is
+/// treated as a DNS zone: a name inside a zone gets NXDOMAIN, the name of a zone or of one of its
+/// parents gets an empty answer, and any other name gets REFUSED.
 pub(crate) fn deny_below(query: &[u8], networks: &[InNetwork]) -> Option<Vec<u8>> {
     refuse(query, |name| {
         let name = name.to_ascii_lowercase();

@@ -13,8 +13,8 @@ use crate::zone::InNetwork;
 pub enum Upstream {
     /// The container engine's embedded DNS server in the container's network namespace.
     Engine,
-    /// The container engine's embedded DNS server in a Swarm. That server knows all names, so all
-    /// queries are forwarded to it.
+    /// Docker's embedded DNS server, for a container in a Docker Swarm. That server knows all
+    /// container and service names, so the resolver forwards every query to it.
     Swarm,
     /// The host's name servers.
     Host,
@@ -34,12 +34,15 @@ pub struct Sandbox {
     pub behind: Upstream,
     /// The sandbox's Weft networks. A network with several names appears once for each name.
     pub networks: Vec<InNetwork>,
-    /// The keys of the name sets ([`EngineNames`](crate::Update::EngineNames)) that list the
-    /// container names which the engine resolves in this sandbox's non-Weft networks.
+    /// One key for each of this sandbox's non-Weft networks, such as a Docker bridge. The key
+    /// identifies the set of container names in that network (see
+    /// [`EngineNames`](crate::Update::EngineNames)), which the container engine resolves instead of
+    /// Weft.
     #[serde(default)]
     pub others: Vec<String>,
-    /// Whether the container engine has reported this container to the agent. Until then, the
-    /// resolver keeps the network names and name sets that it received before the agent restarted.
+    /// Whether the container engine (such as Docker) has reported this container's details to the
+    /// agent. While this is false, as after an agent restart, the resolver keeps the network names
+    /// and the `others` list that it already has for this sandbox.
     #[serde(default)]
     pub engine_told: bool,
     /// The namespace's name in `ip netns`. It is needed to write `/etc/netns/NAME/resolv.conf`.

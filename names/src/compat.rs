@@ -11,7 +11,8 @@ pub use crate::{
     Zone as Book,
 };
 
-/// [`Update`] as an earlier release defined it. See that type for the variants.
+/// The version of [`Update`] from an earlier Weft release, kept for API compatibility. The variants
+/// are documented on `Update`, under their current names.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -51,8 +52,8 @@ impl From<Told> for Update {
     }
 }
 
-/// Fails with the unchanged update if `Told`, the type from an earlier release, has no such
-/// variant.
+/// Converts an update to `Told`, the update type of an earlier release. If `Told` has no matching
+/// variant, the update is returned unchanged as the error.
 impl TryFrom<Update> for Told {
     type Error = Update;
 

@@ -26,13 +26,14 @@ pub struct Directory {
     /// The sandboxes that were known before the current full synchronisation with the agent, and
     /// that the agent has not sent again yet. They are removed when the synchronisation ends.
     unconfirmed: BTreeSet<String>,
-    /// Whether a full synchronisation has completed.
+    /// Whether the resolver has received the complete state from the agent, in a full
+    /// synchronisation.
     is_whole: bool,
 }
 
 impl Directory {
-    /// The whole state as a sequence of updates, for the handover to a replacement resolver process
-    /// of any Weft release.
+    /// Returns the whole state as a sequence of updates, which a resolver sends to the process that
+    /// replaces it. That process may belong to an older or newer Weft release.
     pub fn snapshot(&self) -> impl Iterator<Item = Update> {
         let views = self.views.iter().filter_map(|(path, view)| {
             Some(Update::View(self.sandboxes.get(path)?.clone(), view.clone()))
@@ -124,7 +125,8 @@ impl Directory {
         unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
-    /// The updates in a snapshot that resolvers of every Weft release understand.
+    /// The part of [`Directory::snapshot`] that uses only the `Update` variants that resolvers of
+    /// every Weft release understand.
     fn records(&self) -> impl Iterator<Item = Update> {
         let containers = self.zone.all().map(|(network, endpoint, called, is_unreachable)| {
             Update::Container { network, endpoint, record: called.clone(), is_unreachable }
@@ -149,20 +151,22 @@ impl Directory {
         &self.zone
     }
 
-    /// The backends of each virtual IP in a sandbox.
+    /// Returns the backend addresses of each service virtual IP in the networks of the sandbox at
+    /// this path.
     pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let sandbox = self.sandboxes.get(sandbox);
         sandbox.map(|sandbox| self.zone.behind(&sandbox.networks)).unwrap_or_default()
     }
 
-    /// A counter that changes whenever the backends that [`Directory::behind`] returns may have
-    /// changed, except through a change of the sandbox's networks.
+    /// A counter that changes whenever the backends of virtual IPs, as returned by
+    /// [`Directory::behind`], may have changed. It does not change when a sandbox joins or leaves a
+    /// network.
     pub const fn shifts(&self) -> u64 {
         self.zone.shifts()
     }
 
-    /// Whether the resolver has received the complete state. Until then, a name without a record
-    /// may still exist.
+    /// Whether the resolver has received all DNS records from the agent. Until then, the absence of
+    /// a record does not prove that a name does not exist.
     pub const fn is_whole(&self) -> bool {
         self.is_whole
     }
@@ -172,17 +176,18 @@ impl Directory {
         &self.host
     }
 
-    /// Answers a query from the host's own programs. Names outside the networks' zones get REFUSED,
-    /// because other servers may know them. `None` for an invalid query.
+    /// Answers a DNS query from a program on the host. A name that is not under the domain of any
+    /// Weft network gets REFUSED rather than NXDOMAIN, because another DNS server may know the
+    /// name. Returns `None` for an invalid query.
     pub fn answer_host(&self, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
         let networks = &self.host.networks;
         answer(query, &self.zone, Querier::Host(networks), |_| false, transport, seed)
             .or_else(|| deny_below(query, networks))
     }
 
-    /// Whether a sandbox's query is for a single-label name that the container engine has not
-    /// reported for its own networks. If Weft has no record for the name either, no known container
-    /// has it.
+    /// Whether a sandbox's query is for a name without dots that matches no container in the
+    /// sandbox's non-Weft networks. If Weft has no record for the name either, the name belongs to
+    /// no known container.
     pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
@@ -256,8 +261,9 @@ impl Directory {
         Some((crate::ask(0, &name)?, subnets.collect()))
     }
 
-    /// Rewrites `query` to `NAME.NETWORK` if the name is found first in a non-Weft network, but a
-    /// Weft network has the name too.
+    /// Rewrites the name in `query` to `NAME.NETWORK`, where `NETWORK` is the first network in the
+    /// search order that contains the name. Returns `None` unless that is a non-Weft network and a
+    /// Weft network contains the name too.
     ///
     /// For the bare name, the container engine might answer from the Weft network instead, in which
     /// it knows only this host's containers. [`unqualify`](crate::unqualify) converts the response.
@@ -274,8 +280,8 @@ impl Directory {
     }
 }
 
-/// Copies from `before` the data that only a container engine reports: the engine's names for the
-/// sandbox's networks, and the keys of the sets of names that the engine resolves.
+/// Copies into `sandbox` the data that only a container engine reports, from the sandbox's previous
+/// version `before`: the engine's names for the sandbox's networks, and the `others` list.
 fn keep_engine_data(sandbox: &mut Sandbox, before: &Sandbox) {
     sandbox.others.clone_from(&before.others);
     let is_in = |one: &&InNetwork| sandbox.networks.iter().any(|now| now.network == one.network);

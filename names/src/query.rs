@@ -31,13 +31,15 @@ pub fn addresses(answer: &[u8]) -> Option<Vec<IpAddr>> {
     Some(addresses.collect())
 }
 
-/// Converts the response to a [qualified](crate::Directory::qualify) query into the response to the
-/// original `query`. `None` if the response reports an error.
+/// Converts the response to a `NAME.NETWORK` query, built by
+/// [`qualify`](crate::Directory::qualify), into a response to the client's original `query` for
+/// `NAME`. `None` if the response reports an error.
 pub fn unqualify(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
     renamed(response, &crate::answer::asked_name(query)?)
 }
 
-/// Replaces the name of a message's question and answers.
+/// Returns a copy of a DNS message in which the question and all answer records have the name
+/// `name`. `None` if the message is invalid or reports an error.
 pub(crate) fn renamed(message: &[u8], name: &str) -> Option<Vec<u8>> {
     let mut packet = Packet::parse(message).ok().filter(|one| one.rcode() == RCODE::NoError)?;
     let name = Name::new(name).ok()?;

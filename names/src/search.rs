@@ -35,7 +35,7 @@ impl Identities {
         self.by_endpoint.iter()
     }
 
-    /// The same container's endpoints in another network.
+    /// Returns the endpoints in `network` that belong to the same container as the endpoint `of`.
     fn siblings(&self, of: Endpoint, network: NetworkId) -> impl Iterator<Item = EndpointId> {
         let all = self.by_endpoint.get(&of).and_then(|container| self.by_container.get(container));
         all.into_iter().flatten().filter(move |one| one.0 == network).map(|one| one.1)
@@ -50,7 +50,7 @@ pub(crate) struct Search<'s> {
     pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
 }
 
-/// The first network in the search order that has a name.
+/// The result of a DNS name search: the first network in the search order that contains the name.
 pub(crate) struct Found {
     /// The network's index in the search order.
     pub(crate) position: usize,
@@ -82,8 +82,9 @@ impl Search<'_> {
                     continue;
                 };
                 let Some(selected) = self.zone.select(id, name) else { continue };
-                // Prefer the container's address in an encrypted network only for a bare name.
-                // `NAME.NETWORK` asks for the address in that network, encrypted or not.
+                // A query for a bare name (`web`) gets the container's address in an encrypted
+                // network, if there is one. A query for `NAME.NETWORK` always gets the address in
+                // the named network.
                 let may_switch = is_whole && !network.is_encrypted;
                 let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
                 let addresses = encrypted.or(Some(selected.addresses));
@@ -93,8 +94,9 @@ impl Search<'_> {
         None
     }
 
-    /// The addresses of the selected containers. For a container that shares an encrypted network
-    /// with the querier, the address in that network is used. `None` if no selected container does.
+    /// Returns the addresses of the containers in `selected`, preferring each container's address
+    /// in an encrypted network that the querying container is also attached to. Returns `None` if
+    /// none of the containers is in such a network.
     fn encrypted(
         &self,
         network: NetworkId,
@@ -113,8 +115,9 @@ impl Search<'_> {
         if endpoints.iter().all(|one| one.0 == network) {
             return None;
         }
-        // If the name selects the same containers in an encrypted network, use that network's
-        // answer. A service then resolves to its virtual IP there, not to its backends' addresses.
+        // If the name matches exactly these containers in one encrypted network, return that
+        // network's answer. For a service, the answer is then the service's virtual IP in the
+        // encrypted network instead of the backends' addresses.
         let equivalent = encrypted().find_map(|other| {
             let there = self.zone.select(other, name)?;
             let same = there.endpoints.iter().map(|id| (other, *id)).eq(endpoints.iter().copied());

@@ -23,8 +23,8 @@ pub enum Update {
     /// Ends a full synchronisation, and removes the records that it did not contain.
     #[serde(rename = "whole")]
     SyncEnd,
-    /// The sender has not received the complete state itself, so the updates that follow may omit
-    /// records.
+    /// Marks the state as incomplete. A resolver sends this to its replacement process if it has
+    /// not yet received all records from the agent, so the updates that follow may omit records.
     #[serde(rename = "partly")]
     Incomplete,
     /// Adds or replaces a container's record.
@@ -62,10 +62,11 @@ pub enum Update {
     /// Gives the id of an endpoint's container, so that the resolver can match that container's
     /// endpoints in different networks. This update is sent before the endpoint's record.
     Identity(NetworkId, EndpointId, String),
-    /// A set of container names that the container engine's DNS server resolves.
+    /// Adds or replaces the set of container names in one non-Weft network. The container engine's
+    /// DNS server, not Weft, resolves these names.
     #[serde(rename = "others")]
     EngineNames {
-        /// The key by which sandboxes refer to this set.
+        /// The key that identifies this set of names in `Sandbox::others`.
         set: String,
         /// The names, in lower case.
         names: BTreeSet<String>,
@@ -76,7 +77,8 @@ pub enum Update {
     Host(Host),
     /// A sandbox to serve.
     Sandbox(Sandbox),
-    /// A sandbox to serve, with the order in which its networks are searched for names.
+    /// Adds or replaces a sandbox (a container's network namespace) whose DNS queries the resolver
+    /// answers, with the order in which the sandbox's networks are searched for names.
     View(Sandbox, View),
     /// The sandbox at this path has left its last network.
     #[serde(rename = "left")]

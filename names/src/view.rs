@@ -13,14 +13,14 @@ use crate::zone::InNetwork;
 #[serde(default)]
 #[non_exhaustive]
 pub struct View {
-    /// The networks in search order. The first network that has a name determines which containers
-    /// the name resolves to.
+    /// The networks in search order. A name resolves to the matching containers of the first
+    /// network that contains a match.
     pub networks: Vec<ViewNetwork>,
     /// Whether the container engine has reported the container's networks. Only then is `networks`
     /// known to be complete and in order.
     pub inspection: Inspection,
-    /// Whether all networks are internal (without egress). If so, no query may be forwarded through
-    /// the host.
+    /// Whether all of the container's networks are internal (without egress). If so, the
+    /// container's DNS queries must not be forwarded to upstream servers through the host.
     pub is_internal: bool,
     /// Whether `networks` begins with networks from the container engine's previous report, which
     /// are kept until the engine reports again.
@@ -33,12 +33,13 @@ pub struct View {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Inspection {
-    /// The engine has reported the container's networks, or the sandbox has no engine.
+    /// The container engine has reported the container's networks, or no container engine manages
+    /// the sandbox.
     #[default]
     Done,
-    /// The engine's report is expected soon.
+    /// The container engine has not reported the container's networks yet, but is expected to soon.
     Pending,
-    /// The engine's API cannot be read.
+    /// The container engine's API is unavailable, so the container's list of networks is unknown.
     Unavailable,
 }
 
@@ -47,21 +48,24 @@ pub enum Inspection {
 #[serde(default)]
 #[non_exhaustive]
 pub struct ViewNetwork {
-    /// `None` for a network of another driver, whose names the engine resolves.
+    /// The id of the Weft network. `None` for a non-Weft network, such as a Docker bridge, whose
+    /// container names the container engine resolves.
     pub id: Option<NetworkId>,
     /// For a non-Weft network, the key of its set of container names in
     /// [`Update::EngineNames`](crate::Update::EngineNames).
     pub engine_set: String,
-    /// The suffixes that select this network in `NAME.NETWORK`. PTR records use the first.
+    /// The network's names, each of which can be the suffix in a query for `NAME.NETWORK`. Reverse
+    /// lookups (PTR records) use the first name.
     pub names: Vec<String>,
-    /// The targets of `--link` by alias, both in lower case.
+    /// Maps each alias from Docker's `--link` option to the name of the linked container, both in
+    /// lower case.
     pub links: BTreeMap<String, String>,
     /// The network's address pools.
     pub subnets: Vec<IpNetwork>,
     /// Whether the network's traffic between hosts is encrypted.
     pub is_encrypted: bool,
-    /// The network's place in the search order when the views of several sandbox paths are merged
-    /// because they refer to one network namespace. The lowest rank is searched first.
+    /// The network's position in the DNS search order, lowest first. It is used when one network
+    /// namespace is known under several paths, and the network lists of these paths are merged.
     pub rank: u64,
 }
 
@@ -76,7 +80,8 @@ impl ViewNetwork {
         Self { engine_set, ..Self::default() }
     }
 
-    /// Returns one entry for each name of a Weft network, and none for another driver's network.
+    /// Returns one (network id, network name) pair for each name of this network. Returns nothing
+    /// for a non-Weft network.
     pub fn by_name(&self) -> impl Iterator<Item = InNetwork> {
         let names = self.names.iter();
         names.filter_map(|name| Some(InNetwork { network: self.id?, name: name.clone() }))
@@ -95,8 +100,8 @@ impl View {
         Self { networks, ..Self::default() }
     }
 
-    /// Builds a default view for a sandbox that the agent sent without one. The names that the
-    /// container engine resolves are searched before the Weft networks.
+    /// Builds the DNS search order for a sandbox for which the agent sent no [`View`]: first the
+    /// non-Weft networks, whose names the container engine resolves, then the Weft networks.
     pub(crate) fn implied(engine_sets: &[String], networks: &[InNetwork]) -> Self {
         let is_inherited = !engine_sets.is_empty();
         let engine = engine_sets.iter().cloned().map(ViewNetwork::engine);
@@ -105,8 +110,8 @@ impl View {
         Self { networks, inspection: Inspection::Unavailable, is_internal: false, is_inherited }
     }
 
-    /// Keeps the networks and order from `before` while the container engine has not reported them
-    /// again, for example after an agent restart.
+    /// If the container engine has not yet reported the container's networks, for example after an
+    /// agent restart, keeps the networks and their search order from the previous view `before`.
     pub(crate) fn inherit(&mut self, before: &Self) {
         let was_done = before.inspection == Inspection::Done;
         if self.inspection == Inspection::Done || !(was_done || before.is_inherited) {
@@ -122,7 +127,8 @@ impl View {
         }
     }
 
-    /// Adds the view of another sandbox in the same namespace.
+    /// Adds the networks of `other`, the view of another sandbox path that refers to the same
+    /// network namespace.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.networks.extend_from_slice(&other.networks);
         self.networks.sort_by_key(|network| network.rank);

@@ -35,8 +35,9 @@ pub struct InNetwork {
 }
 
 impl InNetwork {
-    /// The container names that a lower-case query name can refer to: the name itself, and `web`
-    /// for `web.blue` if this network is `blue`.
+    /// Returns the container names that a lower-case query name can refer to in this network: the
+    /// query name itself and, if it ends in `.NETWORK`, the part before that suffix (`web` for
+    /// `web.blue`).
     pub fn meant<'n>(&self, name: &'n str) -> impl Iterator<Item = &'n str> + use<'n> {
         let before = name.strip_suffix(&self.name.to_ascii_lowercase());
         [Some(name), before.and_then(|before| before.strip_suffix('.'))].into_iter().flatten()
@@ -47,7 +48,8 @@ impl InNetwork {
 #[derive(Debug, Default)]
 pub struct Zone {
     networks: BTreeMap<NetworkId, Names>,
-    /// Counts changes to the backends of virtual IPs.
+    /// Incremented whenever the set of backend containers of a service's virtual IP may have
+    /// changed.
     shifts: u64,
     /// The virtual IPs of services, by network and lower-case name.
     services: BTreeMap<(NetworkId, String), Vec<IpAddr>>,
@@ -64,7 +66,7 @@ pub struct ServiceRecord {
     pub addresses: Vec<IpAddr>,
 }
 
-/// The containers that a name selects in one network.
+/// The containers that match a DNS name in one network.
 pub(crate) struct Selection {
     pub(crate) endpoints: BTreeSet<EndpointId>,
     /// The selected containers' addresses, or the virtual IPs if the name is a service's.
@@ -85,8 +87,8 @@ struct Entry {
     called: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
-    /// The record predates the current full synchronisation with the agent, which has not sent it
-    /// again yet.
+    /// Whether the record is left over from before the current full synchronisation, and the agent
+    /// has not sent the record again yet.
     is_unconfirmed: bool,
 }
 
@@ -135,9 +137,9 @@ impl Zone {
         }
     }
 
-    /// Sets whether the agent on a container's host is unreachable. A container may keep running
-    /// while the agent is down, so its name still resolves unless a reachable container has the
-    /// same name.
+    /// Sets whether the Weft agent on a container's host is unreachable. The container may keep
+    /// running while that agent is down, so the container stays in DNS answers, unless a container
+    /// on a reachable host has the same name.
     pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
         let Some(entry) = self.entry_mut(network, endpoint) else { return };
         let changes_backends =
@@ -245,8 +247,9 @@ impl Zone {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
     }
 
-    /// The backends of each virtual IP in these networks: those on reachable hosts, or all if none
-    /// is reachable. A virtual IP that has since been assigned to a container is omitted.
+    /// Maps each service virtual IP in these networks to its backends' addresses. Backends on
+    /// unreachable hosts are omitted, unless no backend is reachable. A virtual IP is omitted if a
+    /// container has that address as its own.
     pub fn behind(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = of.iter().filter_map(|one| self.networks.get(&one.network));
         let services = networks.flat_map(|names| {
@@ -263,7 +266,8 @@ impl Zone {
         services.collect()
     }
 
-    /// A counter that changes whenever [`Zone::behind`] may have changed.
+    /// A counter that changes whenever the backends of virtual IPs, as returned by
+    /// [`Zone::behind`], may have changed.
     pub const fn shifts(&self) -> u64 {
         self.shifts
     }
@@ -286,7 +290,8 @@ impl Names {
         !called.serves.is_empty() || called.addresses.iter().any(was_virtual)
     }
 
-    /// Leaves out unreachable and unconfirmed endpoints, unless there are no others.
+    /// Filters out endpoints whose host is unreachable, or whose record the current synchronisation
+    /// has not sent again yet. If that would leave no endpoints, returns all of them.
     fn prefer_reachable<'e>(
         &self,
         all: impl Iterator<Item = &'e EndpointId>,

@@ -158,9 +158,9 @@ pub struct AttachmentResource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentGc {
-    /// The network whose attachments are collected if `configuration` is empty. Otherwise it is
-    /// ignored, because a CNI configuration that was edited to use another network still owns the
-    /// attachments that it created on the previous network.
+    /// The network whose attachments are garbage-collected. This field is used only if
+    /// `configuration` is empty. Otherwise attachments are selected by configuration name alone,
+    /// which includes those created before the configuration was edited to use another network.
     pub network: String,
     /// Restricts garbage collection to attachments created by this CNI configuration.
     #[serde(default, skip_serializing_if = "String::is_empty")]

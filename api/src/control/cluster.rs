@@ -50,21 +50,21 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Deletes this node's endpoints instead of failing if there are any. Also leaves even if other
-    /// members are unreachable and none of them responds.
+    /// Leaves even if this node still has endpoints, which are then deleted, and even if no other
+    /// member responds.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `POST /cluster/forget`: declares nodes permanently stopped. The node that receives the request
-/// takes over the address ranges that those nodes owned.
+/// `POST /cluster/forget`: removes permanently stopped nodes from the cluster. The node that
+/// receives the request takes over the address ranges that those nodes owned.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
     /// The nodes' names, ids or id prefixes; at least one.
     pub nodes: Vec<String>,
-    /// Proceeds without the agreement of unreachable members, and allows forgetting half of the
-    /// cluster's members or more.
+    /// Proceeds without the agreement of unreachable members, and allows removing half of the
+    /// cluster's members or more at once.
     #[serde(default)]
     pub force: bool,
 }
@@ -113,8 +113,8 @@ pub struct KeyResource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimant: Option<String>,
     /// The names of the members that have not yet confirmed that they encrypt with the primary key.
-    /// For a pending key that this node is distributing, the names of the members that have not yet
-    /// accepted the pending key.
+    /// If this row is a pending key that this node is distributing, the list instead names the
+    /// members that have not yet accepted that key.
     pub missing: Vec<String>,
 }
 
@@ -180,7 +180,8 @@ pub struct StatusResource {
     pub networks: u64,
     /// Number of endpoints on this node.
     pub endpoints: u64,
-    /// Counts of overflows, rejections, drops and repairs since the agent started, by cause.
+    /// Diagnostic counters by name, such as the numbers of gossip datagrams sent, messages dropped
+    /// and kernel objects repaired since the agent started.
     pub counters: BTreeMap<String, u64>,
 }
 
@@ -203,11 +204,12 @@ pub enum MemberState {
     Alive,
     /// The member recently stopped responding.
     Suspect,
-    /// The member was declared failed. Its networks are left unchanged.
+    /// The member stopped responding and was declared failed. It stays attached to its networks,
+    /// and its containers' traffic is still forwarded.
     Failed,
     /// The member left gracefully.
     Left,
-    /// An operator declared the member permanently stopped.
+    /// An operator removed the member with `weft forget`, declaring it permanently stopped.
     Forgotten,
 }
 
@@ -217,7 +219,8 @@ impl MemberState {
         matches!(self, Self::Alive | Self::Suspect)
     }
 
-    /// Returns whether the member has left or was forgotten. Both states are permanent.
+    /// Returns whether the member has left the cluster or was removed with `weft forget`. Both
+    /// states are permanent.
     pub const fn is_gone(self) -> bool {
         matches!(self, Self::Left | Self::Forgotten)
     }
@@ -265,11 +268,11 @@ pub struct IpamPool {
     pub resting: u64,
     /// The number of addresses that this node can allocate without requesting more from a peer.
     pub free: u64,
-    /// Each node's share of the pool.
+    /// How the pool's addresses are divided among the nodes.
     pub shares: Vec<IpamShare>,
 }
 
-/// One node's share of a pool.
+/// The number of a pool's addresses that one node owns and can assign to its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamShare {
     /// The node's id.

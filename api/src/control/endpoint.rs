@@ -147,8 +147,9 @@ pub struct EndpointResource {
     pub mac: Option<Mac>,
     /// The endpoint's sandbox, while it is joined.
     pub sandbox: Option<SandboxResource>,
-    /// The endpoint's container, as identified by the CNI runtime. For a Docker Engine endpoint,
-    /// this is the endpoint's container if known, with an empty interface name.
+    /// The container id and interface name that the CNI runtime gave for this endpoint. For an
+    /// endpoint created by Docker Engine, the container id is set if known, and the interface name
+    /// is empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<AttachmentKey>,
     /// The endpoint's DNS names. The first is the display name.
@@ -177,7 +178,8 @@ pub enum Reach {
     AllHosts,
     /// Reachable only from endpoints on the same host.
     ThisHost,
-    /// Not normally reachable: the address belongs to another endpoint or to the gateway.
+    /// A duplicate address, already allocated to another endpoint or to the gateway. Traffic to the
+    /// address does not normally reach this container.
     Nobody,
 }
 

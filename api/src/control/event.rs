@@ -8,7 +8,8 @@ pub struct EventResource {
     /// The time of the event by the clock of the recording host, in milliseconds since the Unix
     /// epoch.
     pub at_ms: u64,
-    /// The member on whose host the event occurred, or the member that observed the event.
+    /// The name of the member that recorded the event: the member on whose host the event occurred,
+    /// or the member that observed it.
     pub host: String,
     /// The event's category.
     pub kind: EventKind,
@@ -17,7 +18,7 @@ pub struct EventResource {
     pub network: Option<String>,
     /// The name of the affected object.
     pub subject: String,
-    /// The description, which continues a sentence that begins with `subject`.
+    /// The event's description. It is displayed after `subject`, and the two form one sentence.
     pub text: String,
 }
 
@@ -33,11 +34,12 @@ pub enum EventKind {
     Network,
     /// An event about an endpoint, and thus about its container.
     Endpoint,
-    /// Kernel state that was changed externally and that the agent repaired.
+    /// The agent restored kernel network state that another program had changed.
     Repair,
-    /// An address or a MAC that several endpoints claim.
+    /// Several endpoints use the same IP or MAC address.
     Conflict,
-    /// A marker for missing events: the events of `host` up to `at_ms` are not in the list.
+    /// A marker that the list is incomplete: events that the member `host` recorded up to the time
+    /// `at_ms` are missing.
     Gap,
     /// A category introduced by a later release.
     #[serde(other)]
@@ -54,8 +56,8 @@ pub struct EventQuery {
     /// Selects events at or before this time, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub until_ms: Option<u64>,
-    /// Selects the events of the network with this name. Repair and conflict events are selected
-    /// too, because they may affect that network.
+    /// Selects the events of the network with this name. All `Repair` and `Conflict` events are
+    /// selected too, because they may affect any network.
     #[serde(default)]
     pub network: Option<String>,
 }

@@ -109,8 +109,8 @@ pub struct NetworkOverlap {
     pub member: String,
     /// The destination of the member's overlapping route.
     pub route: IpNetwork,
-    /// Whether the route's destination is on-link or is one of the host's DNS servers. `false` for
-    /// any other destination, which the host reaches through a gateway.
+    /// Whether `route` is a subnet that the host is directly connected to, or the address of one of
+    /// the host's DNS servers. `false` for any other route, which goes through a gateway.
     pub on_link: bool,
 }
 

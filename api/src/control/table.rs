@@ -61,7 +61,7 @@ fn parse_hex(digits: &[u8]) -> Option<Vec<u8>> {
 pub struct TableResource {
     /// The table's name.
     pub name: String,
-    /// The number of entries that a read of the table returns.
+    /// The number of entries in the table, as listed by this node.
     pub entries: u64,
     /// The driver that registered the table. Entries of such a table cannot be written manually.
     pub driver: Option<String>,

@@ -21,7 +21,7 @@ pub struct TraceRequest {
 pub struct TraceEnd {
     /// The display name. For an external address, the address itself.
     pub name: String,
-    /// The addresses of this source or destination, to which packets are sent.
+    /// The IP addresses of the trace's source or destination.
     pub addresses: Vec<IpAddr>,
     /// The host's name; `None` for an external address.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Container traffic between hosts, measured during the second after the request.
+/// Container traffic between hosts, measured for one second starting when the request arrives.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TrafficReport {
     /// One flow per pair of hosts, the busiest first.
     pub flows: Vec<TrafficFlow>,
-    /// Members whose agents did not report the traffic that their hosts received. `flows` lacks the
-    /// traffic to these members.
+    /// The members that did not report how much traffic their hosts received. Traffic sent to these
+    /// members is therefore missing from `flows`.
     pub untold: Vec<String>,
 }
 

@@ -94,7 +94,7 @@ pub struct StaticRoute {
 pub struct TableEntry {
     /// The table's name.
     pub table: String,
-    /// The key, unique in the table.
+    /// The entry's key, unique in its table.
     pub key: String,
     /// The value, in the format that the driver's `decode_table_entry` parses.
     pub value: Vec<u8>,
@@ -166,7 +166,7 @@ impl JoinInfo for JoinResult {
             (RouteType::Connected, None) => {}
             (RouteType::NextHop, Some(hop)) => {
                 return Err(Error::invalid_parameter(format!(
-                    "route to {destination} through {hop} of another family"
+                    "route to {destination} has next hop {hop} of a different IP version"
                 )));
             }
             (RouteType::NextHop, None) => {
@@ -176,7 +176,7 @@ impl JoinInfo for JoinResult {
             }
             (RouteType::Connected, Some(hop)) => {
                 return Err(Error::invalid_parameter(format!(
-                    "connected route to {destination} has a next hop ({hop})"
+                    "directly connected route to {destination} must not have a next hop ({hop})"
                 )));
             }
         }
@@ -190,7 +190,7 @@ impl JoinInfo for JoinResult {
 
     fn add_table_entry(&mut self, table: &str, key: &str, value: &[u8]) -> Result<(), Error> {
         if table.is_empty() || key.is_empty() {
-            return Err(Error::invalid_parameter("table entry lacks a table or a key"));
+            return Err(Error::invalid_parameter("table entry has an empty table name or key"));
         }
         self.table_entries.push(TableEntry {
             table: table.to_owned(),

@@ -90,7 +90,7 @@ pub trait LegacyDriver: Send + Sync {
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
     async fn leave(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError>;
 
-    /// Returns the type of the networks that this driver creates.
+    /// Returns the driver's name, which libnetwork calls the network type.
     fn network_type(&self) -> &str;
 }
 

@@ -20,7 +20,8 @@ pub trait NetworkInfo: Send {
 
 /// Records the output of a driver's `create_network`.
 ///
-/// Registrations by a local-scope driver are ignored, because its networks have no tables.
+/// A local-scope (single-host) driver's subscriptions to tables are ignored, because its networks
+/// have no replicated tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkRegistration {
     scope: Scope,
@@ -29,7 +30,7 @@ pub struct NetworkRegistration {
 }
 
 impl NetworkRegistration {
-    /// Creates an empty record for a driver whose data scope is `scope`.
+    /// Creates an empty `NetworkRegistration` for a driver whose data scope is `scope`.
     pub const fn new(scope: Scope) -> Self {
         Self { scope, tables: BTreeMap::new(), ipv4_data: None }
     }
@@ -48,7 +49,7 @@ impl NetworkRegistration {
 impl NetworkInfo for NetworkRegistration {
     fn table_event_register(&mut self, table: &str, object: ObjectType) -> Result<(), Error> {
         if table.is_empty() {
-            return Err(Error::invalid_parameter("table registration lacks a table"));
+            return Err(Error::invalid_parameter("cannot register a table with an empty name"));
         }
         if self.scope == Scope::Local {
             return Ok(());

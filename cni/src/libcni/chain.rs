@@ -16,7 +16,7 @@ use crate::types::{CniResult, NetConf};
 use crate::validate;
 use crate::version::{PluginInfo, greater_than_or_equal_to};
 
-/// A plugin's configuration within a network.
+/// One plugin of a network's plugin chain, with its configuration.
 #[derive(Clone, Copy)]
 struct ChainedPlugin<'a> {
     network: &'a str,

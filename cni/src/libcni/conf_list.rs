@@ -31,11 +31,13 @@ pub struct NetworkConfigList {
 /// Where the plugin configurations of a list file are loaded from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PluginSources {
-    /// Only from the list's `plugins` field, which must therefore not be empty (libcni 1.2).
+    /// Plugin configurations come only from the list's `plugins` field, which must therefore not be
+    /// empty. This is the behaviour of libcni 1.2.
     #[default]
     Inlined,
-    /// From the list, and from the `.conf` files in the adjacent directory named after the network,
-    /// unless the list sets `loadOnlyInlinedPlugins` (libcni 1.3).
+    /// Plugin configurations come from the list's `plugins` field, and also from the `.conf` files
+    /// in the directory `NETWORK/` next to the list's file. A list that sets
+    /// `loadOnlyInlinedPlugins` disables the second source. This is the behaviour of libcni 1.3.
     InlinedAndDirectory,
 }
 
@@ -225,7 +227,9 @@ pub fn load_conf_list_with(
     }
     match load_conf(dir, name) {
         Ok(single) => conf_list_from_conf(&single),
-        // The directory has `.conflist` files, so report a missing network, not an empty directory.
+        // `load_conf` found no single-plugin files, but the directory does have `.conflist` files.
+        // Report that the network was not found, rather than that the directory has no
+        // configurations.
         Err(Error::NoConfigsFound(NoConfigsFound { dir })) if !files.is_empty() => {
             Err(Error::NotFound(NotFound { dir, name: name.to_owned() }))
         }

@@ -1,4 +1,4 @@
-//! The pod layer without an asynchronous runtime.
+//! The blocking version of the pod API (`ocicni`), for callers without an async runtime.
 //!
 //! ```no_run
 //! use cni::ocicni::blocking::{CniPlugin, init_cni};

@@ -116,9 +116,9 @@ impl Engine {
         self.networks.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the default network. If the options name a network, that is the default, provided
-    /// that it is configured. If the options name none, the default is the network of the first
-    /// file.
+    /// Returns the default network's name: the network that the options name, or `None` if no
+    /// configuration file defines that network. If the options name no network, returns the network
+    /// whose configuration file sorts first.
     fn select_default<'a>(&'a self, networks: &'a Networks) -> Option<&'a str> {
         match &self.default_network {
             Some(name) => networks.get(name).map(|_| name.as_str()),

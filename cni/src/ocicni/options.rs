@@ -1,4 +1,4 @@
-//! Options of the pod layer.
+//! Options of the pod API (`ocicni`).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub enum Watch {
     Off,
 }
 
-/// Options of the pod layer. Each setter documents its default.
+/// Options of the pod API (`ocicni`). Each setter documents its default.
 ///
 /// ```
 /// use cni::ocicni::{Options, Watch};

@@ -27,22 +27,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) enum WaitOutcome {
     /// Something changed, or may have.
     Changed,
-    /// The other end of the `stop` socket was dropped.
+    /// The watch has ended, because its owner closed the peer of the `stop` socket.
     Stopped,
 }
 
-/// The events that are relevant in a watched directory.
+/// Which inotify events count as a change in one watched directory.
 #[derive(Clone, Debug, Default)]
 struct Interest {
-    /// Whether this is one of the directories that the caller asked to watch, in which every event
-    /// is relevant.
+    /// Whether the caller asked to watch this directory itself, rather than only a directory below
+    /// it. If so, every inotify event in this directory counts as a change.
     whole: bool,
-    /// If this is an ancestor of a directory that the caller asked to watch: the names of the
-    /// children that lead to such a directory.
+    /// The names of this directory's children that are on the path to a directory that the caller
+    /// asked to watch. Creating, deleting or moving such a child counts as a change.
     names: Vec<OsString>,
 }
 
-/// A watch on directories, until the other end of `stop` is dropped.
+/// Watches directories with inotify. Closing the peer of the `stop` socket ends the watch.
 #[derive(Debug)]
 pub(super) struct DirectoryWatch {
     directories: Vec<PathBuf>,
@@ -236,8 +236,9 @@ fn is_relevant(interests: &BTreeMap<WatchDescriptor, Interest>, event: &InotifyE
     }
 }
 
-/// Returns whether a child that leads to a watched directory was created, deleted or moved. Writes
-/// and attribute changes are left out, because the child's own watch reports them.
+/// Returns whether an inotify event reports that the child `name` was created, deleted or moved,
+/// and that child is on the path to a watched directory. Writes and attribute changes are ignored,
+/// because the child's own inotify watch reports them.
 fn changes_path_component(interest: &Interest, name: &OsString, mask: AddWatchFlags) -> bool {
     let moved = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE;
     mask.intersects(moved) && interest.names.contains(name)

@@ -28,8 +28,8 @@ pub(crate) fn fold_keys(members: Map<String, Value>, known: &[&str]) -> Value {
     Value::Object(exact)
 }
 
-/// Applies [`fold_keys`] recursively. Use it only for data without free-form objects, whose keys
-/// must not be renamed.
+/// Applies [`fold_keys`] recursively. Do not use it on data that contains objects with user-defined
+/// keys, because those keys must not be renamed.
 pub(crate) fn fold_keys_deep(value: Value, known: &[&str]) -> Value {
     match value {
         Value::Object(members) => {

@@ -31,9 +31,10 @@ impl Code {
     pub const INVALID_NETNS: Self = Self(8);
     /// A transient failure: the runtime may retry.
     pub const TRY_AGAIN_LATER: Self = Self(11);
-    /// STATUS: ADD cannot be served now.
+    /// Returned by STATUS: the plugin cannot handle ADD requests at present.
     pub const PLUGIN_NOT_AVAILABLE: Self = Self(50);
-    /// STATUS: ADD cannot be served, and existing containers may have limited connectivity.
+    /// Returned by STATUS: the plugin cannot handle ADD requests, and existing containers may have
+    /// limited connectivity.
     pub const LIMITED_CONNECTIVITY: Self = Self(51);
     /// Any other failure. Defined by libcni, not by the specification.
     pub const INTERNAL: Self = Self(999);

@@ -56,8 +56,8 @@ async fn entry_is_byte_for_byte_what_go_writes() {
     assert_eq!(fs::read_dir(results).unwrap().count(), 1);
 }
 
-/// The entry that Go's packaged libcni 1.1.2 wrote for the calls of the test below. That version
-/// has no `netns` field.
+/// The cache entry that Go's libcni 1.1.2 wrote when it made the same calls as the test below. That
+/// version does not write a `netns` field.
 const RECORDED: &str = concat!(
     r#"{"kind":"cniCacheV1","containerId":"id1","config":"eyJjbmlWZXJzaW9uIjoiMS4wLjAiLCJuYW1"#,
     r#"lIjoibmV0IiwicGx1Z2lucyI6W3sidHlwZSI6Im5vb3AiLCJ4IjoiPMOpPiJ9XX0=","ifName":"eth0","#,
@@ -69,7 +69,7 @@ const RECORDED: &str = concat!(
     r#"{"address":"fd00::3/64"}],"routes":[{"dst":"0.0.0.0/0","gw":"10.1.2.1"},{"dst":"::/0"}]}}"#
 );
 
-/// Returns the same result as the plugin used for `RECORDED`.
+/// A plugin executor that returns the ADD result that is stored in the `RECORDED` cache entry.
 struct RecordedPlugin;
 
 impl Exec for RecordedPlugin {
@@ -177,7 +177,7 @@ fn missing_entry_is_no_error() {
     assert_eq!(bench.cni.get_network_cached_result(&network, &pod()).unwrap(), None);
     assert_eq!(bench.cni.get_network_cached_config(&network, &pod()).unwrap(), None);
     assert_eq!(bench.cni.get_cached_attachments(None).unwrap(), []);
-    // An entry without a result is not an error either.
+    // Reading a cache entry that has no result returns `None`, like reading a missing entry.
     bench.plant("cachetest", &pod(), entry("cachetest", &pod(), &json!(null)));
     assert_eq!(bench.cni.get_network_cached_result(&network, &pod()).unwrap(), None);
 }
@@ -262,7 +262,8 @@ fn entries_of_a_runtime_that_is_killed_while_writing_are_whole() {
         runtime.wait().unwrap();
         for number in 0..7 {
             let rt = named(&format!("id-{number}"), "eth0");
-            // A missing entry returns `None`; a partial entry would return an error.
+            // Neither read may fail: a missing cache entry returns `None`, and only a partly
+            // written entry would return an error.
             let config = bench.cni.get_network_list_cached_config(&chain, &rt).unwrap();
             let result = bench.cni.get_network_list_cached_result(&chain, &rt).unwrap();
             assert_eq!(config.is_some(), result.is_some());

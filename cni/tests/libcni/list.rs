@@ -124,8 +124,8 @@ async fn names_that_break_the_rules_are_refused_before_any_plugin_runs() {
         let error = bench.cni.add_network_list(list, rt).await.unwrap_err();
         assert!(error.to_string().contains(msg), "{error}");
         assert!(error.plugin_error().is_some());
-        // The names are rejected before any plugin runs, so no rollback may follow. A rollback
-        // would pass the invalid names to the plugins, because DEL does not validate them.
+        // `add_or_rollback` must not call DEL after it rejects an invalid name. No plugin has run,
+        // and DEL does not validate names, so it would pass the invalid name to the plugins.
         let error = bench.cni.add_or_rollback(list, rt).await.unwrap_err();
         assert!(error.to_string().contains(msg), "{error}");
     };

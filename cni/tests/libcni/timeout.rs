@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::bench::{Bench, conf, list, pod};
 
 const LIMIT: Duration = Duration::from_millis(150);
-/// Long enough for a shell to start a child process.
+/// A plugin timeout that is long enough for a shell script to start a child process first.
 const SHELL_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn with_short_timeout(bench: &Bench) -> CniConfig {

@@ -101,7 +101,7 @@ async fn current_configuration_replaces_a_missing_or_corrupt_entry() {
     assert_eq!(bench.fake.briefs(), ["DEL blue eth1", "DEL red eth0"]);
     assert!(bench.fake.seen().iter().all(|seen| seen.stdin.get("prevResult").is_none()));
 
-    // If the pod names no network either, the default network is used.
+    // With no cache entry and no network listed in the pod, teardown uses the default network.
     bench.fake.forget();
     pod.networks.clear();
     plugin.tear_down_pod_networks(&pod).await.unwrap();

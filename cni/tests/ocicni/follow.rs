@@ -153,7 +153,8 @@ async fn retargeted_symlink_is_watched() {
     std::os::unix::fs::symlink("two", bench.path("next")).unwrap();
     fs::rename(bench.path("next"), bench.conf_dir()).unwrap();
     becomes(&plugin, Some("two")).await;
-    // The link's new target is watched.
+    // The configuration directory is a symbolic link that was just replaced. Changes in the link's
+    // new target directory must be detected too.
     fs::write(bench.path("two/0.conflist"), list("three")).unwrap();
     becomes(&plugin, Some("three")).await;
 }
@@ -200,6 +201,7 @@ fn watch_outlives_the_initial_tokio_runtime() {
     let plugin = runtime().block_on(start).unwrap();
     let list = json!({"cniVersion": "1.0.0", "name": "blue", "plugins": [{"type": "noop"}]});
     bench.file("1.conflist", &list.to_string());
-    // The watcher thread runs the plugin as a process.
+    // The first runtime has been dropped. The watcher thread must still be able to start the plugin
+    // process, which it needs to load the new configuration.
     runtime().block_on(becomes(&plugin, Some("blue")));
 }

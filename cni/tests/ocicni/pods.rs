@@ -113,7 +113,8 @@ async fn results_come_in_the_version_of_each_configuration() {
     assert_eq!([made[0].result.version(), made[1].result.version()], ["0.3.1", "1.1.0"]);
     plugin.tear_down_pod_networks(&pod).await.unwrap();
     let dels: Vec<_> = bench.fake.seen().into_iter().filter(|s| s.command == "DEL").collect();
-    // Before 0.4.0, DEL does not receive the result of ADD.
+    // DEL receives the result of ADD as `prevResult` only from CNI version 0.4.0: the 1.1.0 network
+    // (deleted first) gets it, and the 0.3.1 network does not.
     assert!(dels[0].stdin.get("prevResult").is_some());
     assert!(dels[1].stdin.get("prevResult").is_none());
 }

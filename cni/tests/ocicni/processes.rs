@@ -1,4 +1,5 @@
-//! The pod layer with real plugin processes, through the async and blocking APIs.
+//! Tests the pod API (`ocicni`) with real plugin processes, through its async and blocking
+//! versions.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -62,7 +62,8 @@ impl Drop for Sandbox {
     fn drop(&mut self) {
         self.jobs.take();
         if let Some(thread) = self.thread.take() {
-            // A panic in the thread has already failed the test.
+            // Ignore the result of `join`: if the namespace's thread panicked, the test has already
+            // failed.
             let _panicked = thread.join();
         }
     }

@@ -52,7 +52,8 @@ impl Bench {
     pub(crate) fn client(&self) -> Sandbox {
         let client = Sandbox::new();
         client.ip("link set lo up");
-        // `ip` identifies the client's namespace by the id of its thread.
+        // `netns TID` moves the veth peer into the client's namespace, identified by the id of a
+        // thread in that namespace.
         self.host.ip(&format!("link add wan type veth peer name eth0 netns {}", tid(&client)));
         self.host.ip(&format!("addr add {HOST}/24 dev wan"));
         self.host.ip("link set wan up");
@@ -76,9 +77,8 @@ impl Bench {
 
     /// A configuration list with these plugins.
     ///
-    /// CHECK is disabled for lists with `portmap`. Version 1.1.1 of that plugin fails CHECK for a
-    /// pod with one address of each family or none, because it looks for one family's rules in the
-    /// other family.
+    /// CHECK is disabled for lists with `portmap`, because version 1.1.1 of that plugin looks for
+    /// the firewall rules of one IP family (IPv4 or IPv6) in the other family's tables, and fails.
     pub(crate) fn list(&self, name: &str, plugins: &[Value]) -> NetworkConfigList {
         let is_mapped = plugins.iter().any(|plugin| plugin["type"] == "portmap");
         let list = json!({
@@ -141,7 +141,8 @@ impl Bench {
     }
 }
 
-/// The id of the sandbox's thread, which `ip` accepts as a namespace.
+/// Returns the id of the thread that keeps the sandbox's namespace alive. `ip link ... netns TID`
+/// accepts this id in place of a namespace name.
 fn tid(sandbox: &Sandbox) -> String {
     let path = sandbox.name();
     path.split('/').nth(4).expect("/proc/PID/task/TID/ns/net").to_owned()

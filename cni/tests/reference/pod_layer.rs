@@ -1,4 +1,4 @@
-//! The pod layer with the reference plugins.
+//! Tests the pod API (`ocicni`) with the CNI project's reference plugins.
 
 use std::fs;
 

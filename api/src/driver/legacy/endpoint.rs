@@ -82,7 +82,8 @@ impl LegacyEndpoint {
         self.interfaces
     }
 
-    /// Copies the first interface that the driver added to the current API's `interface`.
+    /// If the legacy driver added interfaces, copies the first one's addresses to `interface`, the
+    /// single interface of the current driver API.
     pub(super) fn apply_to(&self, interface: &mut dyn InterfaceInfo) -> Result<(), Error> {
         let (InterfaceSource::Driver, Some(first)) = (self.filled_by, self.interfaces.first())
         else {
@@ -122,7 +123,7 @@ impl EndpointInfo for LegacyEndpoint {
             || ipv6.is_some_and(|address| address.is_ipv4())
         {
             return Err(Error::invalid_parameter(format!(
-                "endpoint interface {id} has an address of the wrong family"
+                "endpoint interface {id} has an address of the wrong family (IPv4 or IPv6)"
             )));
         }
         self.interfaces.push(LegacyInterface { id, mac, address: ipv4, address_ipv6: ipv6 });

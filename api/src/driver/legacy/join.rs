@@ -54,7 +54,8 @@ pub struct LegacyJoin {
 }
 
 impl LegacyJoin {
-    /// Creates an empty record for an endpoint's interfaces.
+    /// Creates an empty `LegacyJoin`, with one unnamed entry for each of an endpoint's
+    /// `interfaces`.
     pub fn new(interfaces: &[LegacyInterface]) -> Self {
         let unnamed = |interface: &LegacyInterface| LegacyNames {
             id: interface.id,
