@@ -11,7 +11,7 @@ use weft_node::{Node, host_routes};
 pub use weft_agent_daemon::core::CoreEvent as News;
 pub use weft_agent_daemon::journal::JournalWriter as Scribe;
 
-/// Returns the routes and DNS servers of all nodes that have not left.
+/// Returns the host routes and DNS server addresses of all nodes that have not left the cluster.
 #[deprecated(note = "use `host_routes::of_members`")]
 pub fn of_all(node: &Node) -> Vec<IpNetwork> {
     host_routes::of_members(node).into_iter().map(|route| route.to).collect()

@@ -42,7 +42,7 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/events.js", "text/javascript", include_str!("ui/events.js")),
 ];
 
-/// The agent's client and the digest of the access token.
+/// The web UI server's state: a client for the agent, and the digest of the UI's access token.
 struct UiState {
     client: Client,
     token: [u8; 32],
@@ -111,7 +111,7 @@ async fn with_token(State(page): Shared, request: Request, next: Next) -> Respon
     if given.is_some_and(|given| digest(given) == page.token) {
         return next.run(request).await;
     }
-    let error = ControlError::forbidden("this needs the token that `weft ui` has printed");
+    let error = ControlError::forbidden("this request needs the token that `weft ui` printed");
     Refusal::with_status(StatusCode::UNAUTHORIZED, error).into_response()
 }
 

@@ -316,7 +316,7 @@ fn gc_keeps_live_attachments_and_other_networks() {
     assert_eq!(parsed["cni.dev/valid-attachments"], valid);
     assert_eq!(ids(&fixture.json("ls --json").0), ["web", "x", "old"]);
 
-    // A network that is no longer configured is collected with its cached configuration.
+    // If a network's configuration file is gone, `gc` uses the configuration from the CNI cache.
     let output = fixture.pod("gc green");
     assert_eq!(text(&output.stderr), "`green`: 1 removed, 0 in use\n", "{output:?}");
     assert_eq!(fixture.asked()[0][..2], ["DEL", "old"]);

@@ -305,7 +305,7 @@ impl Client {
         self.send(Method::POST, Target::new("/attachments/named"), request).await
     }
 
-    /// Lists this node's attachments to the named network, or to all networks.
+    /// Lists this node's CNI attachments to the named network, or to all networks.
     pub async fn attachments(&self, network: Option<&str>) -> Called<Vec<AttachmentResource>> {
         self.get(of_network(Target::new("/attachments"), network)).await
     }
@@ -325,7 +325,7 @@ impl Client {
         self.send(Method::POST, Target::new("/attachments/gc"), request).await
     }
 
-    /// Returns whether a container could be attached now.
+    /// Returns whether the agent is ready to attach a container to a network, for CNI STATUS.
     pub async fn attachment_status(&self, network: Option<&str>) -> Called<AttachmentStatus> {
         self.get(of_network(Target::new("/attachments/status"), network)).await
     }

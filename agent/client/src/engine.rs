@@ -131,7 +131,8 @@ impl Engine {
         self.request(Method::POST, path, None).await.map(drop)
     }
 
-    /// Posts JSON. The response is `null` if it has no body.
+    /// Sends a POST request with a JSON body. Returns the decoded response, or `null` if the
+    /// response has no body.
     pub async fn send(&self, path: &str, json: &Value) -> Result<Value, EngineError> {
         let body = ("application/json", Bytes::from(json.to_string()));
         let bytes = self.collect(self.request(Method::POST, path, Some(body)).await?).await?;

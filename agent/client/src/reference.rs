@@ -33,11 +33,11 @@ macro_rules! reference {
 }
 
 reference! {
-    /// A network: full id, prefix of one id, or name.
+    /// A reference to a network: its full id, a unique id prefix, or its name.
     NetworkRef
 }
 reference! {
-    /// An endpoint: full id, prefix of one id, name, or `NETWORK/NAME`.
+    /// A reference to an endpoint: its full id, a unique id prefix, its name, or `NETWORK/NAME`.
     EndpointRef
 }
 

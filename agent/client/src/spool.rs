@@ -54,7 +54,8 @@ pub struct Spool {
 }
 
 impl Spool {
-    /// Returns the spool beside a control socket, after following symbolic links.
+    /// Returns the deletion queue whose directory is next to this control socket, after following
+    /// symbolic links.
     pub fn beside(socket: &Path) -> Self {
         Self { directory: target(socket).with_file_name(DIRECTORY) }
     }
@@ -78,7 +79,7 @@ impl Spool {
         }
         let bytes = serde_json::to_vec(detached)?;
         if bytes.len() as u64 > BYTES_MAX {
-            return Err(io::Error::other("the names are too long"));
+            return Err(io::Error::other("the attachment's names are too long to queue"));
         }
         let digest = digest(detached);
         let partial = self.directory.join(format!("{digest}.{}{PARTIAL}", std::process::id()));
@@ -97,7 +98,7 @@ impl Spool {
         self.check().is_ok() && self.path(detached).exists()
     }
 
-    /// Removes an attachment's record, if there is one.
+    /// Removes an attachment's queued deletion, if there is one.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -108,7 +109,7 @@ impl Spool {
         }
     }
 
-    /// Reads all records, and removes invalid files.
+    /// Reads all queued deletions, and removes invalid files.
     ///
     /// # Errors
     /// When the directory or a file in it cannot be read, or the directory can be written by other
@@ -213,7 +214,8 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Reads a record. Returns `None` if the path is not a regular file or its content is invalid.
+/// Reads one queued deletion. Returns `None` if the path is not a regular file or its content is
+/// invalid.
 fn read(path: &Path) -> io::Result<Option<AttachmentRef>> {
     if !fs::symlink_metadata(path)?.is_file() {
         return Ok(None);

@@ -194,7 +194,7 @@ fn digit(value: u32) -> char {
     char::from(ALPHABET[(value & 31) as usize])
 }
 
-/// Decodes [`DIGITS`] digits of either case into [`BYTES`] bytes.
+/// Decodes a token's [`DIGITS`] base32 digits, in upper or lower case, into [`BYTES`] bytes.
 fn decode(digits: &str) -> Result<Vec<u8>, TokenError> {
     let mut bytes = Vec::with_capacity(BYTES);
     let (mut pool, mut bits) = (0_u32, 0_u32);

@@ -87,7 +87,7 @@ fn invalid_input(error: serde_json::Error) -> ControlError {
     ControlError::invalid(format!("invalid input for the netavark plugin: {error}"))
 }
 
-/// Converts a failed call to the agent.
+/// Converts the error of a failed call to the agent into the error that is reported to podman.
 fn call_error(error: CallError) -> ControlError {
     match error {
         CallError::Refused(error) => error,

@@ -81,7 +81,8 @@ struct Limits {
     egress_burst: Option<u64>,
 }
 
-/// DNS settings, in either capitalisation. Empty settings count as absent.
+/// The runtime's DNS settings. Keys may be capitalised (`Servers`) or not (`servers`). Empty
+/// settings count as absent.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct RuntimeDns {
@@ -93,7 +94,8 @@ struct RuntimeDns {
     options: Option<Vec<String>>,
 }
 
-/// An entry of `ipRanges`, in either capitalisation. An empty string counts as absent.
+/// An entry of `ipRanges`. Keys may start with a lower-case or a capital letter. An empty string
+/// counts as absent.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Range {
@@ -246,7 +248,8 @@ fn network(conf: &Configuration) -> Result<NetworkCreate, PluginError> {
     Ok(network)
 }
 
-/// Returns the encryption keys of the configuration as network options.
+/// Returns the configuration's fields that concern encryption, such as `encrypted`, as network
+/// options.
 fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let given = members.iter().filter(|(_, value)| !value.is_null());

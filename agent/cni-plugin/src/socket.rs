@@ -116,8 +116,8 @@ impl Agent {
                 (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
             match error {
                 CallError::Absent(_) if is_restarting || next < STARTUP_GRACE => {}
-                // Retry a lost response, because a stopping agent closes connections without
-                // reading their requests.
+                // Retry a request whose response was lost, because a stopping agent closes
+                // connections without reading their requests.
                 CallError::Lost(_) if is_restarting || next < STARTUP_GRACE && lost.is_none() => {
                     lost = Some(error);
                 }

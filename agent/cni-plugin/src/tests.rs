@@ -400,7 +400,8 @@ fn every_spelling_of_encryption_encrypts_or_is_refused() {
     for asked in [json!({"encrypted": true}), json!({"Encrypted": "1"}), json!({"encryption": 1})] {
         let (agent, call) = called(asked);
         call.succeeds();
-        // An agent without encryption support rejects this driver.
+        // The plugin requests the encrypted driver, so that an agent without encryption support
+        // rejects the request instead of creating an unencrypted network.
         assert_eq!(agent.only_request().1["network"]["type"], "overlay-encrypted");
     }
     for asked in [json!({"encrypted": "aes"}), json!({"encypted": true})] {

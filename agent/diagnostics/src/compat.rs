@@ -160,8 +160,8 @@ mod tests {
             Word::Told { number: 1, part: 2, parts: 3, text: "{".to_owned() },
         ] {
             let released = serde_json::to_vec(&word).unwrap();
-            // Encoded events differ from the earlier release's by a severity field, which that
-            // release ignores.
+            // An encoded event has an additional severity field, so its bytes differ from the
+            // earlier release's encoding. That release ignores the field.
             assert!(word.encode() == released || matches!(word, Word::Event { .. }));
             assert_eq!(serde_json::from_slice::<Word>(&word.encode()).unwrap(), word);
             assert_eq!(Word::decode(&released), Some(word));

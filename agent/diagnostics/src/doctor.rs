@@ -71,7 +71,8 @@ pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
     Check::fail(name, error, hint)
 }
 
-/// Checks a third-party firewall chain that drops forwarded packets.
+/// Reports a third-party firewall chain that drops forwarded packets. `open` is whether the chain
+/// has Weft's accept rules.
 pub fn obstacle(chain: &str, open: bool) -> Check {
     let name = format!("firewall {chain}");
     if open {
@@ -407,8 +408,9 @@ fn reach_hint(address: SocketAddr) -> String {
     )
 }
 
-/// Reports frozen networks. If the two sides of a network partition create networks with the same
-/// name or subnet, one of the networks is frozen when the sides reconnect.
+/// Reports frozen networks, which accept no new endpoints. If the two sides of a network partition
+/// create networks with the same name or subnet, one of the networks is frozen when the sides
+/// reconnect.
 pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
     networks
         .iter()

@@ -22,7 +22,7 @@ const ADDRESSES_MAX: usize = 2;
 /// A message from one agent to another. The serialised names are part of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// Requests the receiver's observations of a path.
+    /// Asks the receiving node to inspect its part of a network path, for `weft trace`.
     #[serde(rename = "trace")]
     PathRequest {
         /// Matches a response to its request.
@@ -49,7 +49,7 @@ pub enum PeerMessage {
         #[serde(rename = "why")]
         reason: String,
     },
-    /// Requests events from the receiver's journal.
+    /// Requests events from the receiving node's event log.
     #[serde(rename = "events")]
     EventsRequest {
         /// Matches a response to its request.
@@ -168,7 +168,8 @@ pub struct EventPage {
 }
 
 impl EventPage {
-    /// Takes as many events as fit from the end of `all`.
+    /// Builds a page from the newest events, which are at the end of `all`. Takes as many as fit in
+    /// one response.
     pub fn newest_of(mut all: Vec<Event>) -> Self {
         fn length(of: &impl Serialize) -> usize {
             serde_json::to_string(of).expect("strings and numbers always serialise").len()

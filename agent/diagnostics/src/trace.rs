@@ -16,17 +16,19 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::control::{HopState, TraceHop};
 
-/// One host's results for the path from a local container to the other end.
+/// One host's results for the traced path, from its local container to the path's other end.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Side {
-    /// The hops, in the order in which an outgoing packet passes them.
+    /// The trace hops (the individual checks along the path), in the order in which an outgoing
+    /// packet passes the checked components.
     pub hops: Vec<TraceHop>,
     /// Pings from the container to the other end.
     pub pings: Vec<Ping>,
     /// The container's MTU, if its interface could be inspected.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Whether the container replies to its own host. `None` if this could not be tested.
+    /// Whether the container replies to pings from its own host. `None` if this could not be
+    /// tested.
     pub answers_here: Option<bool>,
     /// Whether the other end's host replies to pings. `None` if it was not pinged.
     pub host_answers: Option<bool>,
@@ -61,9 +63,9 @@ pub struct Ping {
     pub to: IpAddr,
     /// The small ping's round-trip time, in microseconds.
     pub time_us: Option<u64>,
-    /// The large ping's size in bytes, if one was sent.
+    /// The size in bytes of the large ping that tests the path MTU, if one was sent.
     pub size: Option<u32>,
-    /// The large ping got a reply.
+    /// Whether the large ping, which tests the path MTU, got a reply.
     pub whole: bool,
 }
 

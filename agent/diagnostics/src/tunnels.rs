@@ -172,7 +172,8 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
-/// The probe device's namespace and sockets.
+/// The network namespace of the VXLAN device that receives probes, and the sockets that receive
+/// probes and send replies.
 struct ProbeSockets {
     namespace: Namespace,
     frames: UdpSocket,

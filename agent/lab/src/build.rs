@@ -1,4 +1,4 @@
-//! Creates a lab: hosts, a cluster, networks and endpoints.
+//! Creates a test cluster: hosts, their Weft cluster, networks and endpoints.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ const GOSSIP_PORT: u16 = 7950;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A running lab.
+/// A running test cluster.
 #[derive(Debug)]
 pub(super) struct Lab {
     pub(super) plan: Plan,
@@ -31,7 +31,7 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Creates the whole lab.
+    /// Creates the whole test cluster.
     pub(super) async fn build(plan: Plan, options: &Options) -> Result<Self, Failure> {
         let progress = options.progress;
         let weft = options.weft.clone();

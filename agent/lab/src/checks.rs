@@ -1,4 +1,4 @@
-//! Tests a lab and builds the report.
+//! Runs the checks on a test cluster and builds the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -193,7 +193,7 @@ impl TestRun {
         self.found.recovery = recovered;
         match recovered {
             Some(time) => step.done(format!("{:.0} ms to a first ping", milliseconds(time))),
-            None => self.found.fail("no endpoint answers after the restart".to_owned()),
+            None => self.found.fail("no endpoint answers after the agent restart".to_owned()),
         }
         self.expect_adopted(victim).await
     }
@@ -246,7 +246,7 @@ impl TestRun {
             .filter(|endpoint| {
                 endpoint.plan.host == victim && !joined.contains(endpoint.plan.name.as_str())
             })
-            .map(|endpoint| format!("{} is not joined after the restart", endpoint.plan.name))
+            .map(|endpoint| format!("{} is detached after the restart", endpoint.plan.name))
             .collect();
         forgotten.into_iter().for_each(|text| self.found.fail(text));
         Ok(())

@@ -1,4 +1,4 @@
-//! A lab's endpoints, each in its own namespace.
+//! A test cluster's endpoints, each in its own namespace.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! One host of a lab: a namespace and a real agent process inside it.
+//! One host of a test cluster: a namespace and a real agent process inside it.
 
 use std::fs::{self, File};
 use std::io;
@@ -87,7 +87,8 @@ fn last_lines(log: &Path) -> String {
     lines.iter().rev().fold(String::new(), |all, line| format!("{all}\n  | {line}"))
 }
 
-/// Starts the process. It inherits the namespace of the thread that starts it.
+/// Starts a host's agent process, which inherits the network namespace of the thread that starts
+/// it.
 fn spawn(plan: &HostPlan, namespace: &Namespace, weft: &Path) -> Result<Child, Failure> {
     let failed = |error: io::Error| {
         Failure::failed(format!("cannot start the agent of `{}`: {error}", plan.name))

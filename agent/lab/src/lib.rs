@@ -1,11 +1,11 @@
 //! Simulates a cluster of several hosts on one machine, using network namespaces.
 //!
 //! Each host is a namespace with a real agent process. A bridge in a separate namespace connects
-//! them. `run` creates a lab, tests Weft's guarantees and removes the lab. `up` leaves a lab
-//! running for exploration, and `down` removes it.
+//! them. `run` creates a test cluster, tests Weft's guarantees and removes the test cluster. `up`
+//! leaves a test cluster running for exploration, and `down` removes it.
 //!
-//! One directory holds the lab's pinned namespaces, sockets, data and logs. The same teardown
-//! removes everything from there after an error, a panic or Ctrl-C.
+//! One directory holds the test cluster's pinned namespaces, sockets, data and logs. The same
+//! teardown removes everything from there after an error, a panic or Ctrl-C.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
@@ -40,10 +40,10 @@ use build::Lab;
 use plan::Plan;
 use weft_agent_client::failure::Failure;
 
-/// The options for creating a lab.
+/// The options for creating a test cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The lab's size.
+    /// The test cluster's size.
     pub size: Size,
     /// The program that is started as `weft agent`.
     pub weft: PathBuf,
@@ -51,10 +51,11 @@ pub struct Options {
     pub progress: Progress,
 }
 
-/// Creates a lab, measures it and removes it.
+/// Creates a test cluster, measures it and removes it.
 ///
 /// # Errors
-/// The lab could not be created, or the run was interrupted. Failed checks are in the report.
+/// The test cluster could not be created, or the run was interrupted. Failed checks are in the
+/// report.
 pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
@@ -78,10 +79,11 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     }
 }
 
-/// Creates a lab and leaves it running.
+/// Creates a test cluster and leaves it running.
 ///
 /// # Errors
-/// The lab could not be created, or the call was interrupted. The lab is then removed.
+/// The test cluster could not be created, or the call was interrupted. The test cluster is then
+/// removed.
 pub async fn up(name: &Name, options: Options) -> Result<RunningLab, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
@@ -101,10 +103,11 @@ pub async fn up(name: &Name, options: Options) -> Result<RunningLab, Failure> {
     outcome
 }
 
-/// Removes a running lab, or the remains of one whose process was killed.
+/// Removes a running test cluster, or what is left of a test cluster after its `weft lab` process
+/// was killed.
 ///
 /// # Errors
-/// No lab has this name, or a part of it could not be removed.
+/// No test cluster has this name, or a part of it could not be removed.
 pub async fn down(name: &Name) -> Result<(), Failure> {
     expect_root()?;
     let directory = name.directory();
@@ -119,7 +122,7 @@ pub async fn down(name: &Name) -> Result<(), Failure> {
     remove(&directory).await
 }
 
-/// Validates the preconditions, and creates the lab's directory.
+/// Validates the preconditions, and creates the test cluster's directory.
 fn begin(name: &Name, size: &Size) -> Result<Plan, Failure> {
     size.check()?;
     expect_root()?;

@@ -1,4 +1,4 @@
-//! Measures reachability and latency between a lab's endpoints.
+//! Measures reachability and latency between a test cluster's endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Plans a lab's names, addresses and paths before anything is created.
+//! Plans a test cluster's names, addresses and paths before anything is created.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::failure::Failure;
 
-/// The default name of a lab.
+/// The default name of a lab, the test cluster that `weft lab` creates on one machine.
 pub const DEFAULT_NAME: &str = "weft-lab";
 /// The default number of nodes.
 pub const DEFAULT_NODES: u32 = 3;
@@ -20,8 +20,8 @@ pub const DEFAULT_ENDPOINTS: u32 = 2;
 const NODES_MAX: u32 = 64;
 const NETWORKS_MAX: u32 = 32;
 const ENDPOINTS_MAX: u32 = 32;
-/// Maximum number of endpoints in a lab. Each endpoint needs a namespace, and the number of pairs
-/// to ping grows quadratically.
+/// Maximum number of endpoints in a test cluster. Each endpoint needs a namespace, and the number
+/// of pairs to ping grows quadratically.
 const ENDPOINTS_TOTAL_MAX: usize = 512;
 const NAME_MAX: usize = 32;
 /// The first two octets of the hosts' IPv4 addresses. They are outside the default subnet pools,
@@ -53,7 +53,7 @@ pub enum Inside {
     Dual,
 }
 
-/// The size and address families of a lab.
+/// The size and address families of a test cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Size {
     /// Hosts, each with an agent.
@@ -87,7 +87,7 @@ impl Size {
         usize::try_from(all).unwrap_or(usize::MAX)
     }
 
-    /// Checks that the lab is small enough to create, and large enough to be meaningful.
+    /// Checks that the test cluster is small enough to create, and large enough to be meaningful.
     ///
     /// # Errors
     /// A usage failure that names the invalid number.
@@ -114,7 +114,7 @@ impl Size {
     }
 }
 
-/// A lab's name, as in `weft lab down --name`.
+/// The name of a test cluster, as in `weft lab down --name`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name(String);
 
@@ -138,7 +138,7 @@ impl Name {
         &self.0
     }
 
-    /// Returns the lab's directory.
+    /// Returns the test cluster's directory.
     pub fn directory(&self) -> PathBuf {
         std::env::temp_dir().join(&self.0)
     }
@@ -164,7 +164,7 @@ pub(super) struct EndpointPlan {
     pub(super) namespace: PathBuf,
 }
 
-/// A planned lab.
+/// A planned test cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) directory: PathBuf,
@@ -200,12 +200,12 @@ impl Plan {
         }
     }
 
-    /// Returns the directory in which namespaces are pinned.
+    /// Returns the directory in which the test cluster's network namespaces are bind-mounted.
     pub(super) fn pins(&self) -> PathBuf {
         self.directory.join("ns")
     }
 
-    /// Plans an extra endpoint for one measurement.
+    /// Plans an additional endpoint, which is attached only to take one measurement.
     pub(super) fn extra(&self, number: usize, host: usize, network: usize) -> EndpointPlan {
         let name = format!("extra-{number}");
         let namespace = self.pins().join(&name);
@@ -213,24 +213,26 @@ impl Plan {
     }
 }
 
-/// The marker file in each lab's directory. It prevents the removal of unrelated directories.
+/// The marker file in each test cluster's directory. It prevents the removal of unrelated
+/// directories.
 const MARK: &str = ".weft-lab";
 
-/// Marks a directory as a lab's.
+/// Creates the marker file that identifies a directory as belonging to a test cluster.
 pub(super) fn mark(directory: &Path) -> Result<(), Failure> {
     std::fs::write(directory.join(MARK), "").map_err(|error| {
         Failure::failed(format!("cannot write `{}`: {error}", directory.display()))
     })
 }
 
-/// Returns whether a directory has the marker and is owned by the effective user, root.
+/// Returns whether a directory belongs to a test cluster: it has the marker file, and is owned by
+/// the effective user, root.
 pub(super) fn is_lab(directory: &Path) -> bool {
     let is_ours = std::fs::symlink_metadata(directory)
         .is_ok_and(|found| found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw());
     is_ours && directory.join(MARK).is_file()
 }
 
-/// Returns the names of all labs, including those whose process was killed.
+/// Returns the names of all test clusters, including those whose `weft lab` process was killed.
 pub(super) fn labs() -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) else { return Vec::new() };
     let labs = entries.flatten().filter(|entry| is_lab(&entry.path()));

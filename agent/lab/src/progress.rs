@@ -1,4 +1,5 @@
-//! Shows a lab's progress on standard error: a spinner on a terminal, plain lines otherwise.
+//! Shows a test cluster's progress on standard error: a spinner on a terminal, plain lines
+//! otherwise.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +23,8 @@ pub enum Progress {
 }
 
 impl Progress {
-    /// Returns the mode that suits standard error.
+    /// Returns animated progress if standard error is a terminal that supports it, and plain lines
+    /// otherwise.
     pub fn for_stderr() -> Self {
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         if stderr().is_terminal() && !dumb { Self::Live } else { Self::Plain }
@@ -106,7 +108,7 @@ enum Outcome {
 }
 
 impl Step {
-    /// Sets the number of parts in the step.
+    /// Sets the total number of work items in this step, for its progress counter.
     pub(super) fn of(self, total: usize) -> Self {
         self.shown.total.store(total, Ordering::Relaxed);
         self
@@ -117,12 +119,13 @@ impl Step {
         self.shown.reached.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Ends the step successfully, with `found` as its result.
+    /// Marks the progress step as successful. `found` is the result text that is shown next to it.
     pub(super) fn done(mut self, found: impl Into<String>) {
         self.outcome = Outcome::Done(found.into());
     }
 
-    /// Ends the step with a verdict, and with `found` as its result.
+    /// Marks the progress step as passed or failed. `found` is the result text that is shown next
+    /// to it.
     pub(super) fn finish(mut self, good: Verdict, found: impl Into<String>) {
         self.outcome = match good {
             Verdict::Passed => Outcome::Done(found.into()),
@@ -141,7 +144,7 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Returns the verdict for a number of failures.
+    /// Returns `Passed` if the number of failures, `broken`, is zero, and `Failed` otherwise.
     pub(super) const fn of(broken: usize) -> Self {
         if broken == 0 { Self::Passed } else { Self::Failed }
     }

@@ -1,11 +1,11 @@
-//! A lab's results, as text and as JSON.
+//! A test cluster's results, as text and as JSON.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The measurements of a lab run. `ok` determines the exit code.
+/// The measurements of `weft lab run`. `ok` determines the exit code.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// All checks passed, both before and after an agent was killed and restarted: every pair of
@@ -101,7 +101,7 @@ impl fmt::Display for Report {
             Some(time) => format!("{time:.1} ms"),
             None => "never".to_owned(),
         };
-        row(f, self.recovery_ms.is_some(), "kill -9 to first ping of a new one", recovery)?;
+        row(f, self.recovery_ms.is_some(), "kill -9 to a new endpoint's reply", recovery)?;
         if let Some(gap) = self.kill_gap_ms {
             let lost = format!("{} lost, longest gap {gap:.1} ms", self.kill_lost);
             row(f, self.kill_lost == 0, "pings while the agent was down", lost)?;

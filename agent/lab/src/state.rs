@@ -1,4 +1,4 @@
-//! Describes a lab after `weft lab up`, as a JSON file and as text.
+//! Describes a test cluster after `weft lab up`, as a JSON file and as text.
 
 use std::fmt;
 use std::fs;
@@ -12,12 +12,12 @@ use super::build::Lab;
 
 const FILE: &str = "lab.json";
 
-/// A running lab.
+/// A running test cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningLab {
-    /// The lab's name.
+    /// The test cluster's name.
     pub name: String,
-    /// The directory that holds all of the lab's files.
+    /// The directory that holds all of the test cluster's files.
     pub directory: PathBuf,
     /// The hosts.
     pub hosts: Vec<LabHost>,
@@ -27,7 +27,7 @@ pub struct RunningLab {
     pub endpoints: Vec<LabEndpoint>,
 }
 
-/// A host of a running lab.
+/// A host of a running test cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabHost {
     /// The host's name.
@@ -42,7 +42,7 @@ pub struct LabHost {
     pub log: PathBuf,
 }
 
-/// An endpoint of a running lab.
+/// An endpoint of a running test cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabEndpoint {
     /// The endpoint's name.
@@ -95,7 +95,7 @@ impl RunningLab {
 }
 
 impl fmt::Display for RunningLab {
-    /// Describes the lab, and suggests commands to explore it.
+    /// Describes the test cluster, and suggests commands to explore it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, directory, .. } = self;
         writeln!(f, "Lab `{name}` is running in {}.\n", directory.display())?;

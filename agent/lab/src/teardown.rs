@@ -1,7 +1,7 @@
-//! Removes a lab's processes, mounts and files, given only its directory.
+//! Removes a test cluster's processes, mounts and files, given only its directory.
 //!
 //! No saved state is needed: every network namespace is bind-mounted below the directory, and every
-//! process runs in one of those namespaces. Teardown therefore also works after the lab's own
+//! process runs in one of those namespaces. Teardown therefore also works after the `weft lab`
 //! process was killed.
 
 use std::collections::BTreeSet;

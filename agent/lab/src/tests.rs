@@ -1,4 +1,5 @@
-//! These tests need root. The end-to-end tests cover labs with real agents, through `weft lab run`.
+//! These tests need root. The end-to-end tests run `weft lab run`, which covers test clusters with
+//! real agents.
 
 use std::fs;
 use std::path::PathBuf;

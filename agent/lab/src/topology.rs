@@ -1,5 +1,5 @@
-//! The simulated network between a lab's hosts: a bridge, and one namespace per host attached to
-//! it.
+//! The simulated network between a test cluster's hosts: a bridge, and one namespace per host
+//! attached to it.
 //!
 //! The bridge has its own namespace, because Docker's firewall rules drop bridged frames in the
 //! machine's main namespace.

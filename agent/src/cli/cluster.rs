@@ -139,7 +139,7 @@ pub struct ForgetArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Skip unreachable nodes, and allow forgetting half of the nodes or more
+    /// Do not wait for unreachable nodes, and allow removing half of the nodes or more
     #[arg(long)]
     pub force: bool,
     /// Nodes to forget: names, IDs or ID prefixes
@@ -163,7 +163,7 @@ pub struct MembersArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Include nodes that left or were forgotten; `--json` always includes them
+    /// Include nodes that left or were removed with `weft forget`; `--json` always includes them
     #[arg(long)]
     pub all: bool,
 }

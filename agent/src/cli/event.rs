@@ -28,7 +28,7 @@ pub struct EventsArgs {
     /// Show events until this time, in the same formats as `--since`
     #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "follow")]
     pub until: Option<u64>,
-    /// Show only this network's events, plus all repairs and conflicts
+    /// Show only this network's events; repair and conflict events are always shown
     #[arg(long, value_parser = name)]
     pub network: Option<String>,
 }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::Command;
 
-/// The headings in order, with the most common commands first.
+/// The headings of `weft --help`, each with its commands. The most common commands come first.
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
     ("Access from hosts", &["expose", "unexpose"]),

@@ -101,8 +101,8 @@ pub struct PodValueArgs {
     /// Argument for all plugins; can be repeated or a semicolon-separated list
     #[arg(long, env = "CNI_ARGS", value_name = "KEY=VALUE", value_parser = cni_pairs)]
     pub args: Vec<CniPairs>,
-    /// Value for the plugins that have this capability; can be repeated. The environment variable
-    /// takes one JSON object with all values
+    /// CNI capability argument, passed to the plugins that declare this capability; can be
+    /// repeated. The environment variable takes one JSON object with all values
     #[arg(long, env = "CAP_ARGS", value_name = "NAME=JSON", value_parser = capabilities)]
     pub cap: Vec<Capabilities>,
 }

@@ -74,7 +74,7 @@ pub(crate) struct ServiceOptions {
     /// Fixed virtual IP address; can be given once for IPv4 and once for IPv6
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) ip: Vec<IpAddr>,
-    /// Open a port on every node; can be repeated
+    /// Publish the service on a port of every node; can be repeated
     #[arg(long, short, value_name = "[ADDRESS:]PORT:TARGET[/udp]")]
     pub(crate) publish: Vec<PortMapping>,
     /// Accept only these clients on the published ports; can be repeated

@@ -69,7 +69,10 @@ pub(crate) async fn exec(args: BugreportArgs) -> Result<(), Failure> {
         }
     }
     if !missing.is_empty() {
-        output::say(&format!("{} parts are missing; missing.txt has the reasons", missing.len()));
+        output::say(&format!(
+            "{} files could not be collected; missing.txt in the archive has the reasons",
+            missing.len()
+        ));
         files.push(("missing.txt", missing.concat()));
     }
     if let Err(error) = write_archive(file, &files) {

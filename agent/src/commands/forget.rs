@@ -17,9 +17,7 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
         return output::json(&forgotten);
     }
     forgotten.iter().for_each(|member| output::say(&describe(member)));
-    output::say(
-        "a forgotten host still has the key and can join again; `weft evict` prevents that",
-    );
+    output::say("a removed host still has the key and can join again; `weft evict` prevents that");
     Ok(())
 }
 

@@ -62,7 +62,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     // refuses the unknown driver instead of creating an unencrypted network.
     network_options::settle_encryption(&mut request).map_err(usage_error)?;
     let client = Client::new(args.connection.socket);
-    let waiting = "waiting for the other members to accept";
+    let waiting = "waiting for the other members to accept the change";
     let network = if args.force {
         with_progress(waiting, client.create_overlapping_network(&request)).await?
     } else {
@@ -163,7 +163,7 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let held = if args.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     for network in &args.networks {
-        let waiting = "waiting for the other members to accept";
+        let waiting = "waiting for the other members to accept the change";
         with_progress(waiting, client.delete_network(network, held)).await?;
         output::say(&format!("removed `{network}`"));
     }

@@ -10,7 +10,7 @@ use weft_agent_client::failure::Failure;
 use crate::cli::Output;
 use crate::commands::paint;
 
-/// A header, a thin separator and rows, without side borders.
+/// The table style: a header, a thin separator and rows, without side borders.
 const STYLE: TableStyle = TableStyle::new()
     .header_lines(ContentLineStyle::none())
     .header_separator(LineStyle::none().fill('─'))

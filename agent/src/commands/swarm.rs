@@ -29,7 +29,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             Ok(())
         }
         SwarmCommand::Migrate(args) => {
-            let done = "this node uses the packaged agent";
+            let done = "this node uses the agent from the Weft package";
             on_node(&args.node, done, async |node| migration::run(node, &args.config).await).await
         }
         SwarmCommand::Deploy(args) => {

@@ -47,7 +47,7 @@ async fn list(args: TableLsArgs) -> Result<(), Failure> {
             let known: Vec<&str> = tables.iter().map(|table| table.name.as_str()).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
             output::say(&format!(
-                "no table `{table}` has entries here; tables with entries: {known}"
+                "no table `{table}` has entries on this node; tables with entries: {known}"
             ));
         }
     }

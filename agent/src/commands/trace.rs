@@ -26,7 +26,8 @@ const NO_AGENT_HINT: &str = "\
     traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` on \
     the other host to check that part of the path";
 
-/// Traces, and prints the result. A fault becomes a failure with a hint.
+/// Runs `weft trace` and prints the result. If the trace finds a fault, the command fails with a
+/// hint.
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };

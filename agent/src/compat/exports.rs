@@ -43,7 +43,7 @@ pub mod controller {
     pub use crate::compat::inventory;
 }
 
-/// The task that owns replicated and durable state.
+/// The agent's core task, which owns the state that is replicated between nodes or stored on disk.
 pub mod core {
     pub use weft_agent_daemon::compat::Ends;
     pub use weft_agent_daemon::core::{Core, CoreHandle, Inputs, Settings, Stopped, Task};
@@ -96,7 +96,7 @@ pub mod doctor {
         };
     }
 
-    /// The check of the eBPF fast path.
+    /// The `weft doctor` check of the eBPF fast path.
     pub mod shortcut {
         pub use weft_agent_diagnostics::doctor::fast_path::shortcut;
     }
@@ -222,7 +222,7 @@ pub mod overlay_driver {
         };
     }
 
-    /// The task that owns the data path.
+    /// The agent's task that configures the kernel's data path for the overlay networks.
     pub mod task {
         pub use weft_agent_daemon::overlay_driver::task::{DataPathStatus, OverlayTask, Vanished};
     }

@@ -43,7 +43,7 @@ impl Container {
     }
 }
 
-/// An endpoint, as the controller keeps it.
+/// The agent's stored record of one of this node's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[deprecated(note = "use `weft_node::endpoints::Endpoint`")]
 pub struct Endpoint {

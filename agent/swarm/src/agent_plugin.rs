@@ -38,7 +38,7 @@ const LINKS: [(&str, &str); 3] = [
 pub fn listen(program: Option<&OsStr>) -> Option<io::Result<UnixListener>> {
     (program == Some(OsStr::new(PROGRAM))).then(|| {
         let socket = format!("/run/docker/plugins/{SOCKET}");
-        // An earlier agent leaves its socket behind.
+        // Remove the socket file that an earlier agent may have left, because `bind` would fail.
         let _ = fs::remove_file(&socket);
         UnixListener::bind(socket)
     })

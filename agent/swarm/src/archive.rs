@@ -17,7 +17,7 @@ pub(crate) fn executable() -> Result<Vec<u8>, Failure> {
         return Err(Failure::failed(
             "this `weft` is linked dynamically and cannot run as a plugin",
         )
-        .with_hint("use the `weft` of the package, tarball or image"));
+        .with_hint("use the static `weft` binary from Weft's package, tarball or image"));
     }
     fs::read("/proc/self/exe").map_err(failed)
 }

@@ -16,7 +16,7 @@ use crate::node::LocalNode;
 use crate::service::{self, Service};
 use crate::{relay, token_secret};
 
-/// How long a rollout may make no progress.
+/// How long to wait for a rollout of the installer service that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many tasks may fail on one node before the command gives up.
@@ -46,7 +46,8 @@ pub(crate) fn settings() -> Vec<(String, String)> {
     settings
 }
 
-/// Creates or updates the service, and waits until every node runs this image.
+/// Creates or updates the global Swarm service that installs Weft, and waits until every node runs
+/// this image.
 pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
     node.require_manager()?;
     Layer::from_env(|name| std::env::var_os(name))?;
@@ -114,7 +115,7 @@ pub async fn remove(node: &mut LocalNode) -> Result<bool, Failure> {
     node.step(format!("removing the service `{}` and its secret", service::NAME));
     node.engine.delete(&format!("/services/{}", service.id)).await?;
     token_secret::remove_except(&node.engine, None).await?;
-    warn_of_skipped(node, "run `docker plugin rm -f` for Weft's plugins there").await?;
+    warn_of_skipped(node, "run `docker plugin rm -f` for Weft's plugins on that node").await?;
     Ok(true)
 }
 

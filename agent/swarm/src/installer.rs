@@ -20,7 +20,7 @@ use weft_api::control::{ClusterState, LeaveRequest};
 use crate::node::LocalNode;
 use crate::{agent_plugin, deployment, relay, token_secret};
 
-/// The host's state directory, as the task sees it.
+/// The path of the host's Weft state directory inside the installer task's container.
 const DATA_DIR: &str = "/host/var/lib/weft";
 /// A file that marks the state directory as created by this installer, not by Weft's package.
 const MARKER: &str = "installed-by-swarm";
@@ -91,7 +91,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
         node.step(format!("removing the plugin `{}`", plugin.name));
         plugin.remove(&node.engine).await?;
     }
-    // Delete the node's state, so that a package that is installed later starts as a new node.
+    // Delete the node's state, so that the host starts as a new node if Weft's package is installed
+    // on it later.
     let files = ["weft.redb", MARKER].map(|name| Path::new(DATA_DIR).join(name));
     if leaves && files.iter().all(|file| file.exists()) {
         files.iter().try_for_each(fs::remove_file).map_err(host_error)?;
@@ -104,7 +105,7 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
 fn check_relay_socket() -> Result<(), Failure> {
     UnixStream::connect(relay::agent_socket()).map(drop).map_err(|error| {
         Failure::failed(format!("the agent does not serve the plugin's socket: {error}"))
-            .with_hint("if this node has the package, run `weft swarm setup` on it")
+            .with_hint("if this node has the Weft package, run `weft swarm setup` on it")
     })
 }
 
@@ -143,7 +144,7 @@ async fn enter_cluster(
             return Err(Failure::failed(
                 "this node is in another cluster than the Swarm's other Weft nodes",
             )
-            .with_hint("run `weft leave` on it"));
+            .with_hint("run `weft leave` on this node"));
         }
         (Some(_), _) => {}
         (None, Some(token)) => node.join(token, status.advertise.port()).await?,

@@ -61,7 +61,8 @@ pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
     relay::install(node).await
 }
 
-/// Returns the plugin's settings, without those that apply only inside a plugin or to a new node.
+/// Reads the agent's settings from the managed plugin's environment. Omits settings that apply only
+/// inside a plugin, or only to a node that has not joined a cluster yet.
 fn settings_of(plugin: &Plugin) -> Result<Layer, Failure> {
     let variable = |name: &str| {
         let mut values = plugin.environment.iter().filter_map(|one| one.split_once('='));
@@ -112,7 +113,7 @@ async fn move_state(
         full.enable(&node.engine).await?;
     }
     Err(Failure::failed(format!("cannot copy `{}`: {error}", source.display()))
-        .with_hint("the plugin is unchanged; remove the cause, then repeat this command as root"))
+        .with_hint("the plugin is unchanged; fix the error, then repeat this command as root"))
 }
 
 /// Copies the plugin's state files and syncs them to disk. An existing file is first renamed to

@@ -14,7 +14,8 @@ use weft_api::control::{InitRequest, JoinRequest, Secret, StatusResource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The local engine and agent, and the steps that a command has taken.
+/// The clients of this host's Docker Engine and Weft agent, and a log of the changes that the
+/// running `weft swarm` command has made.
 #[derive(Debug)]
 pub struct LocalNode {
     pub(crate) engine: Engine,
@@ -32,7 +33,7 @@ impl LocalNode {
         Ok(Self { engine, host, agent: Client::new(agent), progress, steps: Vec::new() })
     }
 
-    /// Returns the steps that changed something.
+    /// Returns a description of each change that the command has made so far.
     pub fn steps(&self) -> &[String] {
         &self.steps
     }

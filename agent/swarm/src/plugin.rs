@@ -13,7 +13,7 @@ pub(crate) struct Plugin {
     pub(crate) is_enabled: bool,
     /// The path of its executable.
     pub(crate) program: String,
-    /// The directory in which it keeps state, if any.
+    /// The plugin's propagated mount: the directory in which the plugin keeps its state, if any.
     pub(crate) propagated_mount: String,
     /// Its environment, as `NAME=VALUE`.
     pub(crate) environment: Vec<String>,

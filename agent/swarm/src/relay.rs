@@ -21,10 +21,11 @@ const PROGRAM: &str = "/bin/weft-relay";
 /// The host directory that contains the agent's socket. Docker creates this directory before it
 /// starts a plugin, so the relay can start before the agent.
 const HOST_DIRECTORY: &str = "/run/docker/plugins";
-/// Where the host's files appear in the plugin.
+/// The directory under which the host's files are mounted inside the relay plugin.
 const HOST_ROOT: &str = "/host";
 
-/// Returns whether `program` (`argv[0]`) selects the relay.
+/// Returns whether `program` (`argv[0]`) shows that this executable was started as the relay
+/// plugin, which passes Docker's calls to the agent.
 pub fn is_called_by(program: Option<&OsStr>) -> bool {
     program == Some(OsStr::new(PROGRAM))
 }
@@ -56,7 +57,7 @@ pub(crate) async fn find(node: &LocalNode) -> Result<Option<Plugin>, Failure> {
             "the plugin `{SWARM_PLUGIN}` on `{}` contains an agent and its state",
             node.host.name
         ))
-        .with_hint("install the package there, and run `weft swarm migrate`")),
+        .with_hint("install the Weft package on that node, and run `weft swarm migrate`")),
         found => Ok(found),
     }
 }
@@ -82,7 +83,7 @@ pub(crate) async fn install(node: &mut LocalNode) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Removes the relay, unless the engine has a network that needs it.
+/// Removes the relay plugin, `weft:latest`, unless a Docker network still uses it.
 pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     let Some(plugin) = find(node).await? else { return Ok(()) };
     check_unused(node).await?;

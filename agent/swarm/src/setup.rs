@@ -26,7 +26,8 @@ pub enum Entry {
     Member,
 }
 
-/// Configures the agent, enters the cluster and installs the relay. Skips steps that are done.
+/// Configures the agent, creates or joins the cluster, and installs the relay plugin, which passes
+/// Docker's calls to the agent. Skips steps that are already done.
 pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<(), Failure> {
     node.require_swarm()?;
     relay::find(node).await?;
@@ -64,7 +65,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
     relay::install(node).await
 }
 
-/// Makes sure that the agent runs and serves the relay's socket.
+/// Makes sure that the agent runs and listens on the socket that the relay plugin connects to.
 pub(crate) async fn start_agent(
     node: &mut LocalNode,
     config: &Path,

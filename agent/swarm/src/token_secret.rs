@@ -10,7 +10,7 @@ use weft_agent_client::failure::Failure;
 use crate::node::LocalNode;
 use crate::service::{LABEL, Service, coordinator};
 
-/// The secret's path in a task.
+/// The path of the join token's Swarm secret inside an installer task's container.
 pub(crate) const FILE: &str = "/run/secrets/weft-token";
 /// The number of hex digits of the token's digest in the secret's name. Swarm secrets cannot be
 /// changed, so each new token needs a secret with a new name.

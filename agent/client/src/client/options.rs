@@ -5,7 +5,7 @@
 pub enum Detail {
     /// The network and the endpoints of this node.
     Plain,
-    /// Also the nodes and peers of the whole cluster.
+    /// Like `Plain`, plus the network's nodes and its endpoints on all hosts.
     Verbose,
 }
 

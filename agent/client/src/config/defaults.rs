@@ -22,7 +22,8 @@ pub fn is_overridden(config: &Path, settings: &Layer) -> Result<bool, ConfigErro
     Ok(own.clone().over(settings.clone()) != settings.clone().over(own))
 }
 
-/// Adds settings to the defaults file, atomically. Returns whether the file changed.
+/// Atomically adds settings to `weft.defaults.toml`, the defaults file next to `config`. Returns
+/// whether the file changed.
 pub fn update(config: &Path, settings: Layer) -> Result<bool, Failure> {
     let path = path(config);
     let before = read_optional(&path)?.unwrap_or_default();

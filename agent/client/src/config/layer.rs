@@ -15,8 +15,8 @@ use super::raw_value::{
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, nearest};
 
-/// Generates the layer's fields, merging and parsing from one list of keys, so that they stay
-/// consistent.
+/// Generates the struct `Layer` (the settings from one source), and the code that merges and parses
+/// it, from one list of configuration keys, so that they stay consistent.
 macro_rules! layer {
     ($($(#[$doc:meta])* $key:ident: $type:ty = $read:ident, $expected:literal;)*) => {
         /// One source of settings. The keys are those of `weft.toml`. A key's environment variable
@@ -31,13 +31,14 @@ macro_rules! layer {
             /// Every key, in the order of the example file.
             pub const KEYS: &[&str] = &[$(stringify!($key)),*];
 
-            /// Merges two layers. Keys that are set in `self` override those in `lower`.
+            /// Merges the settings of two sources. Keys that are set in `self` override those in
+            /// `lower`.
             #[must_use]
             pub fn over(self, lower: Self) -> Self {
                 Self { $($key: self.$key.or(lower.$key),)* }
             }
 
-            /// Returns whether this layer sets `key`.
+            /// Returns whether this source of settings has a value for `key`.
             pub(super) fn has(&self, key: &str) -> bool {
                 match key {
                     $(stringify!($key) => self.$key.is_some(),)*
@@ -104,7 +105,8 @@ layer! {
     join: Vec<String> = list, "addresses separated by commas";
     /// The file that holds the join token.
     token_file: PathBuf = path, "a path";
-    /// Directories of third-party plugins: first for sockets, then for spec files.
+    /// Directories to search for third-party Docker plugins. The first holds plugin sockets, and
+    /// the others hold `.spec` and `.json` files.
     plugin_dirs: Vec<PathBuf> = paths, "absolute paths separated by commas";
     /// The socket of the Docker plugin.
     docker_socket: PathBuf = path, "a path";
@@ -112,9 +114,10 @@ layer! {
     docker_engine: PathBuf = path, "a path";
     /// The scope, local or global, of the networks that the Docker Engine creates.
     docker_scope: Scope = scope, "local or global";
-    /// The plugin's name in the engine.
+    /// The name under which the Docker Engine knows Weft's plugin.
     docker_name: String = parse, "a name such as weft or weft:latest";
-    /// How long a pool or address that the engine requested may stay unused, in seconds.
+    /// How long a pool or address that the Docker Engine allocated stays reserved while nothing
+    /// uses it, in seconds.
     docker_unused_seconds: u64 = parse, "a number of seconds";
     /// The address at which the resolver serves container names to the host's processes.
     names_listen: SocketAddr = parse, "an address with a port, such as 127.0.0.1:5354";
@@ -139,7 +142,7 @@ layer! {
 /// Alternative names of configuration keys, as (alias, key).
 const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
 
-/// Lists each accepted name with the key that it sets.
+/// Lists every accepted key name, including aliases, each with the configuration key that it sets.
 pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Clone {
     Layer::KEYS.iter().map(|key| (*key, *key)).chain(ALIASES)
 }
@@ -198,7 +201,7 @@ impl Layer {
             .collect()
     }
 
-    /// Returns this layer's default pools as `IpNetwork` values.
+    /// Returns the configured default IPv4 and IPv6 subnet pools as `IpNetwork` values.
     pub(crate) fn default_pools(&self) -> (Option<IpNetwork>, Option<IpNetwork>) {
         (self.default4.map(IpNetwork::V4), self.default6.map(IpNetwork::V6))
     }

@@ -28,8 +28,8 @@ const SUGGESTIONS: [(&str, &str); 5] = [
 /// Validates the filter and converts it to the syntax of `tracing`.
 pub(super) fn checked(filter: &str) -> Result<String, ConfigError> {
     let refused = |reason| ConfigError::Log { filter: filter.to_owned(), reason };
-    // A bare crate name gets the default level `error` added below, unless the filter already sets
-    // a default level.
+    // A filter with only a crate name would hide the errors of all other crates. The code below
+    // therefore adds the default level `error`, unless the filter already has a default level.
     let has_level = filter.split(',').any(|word| !word.trim().is_empty() && level(word).is_ok());
     let directives = filter.split(',').map(str::trim).map(|directive| {
         if directive.contains('[') {

@@ -29,7 +29,7 @@ pub struct Pools {
 }
 
 impl Pools {
-    /// Validates a layer's pool settings and fills in the defaults.
+    /// Validates the configured subnet pools and VNI range, and fills in the defaults.
     pub(crate) fn checked(layer: &Layer) -> Result<Self, ConfigError> {
         let default4 = match layer.default4 {
             Some(pool) => pool,
@@ -90,10 +90,10 @@ fn check_pool(
         return Err(refused(key, pool, "no host can have an address in that range"));
     }
     if prefix > max {
-        return Err(refused(prefix_key, prefix, "such subnets have no room for hosts"));
+        return Err(refused(prefix_key, prefix, "subnets this small have no room for hosts"));
     }
     if prefix < pool.prefix() {
-        return Err(refused(prefix_key, prefix, "such subnets are larger than their pool"));
+        return Err(refused(prefix_key, prefix, "the subnets would be larger than their pool"));
     }
     Ok(())
 }

@@ -23,7 +23,9 @@ pub fn check(key: &str, value: &str) -> Answer<()> {
             "egress always uses NAT, and `--internal` blocks it"
         }
         "host_binding_ipv4" if is_address => "name the address in each `-p ADDRESS:PORT:PORT`",
-        "host_ipv4" | "host_ipv6" if is_address => "the host's routes select the source address",
+        "host_ipv4" | "host_ipv6" if is_address => {
+            "remove the option: the host's routes select the source address for egress"
+        }
         "trusted_host_interfaces" if !value.is_empty() => "publish ports with `-p`",
         _ => return Ok(()),
     };

@@ -43,7 +43,7 @@ pub enum Topic {
     Tunnel,
     /// The health of a service or of one of its backends.
     Service,
-    /// The free addresses of a subnet.
+    /// A subnet is nearly out of free addresses, or has enough again.
     Pool,
     #[serde(other)]
     Other,

@@ -17,7 +17,7 @@ pub struct Finding {
     /// The result.
     #[serde(flatten)]
     pub check: Check,
-    /// The nodes that have this result.
+    /// The names of the nodes on which the check gave this result.
     pub nodes: Vec<String>,
 }
 

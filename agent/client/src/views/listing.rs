@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceResource};
 
-/// A list that may lack the items of some networks.
+/// A cluster-wide list of containers or services. It is incomplete if the containers of some
+/// networks could not be listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing<T> {
     /// The known items.

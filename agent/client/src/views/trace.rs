@@ -60,7 +60,7 @@ impl Destination {
         };
         let bare = unbracketed(host);
         if bare.is_empty() || bare.len() > HOST_BYTES_MAX {
-            return Err(invalid("a name has 1 to 253 characters"));
+            return Err(invalid("a name must have 1 to 253 characters"));
         }
         if !is_address && bare == host && host.contains(':') {
             return Err(invalid("it is neither a name nor an address with a port"));
@@ -130,7 +130,8 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Whether the client's traffic arrives, as far as that is known.
+    /// Returns whether the outcome counts as success. An unanswered UDP datagram does, because many
+    /// servers do not reply.
     pub const fn passes(self) -> bool {
         matches!(self, Self::Connected | Self::Replied | Self::Delivered | Self::NoReply)
     }
@@ -184,7 +185,7 @@ pub struct Trace {
 }
 
 impl From<TraceReport> for Trace {
-    /// Wraps the trace of a single path.
+    /// Converts the report of a trace that sent only pings, so it has no port and no backends.
     fn from(report: TraceReport) -> Self {
         let status = match (&report.fault, report.passes) {
             (None, Some(true)) => TraceStatus::Ok,

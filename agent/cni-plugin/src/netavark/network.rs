@@ -14,9 +14,10 @@ use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use super::{call_error, decode};
 use crate::socket::Agent;
 
-/// Option with the network's name in the cluster. The default is its name in podman.
+/// The podman network option that gives the network's name in the Weft cluster. The default is the
+/// network's name in podman.
 const NETWORK: &str = "network";
-/// Option with the path of the agent's control socket.
+/// The podman network option that gives the path of the agent's control socket.
 const SOCKET: &str = "socket";
 /// Option that, if `false`, keeps Weft's resolver out of the containers' `resolv.conf`. The field
 /// `dns_enabled` cannot do this, because podman's Docker API sets it only for bridge networks.

@@ -31,7 +31,7 @@ impl MockAgent {
         played
     }
 
-    /// Creates the directory, but no listener.
+    /// Simulates an agent that is not running: creates the socket's directory, but no listener.
     pub(super) fn absent() -> Self {
         let directory = tempfile::tempdir().unwrap();
         // The plugin only checks that the namespace path exists.

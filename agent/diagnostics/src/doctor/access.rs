@@ -3,8 +3,8 @@
 use weft_api::control::Check;
 use weft_overlay::netlink::executor::AccessStatus;
 
-/// Reports this host's faults. `is_used` is whether the cluster has any exposed network or
-/// published service.
+/// Reports this host's problems with exposed networks and published service ports. `is_used` is
+/// whether the cluster has any exposed network or published service.
 pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
     let mut checks = Vec::new();
     if let Some(error) = &status.error {

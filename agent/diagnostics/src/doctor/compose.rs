@@ -28,8 +28,8 @@ impl<'a> ComposeName<'a> {
     }
 }
 
-/// Reports Compose containers that run on several hosts, and service names that several projects
-/// use in one network.
+/// Reports Compose containers that exist under the same name on several hosts, and service names
+/// that several Compose projects use in one network.
 pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     let mut hosts = BTreeMap::<_, BTreeSet<&str>>::new();
     let mut projects = BTreeMap::<_, BTreeSet<&str>>::new();

@@ -130,7 +130,7 @@ pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     [Reach::Nobody, Reach::ThisHost, Reach::AllHosts].into_iter().filter_map(check).collect()
 }
 
-/// Describes from where an address that a container added to its own interface is reachable.
+/// Describes which hosts can reach an IP address that a container added to its own interface.
 pub const fn reached_by(reach: Reach) -> &'static str {
     match reach {
         Reach::AllHosts => "reachable from all hosts",

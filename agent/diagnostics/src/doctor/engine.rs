@@ -20,7 +20,7 @@ pub enum SocketListener {
     Us,
     /// Another process has replaced the socket.
     Another,
-    /// No process. Holds the connection error.
+    /// No process listens on the socket. The string is the error from trying to connect.
     Nobody(String),
 }
 

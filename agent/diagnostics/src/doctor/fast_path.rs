@@ -32,7 +32,7 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     // Another program's eBPF hook (tcx) runs before Weft's tc filters, and can consume incoming
     // packets first. The only symptom is that the fast path sends packets but receives none.
     let one_way = status.packets.to_hosts > 0 && status.packets.from_hosts == 0;
-    match failure.or(one_way.then_some("it has received no packet from other hosts")) {
+    match failure.or(one_way.then_some("the fast path has received no packet from other hosts")) {
         Some(restriction) => Check::ok(name, format!("{detail}; {restriction}")),
         None => Check::ok(name, detail),
     }

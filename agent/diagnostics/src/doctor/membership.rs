@@ -1,4 +1,5 @@
-//! Checks for hosts that changed: a lost address, a reinstall, a duplicate name, an eviction.
+//! Checks for membership problems: a host that lost its IP address or was reinstalled, two nodes
+//! with the same name, and an unfinished `weft evict`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

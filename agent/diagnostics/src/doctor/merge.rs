@@ -12,7 +12,8 @@ pub fn missing(node: &str, reason: &str) -> Check {
     Check::warn("agent", format!("the checks of `{node}` are missing: {reason}"), hint)
 }
 
-/// Merges equal results, given with their nodes' names, and puts problems first.
+/// Takes each node's name and `weft doctor` results, and merges identical results from different
+/// nodes into one entry. Problems are sorted first.
 pub fn merge(all: Vec<(String, Vec<Check>)>) -> Findings {
     let mut merged: BTreeMap<_, (Check, BTreeSet<String>)> = BTreeMap::new();
     for (node, checks) in all {

@@ -11,7 +11,7 @@ use super::overlap;
 /// The object that a Swarm leader could not allocate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// A network, by its name in the engine.
+    /// A network, identified by its name in the Docker Engine.
     Network(String),
     /// A network's subnet or gateway. The leader's request does not identify the network.
     Subnet,
@@ -38,9 +38,9 @@ pub struct Refusal {
     pub error: ControlError,
 }
 
-/// Reports refused Swarm allocations that still matter, and Swarm networks that remain unallocated
-/// for an unknown reason. `networks` is `None` if the Swarm's networks cannot be listed, as on a
-/// worker.
+/// Reports the Swarm leader's allocation requests that Weft refused, except for networks that have
+/// since been allocated or removed. Also reports Swarm networks that remain unallocated for an
+/// unknown reason. `networks` is `None` if the Swarm's networks cannot be listed, as on a worker.
 pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> Vec<Check> {
     let name = "swarm allocation";
     let unallocated = networks.into_iter().flatten().filter(|network| network.driver.is_empty());
@@ -79,7 +79,7 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
     checks
 }
 
-/// Reports the nodes without the plugin, if the Swarm has a Weft network.
+/// Reports the Swarm nodes that lack Weft's Docker plugin, if the Swarm has a Weft network.
 pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
     if networks.iter().all(|network| network.driver != SWARM_PLUGIN) {
         return Vec::new();
@@ -87,8 +87,7 @@ pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
     let lacking = nodes.iter().filter(|node| node.is_ready && !node.has_plugin);
     let checks = lacking.map(|node| {
         let effect = if node.is_manager {
-            "as the leader (if it is elected), this manager could not start any task on a Weft \
-             network"
+            "if this manager is elected leader, the Swarm cannot start any task on a Weft network"
         } else {
             "Swarm schedules no tasks that use Weft networks on it"
         };

@@ -107,7 +107,8 @@ pub fn explain(way: &Way, tried: &PeerProbe) -> (Option<String>, Option<String>)
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
 }
 
-/// Returns the check for one tunnel, unless it carries full-size packets.
+/// Returns the `weft doctor` result for the tunnel to one peer, or `None` if the tunnel carries
+/// full-size packets and so has nothing to report.
 pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
     let port = way.port;

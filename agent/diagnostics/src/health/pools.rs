@@ -19,11 +19,12 @@ pub struct PoolUsage {
     pub network: String,
     /// The range.
     pub pool: IpNetwork,
-    /// The addresses that can be allocated.
+    /// The number of addresses that can be allocated.
     pub size: u128,
-    /// The addresses of containers and services, and reserved addresses.
+    /// The number of addresses that containers and services use, or that are reserved.
     pub used: u128,
-    /// The free addresses in each unreachable node's part of the subnet, by node name.
+    /// The number of free addresses that each unreachable node controls, by node name. Each node
+    /// allocates from its own part of the subnet, so other nodes cannot use these addresses.
     pub stranded: Vec<(String, u128)>,
 }
 
@@ -58,7 +59,7 @@ impl PoolUsage {
         Self { network: network.to_owned(), pool, size, used, stranded }
     }
 
-    /// The addresses that live nodes can still allocate.
+    /// Returns the number of addresses that live nodes can still allocate.
     pub fn available(&self) -> u128 {
         let free = self.size.saturating_sub(self.used);
         self.stranded.iter().fold(free, |free, (_, stranded)| free.saturating_sub(*stranded))

@@ -36,13 +36,13 @@ pub struct Subject {
 pub struct Condition {
     subject: Subject,
     problem: Option<(Severity, String)>,
-    /// The text of the event for a recovery.
+    /// The text of the event that reports that the object is healthy again.
     recovery: &'static str,
     grace: [Duration; 2],
 }
 
 impl Condition {
-    /// The conditions of a service and of each of its backends.
+    /// Returns the current health of a service and of each of its backends.
     pub fn of_service(view: &ServiceView) -> Vec<Self> {
         let (service, health) = (&view.service, view.health());
         let Some(unhealthy) = &view.unhealthy else { return Vec::new() };

@@ -1,4 +1,5 @@
-//! The requests that an agent serves for its peers' commands.
+//! The remote calls that an agent serves when a command such as `weft doctor` or `weft trace` runs
+//! on a peer.
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Destination;
@@ -8,35 +9,40 @@ use crate::probe::capture::Flows;
 use crate::probe::observer::{Observation, Role};
 use crate::trace::name::Expected;
 
-/// A request, and the type of its response. The serialised names are part of the protocol.
+/// A request from a peer. Each variant's comment names the type of its response. The serialised
+/// names are part of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// Requests the start time of the receiver's agent in milliseconds, or `None` if that agent
-    /// cannot answer tunnel probes: `Option<u64>`.
+    /// Requests the start time of the receiver's agent in milliseconds. The response is an
+    /// `Option<u64>`, which is `None` if that agent cannot answer tunnel probes.
     ProbeStatus,
-    /// Requests the id of the Weft network that each network of the receiver's Docker Engine uses,
-    /// by Docker network name.
+    /// Requests a map from the name of each network in the receiver's Docker Engine to the id of
+    /// the Weft network that it uses.
     EngineNetworks,
-    /// The containers of a network that the receiver is attached to: `Vec<ContainerResource>`.
+    /// Lists the containers of a network that the receiving node is attached to. The response is a
+    /// `Vec<ContainerResource>`.
     Containers(NetworkId),
-    /// The doctor's checks: `Vec<Check>`.
+    /// Runs the checks of `weft doctor`. The response is a `Vec<Check>`.
     Doctor(DoctorDepth),
-    /// Resolves a name in an endpoint's container: `Option<Resolution>`.
+    /// Resolves a DNS name inside an endpoint's container. The response is an `Option<Resolution>`.
     Resolve(EndpointId, Expected),
-    /// Traces a connection from an endpoint's container, or from the receiver's host: `Trace`.
+    /// Traces a connection from an endpoint's container, or from the receiver's host if no endpoint
+    /// is given. The response is a `Trace`.
     Connect(Option<EndpointId>, Destination),
-    /// Starts capturing the packets of a trace's connections on the receiver's host: `()`.
+    /// Starts capturing the packets of a trace's connections on the receiver's host. The response
+    /// is empty.
     Watch(WatchRequest),
-    /// Ends the capture that `Watch` started with this id, and returns its results:
+    /// Ends the capture that `Watch` started with this id. The response is the capture's
     /// [`Observations`].
     Collect(u64),
-    /// Checks that the receiver can open these ports, and supports the eBPF programs that route
-    /// replies back through the host that forwarded a request: `()`.
+    /// Checks that the receiver can publish these ports for a service: it can open the ports, and
+    /// supports the eBPF programs that route replies back through the host that forwarded a
+    /// request. The response is empty.
     CheckAccess(Vec<weft_api::access::PortMapping>),
 }
 
-/// Which of the doctor's checks run.
+/// Selects which checks of `weft doctor` run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DoctorDepth {
@@ -60,11 +66,12 @@ pub struct WatchRequest {
     pub endpoints: Vec<(EndpointId, Role)>,
 }
 
-/// One host's observations. A namespace that could not be observed is missing.
+/// What one host observed of a trace's connections. Namespaces that could not be observed are
+/// omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observations {
-    /// The observation in the host's own namespace.
+    /// The packets and sockets observed in the host's own network namespace.
     pub host: Option<Observation>,
-    /// The observation in each container, identified by its endpoint.
+    /// The packets and sockets observed in each container, which is identified by its endpoint.
     pub endpoints: Vec<(EndpointId, Observation)>,
 }

@@ -13,7 +13,7 @@ const QUICK: PingTiming =
 const SHORT: PingTiming =
     PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(1) };
 
-/// Two unpinned namespaces, connected by a veth pair.
+/// Two network namespaces that are not bind-mounted anywhere, connected by a veth pair.
 struct Pair {
     near: Namespace,
     far: Namespace,

@@ -83,7 +83,8 @@ pub(super) struct Capture {
 }
 
 impl Capture {
-    /// Starts capturing, also inside VXLAN packets to `vxlan_port`.
+    /// Starts capturing the packets of `flows`, including those that are encapsulated in VXLAN
+    /// packets to `vxlan_port`.
     pub(super) fn start(namespace: &Namespace, flows: &Flows, vxlan_port: u16) -> io::Result<Self> {
         let protocol = socket2::Protocol::from(i32::from(ALL_PROTOCOLS.to_be()));
         let open = || Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol));
@@ -94,7 +95,8 @@ impl Capture {
         Ok(Self { socket, vxlan_port })
     }
 
-    /// Returns what was seen, by source port. Closing the socket blocks for some milliseconds.
+    /// Ends the capture, and returns the packets seen for each connection, keyed by source port.
+    /// Closing the socket blocks for some milliseconds.
     pub(super) fn finish(self, flows: &Flows) -> BTreeMap<u16, Sighting> {
         let mut seen = BTreeMap::<u16, Sighting>::new();
         let mut buffer = [0; SNAP_BYTES as usize];

@@ -30,7 +30,7 @@ pub enum SocketResult {
     Answered,
     /// The connection was established, and then reset.
     Reset,
-    /// The connection was established, and nothing followed.
+    /// The connection was established, but the server neither sent data nor closed it.
     Idle,
     /// Nothing was received.
     TimedOut,
@@ -52,7 +52,7 @@ pub struct Attempt {
     _socket: Option<Socket>,
 }
 
-/// A socket that has its source port, and is not connected yet.
+/// A socket that is bound to its source port, but is not connected yet.
 #[derive(Debug)]
 pub struct Connector {
     socket: Socket,

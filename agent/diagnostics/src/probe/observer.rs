@@ -20,11 +20,12 @@ const LISTENERS_MAX: usize = 8;
 /// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// The address that it is bound to.
+    /// The address that the socket is bound to.
     pub address: SocketAddr,
-    /// The name of its process, if the agent can see that.
+    /// The name of the process that has the socket open, if the agent can see that process.
     pub process: Option<String>,
-    /// The connections that wait to be accepted, or the bytes that wait to be read.
+    /// For TCP, the number of connections waiting to be accepted. For UDP, the number of bytes
+    /// waiting to be read.
     pub queued: u64,
 }
 
@@ -61,7 +62,7 @@ pub struct Observation {
     /// How far the server got with each connection, by source port. A connection without a socket
     /// on the server has no entry.
     pub progress: BTreeMap<u16, Progress>,
-    /// The listeners of the traced protocol.
+    /// The namespace's listening sockets for the traced protocol, TCP or UDP.
     pub listeners: Vec<Listener>,
 }
 
@@ -75,7 +76,8 @@ pub enum Role {
     Server,
 }
 
-/// A running observation. Its methods block.
+/// Observes a trace's packets and sockets in one network namespace. The methods block the calling
+/// thread.
 #[derive(Debug)]
 pub struct Observer {
     namespace: Namespace,

@@ -19,7 +19,7 @@ const COMPONENTS_MAX: usize = 64;
 /// The maximum number of file descriptors that are searched for the owners of sockets.
 const DESCRIPTORS_MAX: usize = 65_536;
 
-/// A process, by its directory in `/proc`.
+/// A process, identified by its directory in `/proc`.
 #[derive(Debug)]
 pub struct Process(PathBuf);
 

@@ -35,7 +35,8 @@ const ADDRESSES_MAX: usize = 256;
 pub enum FilesOrigin {
     /// The files that the container's programs read.
     Container,
-    /// No program runs in the namespace, so Weft's DNS server was queried.
+    /// No process runs in the namespace, so there is no `resolv.conf` to read. Weft's DNS server
+    /// was queried instead.
     NoProcess,
     /// The agent cannot see the container's files, so Weft's DNS server was queried.
     Hidden,
@@ -55,7 +56,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Files that send every query to Weft's DNS server.
+    /// Returns default resolver files that send every query to Weft's DNS server, for use when the
+    /// container's own files cannot be read.
     pub fn assumed(origin: FilesOrigin) -> Self {
         let (hosts, nsswitch_conf) = Default::default();
         Self { origin, hosts, resolv_conf: format!("nameserver {WEFT_SERVER}"), nsswitch_conf }
@@ -82,7 +84,7 @@ pub struct Resolution {
     pub failed_servers: Vec<IpAddr>,
 }
 
-/// The parts of a `resolv.conf` that select the queries.
+/// The settings in a `resolv.conf` that determine which names are queried, and at which servers.
 #[derive(Debug, PartialEq, Eq)]
 struct Settings<'a> {
     servers: Vec<IpAddr>,

@@ -21,7 +21,8 @@ pub(super) struct Entry {
     pub(super) local: SocketAddr,
     pub(super) remote: SocketAddr,
     pub(super) state: u8,
-    /// The connections that wait to be accepted, or the bytes that wait to be read.
+    /// For a TCP listener, the number of connections waiting to be accepted. Otherwise, the number
+    /// of bytes waiting to be read.
     pub(super) queued: u64,
     /// The socket's inode. It is 0 while no process has the socket open, as before `accept`.
     pub(super) inode: u64,

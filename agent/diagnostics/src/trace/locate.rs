@@ -43,7 +43,7 @@ pub struct Party {
     pub on_host: Option<Sighting>,
 }
 
-/// Everything that is known about one attempt.
+/// Everything that is known about one connection attempt of a trace.
 #[derive(Debug, Clone)]
 pub struct Evidence {
     /// The protocol.
@@ -51,7 +51,7 @@ pub struct Evidence {
     /// The server's address. For a service, this is the address of the chosen backend, or the
     /// virtual address if no backend was chosen.
     pub to: SocketAddr,
-    /// `to` is a service's virtual address.
+    /// Whether the client connected to a service's virtual address.
     pub is_virtual: bool,
     /// What the client's socket reported.
     pub result: SocketResult,
@@ -82,7 +82,8 @@ pub struct Evidence {
 type Finding = (Outcome, TraceHop);
 
 impl Evidence {
-    /// Returns what the client observes, and the hop that explains it.
+    /// Returns the outcome of the connection attempt as the client sees it, and the trace hop (one
+    /// check along the path) that explains this outcome.
     pub fn locate(&self) -> Finding {
         let has_reply = self.time.is_some() || self.result == SocketResult::Reset;
         let found = if has_reply { self.after_reply() } else { self.without_reply() };

@@ -12,7 +12,8 @@ pub(super) const NAME: &str = "name";
 /// The maximum number of addresses in a message.
 const SHOWN_MAX: usize = 4;
 
-/// What the cluster knows about a name, in the client's networks.
+/// The addresses that a DNS name should resolve to, according to the cluster's records for the
+/// client's networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Expected {
     /// The name.
@@ -56,7 +57,8 @@ pub fn of_node(host: &str, name: &str) -> TraceHop {
     Hops { host }.unknown(NAME, detail, "the application must use the node's address")
 }
 
-/// Returns the hop for the name's resolution on the client's `host`.
+/// Compares what a DNS name resolved to with the expected addresses, and returns the result as a
+/// trace hop. `host` is the client's host.
 pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
     let (hops, name) = (Hops { host }, &expected.name);
     let is_ours = |server: &IpAddr| *server == IpAddr::from(WEFT_SERVER);

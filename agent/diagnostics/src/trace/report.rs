@@ -1,4 +1,4 @@
-//! Combines the results of both hosts, and locates the fault.
+//! Combines the trace results of the source host and the destination host, and locates the fault.
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
@@ -6,16 +6,17 @@ use super::name::NAME;
 use super::side::REPAIR_HINT;
 use super::{Hops, Loss, Ping, Side, listed};
 
-/// The last hop: the result of the end-to-end pings.
+/// The name of the last trace hop, which holds the result of the end-to-end pings.
 const PACKETS: &str = "packets";
 /// The name of the firewall hop. Its faults, like those of `OUTSIDE` and `ENCRYPTION`, are inferred
 /// from timeouts.
 const FIREWALL: &str = "firewall";
 const OUTSIDE: &str = "outside";
 const ENCRYPTION: &str = "encryption";
-/// The hop for a host whose agent does not respond.
+/// The name of the trace hop that reports a host whose agent does not respond.
 const AGENT: &str = "agent";
-/// The remote host's hops, in the order in which an incoming packet and then its reply pass them.
+/// The names of the remote host's trace hops, in the order in which an incoming packet and then its
+/// reply pass the checked components.
 const ARRIVAL: [&str; 14] = [
     "tunnel",
     "bridge",
@@ -167,7 +168,7 @@ pub fn unattended(host: &str, mut side: Side) -> Side {
             hop.hint = Some(start.to_owned());
         }
     }
-    let detail = "the agent does not respond, so this host receives no updates";
+    let detail = "the agent does not respond, so this host receives no updates from the cluster";
     let hint = format!("{start}; to check the other host, run `weft trace` on it");
     // Report the stopped agent as the fault only if no ping was lost. The kernel forwards packets
     // without the agent, so any packet loss has another cause.
@@ -177,7 +178,7 @@ pub fn unattended(host: &str, mut side: Side) -> Side {
     side
 }
 
-/// Builds the report for two ends that share no network.
+/// Builds the trace report for a source and a destination that have no network in common.
 pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     let host = from.host.clone().unwrap_or_default();
     let network = |end: &TraceEnd| end.network.clone().unwrap_or_default();
@@ -366,7 +367,7 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
     Some(hops.ok(PACKETS, format!("`{to}` replies to pings{size}")))
 }
 
-/// Returns whether a hop describes the path between the hosts.
+/// Returns whether a trace hop is a check of the path between the two hosts.
 fn is_inter_host(hop: &TraceHop) -> bool {
     hop.hop == "underlay" || hop.hop == ENCRYPTION
 }
@@ -392,7 +393,7 @@ fn is_fault(hop: &TraceHop) -> bool {
     hop.state == HopState::Fault
 }
 
-/// Returns the most likely root cause.
+/// Returns the faulty trace hop that is the most likely root cause.
 fn first(hops: &[TraceHop]) -> Option<&TraceHop> {
     hops.iter().filter(|hop| is_fault(hop)).min_by_key(|hop| cause_rank(hop))
 }

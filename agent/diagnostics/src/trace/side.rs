@@ -17,8 +17,8 @@ use crate::tunnels::{Fault, Path};
 
 /// The hint for any fault that the agent repairs automatically.
 pub(super) const REPAIR_HINT: &str = "\
-    the agent repairs this within seconds; if it returns, another program on that host is changing \
-    Weft's devices, which `weft doctor` reports under `repairs`";
+    the agent repairs this within seconds; if the fault returns, another program on that host is \
+    changing Weft's devices, which `weft doctor` reports under `repairs`";
 
 /// Information about MAC addresses that supplements a [`HostObservation`].
 #[derive(Debug, Clone, Default)]
@@ -50,7 +50,7 @@ pub struct HostObservation {
     pub kernel: Option<Kernel>,
     /// The result of resolving the other end's name, if that was tested.
     pub lookup: Option<Lookup>,
-    /// The location of the other end.
+    /// Where the other end of the traced path is: on this host, on another host, or outside.
     pub far: PeerLocation,
     /// The results of the pings from the container.
     pub pings: Vec<Ping>,
@@ -119,12 +119,12 @@ pub struct Interface {
     pub memory: Vec<CachedNeighbour>,
 }
 
-/// The location of the other end.
+/// Where the other end of the traced path is, as seen from this host.
 #[derive(Debug, Clone)]
 pub enum PeerLocation {
     /// The other end is a container on this host, with this MAC address if it is known.
     Here(Option<Mac>),
-    /// On another host of the cluster.
+    /// The other end is a container on another host of the cluster.
     Elsewhere(Box<Elsewhere>),
     /// Outside the network.
     Outside(Outside),
@@ -183,12 +183,14 @@ pub struct Outside {
     pub obstacles: Vec<String>,
 }
 
-/// Evaluates the hops, in the order in which an outgoing packet passes them.
+/// Turns a host's observations into trace hops (one result per checked component), in the order in
+/// which an outgoing packet passes the components.
 pub fn judge(seen: &HostObservation) -> Vec<TraceHop> {
     judge_with_macs(seen, &Macs::default())
 }
 
-/// Like [`judge`], and names the owners of wrong MAC addresses.
+/// Like [`judge`], but a report of a wrong MAC address also names the container that has that
+/// address.
 pub fn judge_with_macs(seen: &HostObservation, macs: &Macs) -> Vec<TraceHop> {
     let hops = Hops { host: &seen.host };
     let mut judged: Vec<_> = seen.lookup.iter().map(|lookup| found(hops, lookup)).collect();
@@ -272,11 +274,12 @@ impl HostObservation {
             let detail = format!("`{link}` of `{name}` lacks the address {}", listed(missing));
             let hint = "restart the container, and find out what removed the address";
             judged.push(hops.fault("address", detail, hint));
-            // Skip the route check, which would fail only because of the address.
+            // Skip the route check, which would fail only because the address is missing.
             return judged;
         }
         judged.push(hops.ok("address", format!("`{link}` has {}", listed(&self.addresses))));
-        // An internal network has no external route. The egress hop reports that.
+        // Skip the route check for an outside destination if the container has only an internal
+        // network. The egress check reports that case.
         if !self.is_internal_only() {
             judged.push(self.route(hops, interface));
         }

@@ -9,8 +9,8 @@ use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use super::Hops;
 use super::locate::{Evidence, SERVICE};
 
-/// The service, container or machine that has a tested address. A client may use any address of the
-/// same owner, such as IPv4 instead of IPv6.
+/// The service, container or machine that a tested address belongs to. A client can reach the same
+/// owner at any of its addresses, for example over IPv4 instead of IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     /// A service, whose virtual address was tested.
@@ -33,9 +33,9 @@ pub struct Tested {
     pub owner: Owner,
     /// What the client observed.
     pub outcome: Outcome,
-    /// The hop that explains the outcome.
+    /// The trace hop (one check along the path) that explains the outcome.
     pub finding: TraceHop,
-    /// The other hops on the way.
+    /// The other checks along the path to this address.
     pub hops: Vec<TraceHop>,
     /// The round-trip time, in microseconds.
     pub round_trip_us: Option<u64>,
@@ -44,7 +44,7 @@ pub struct Tested {
 }
 
 impl Tested {
-    /// The result of a connection attempt.
+    /// Builds the result for an address that was tested with a TCP or UDP connection attempt.
     pub fn by_connection(end: TraceEnd, owner: Owner, evidence: &Evidence) -> Self {
         let (outcome, finding) = evidence.locate();
         let is_ok = |hop: &TraceHop| hop.hop == "packets" && hop.state == HopState::Ok;
@@ -55,7 +55,8 @@ impl Tested {
         Self { end, owner, outcome, finding, hops, round_trip_us, passes_full_size }
     }
 
-    /// The result of a path's trace. `None` if it has no hops.
+    /// Builds the result for an address that was tested only with pings. Returns `None` if the
+    /// report has no hops.
     pub fn by_ping(report: TraceReport) -> Option<Self> {
         let passes = report.passes == Some(true);
         let outcome = match (passes, &report.fault) {
@@ -74,7 +75,8 @@ impl Tested {
         })
     }
 
-    /// Reports a backend that works but that the service does not use.
+    /// Reports a backend that the trace could reach, but that its service considers unhealthy and
+    /// sends no connections to.
     pub fn mark_unhealthy(&mut self) {
         if self.finding.state != HopState::Fault {
             let hops = Hops { host: self.end.host.as_deref().unwrap_or_default() };
@@ -274,7 +276,7 @@ impl Parts {
         format!("`{}` to `{}`: {}{tested}", self.from.name, self.destination, parts.join("; "))
     }
 
-    /// Says what a successful trace has tested.
+    /// Returns the sentence of the verdict that lists what a successful trace did and did not test.
     fn scope(&self, direct: &[&Tested]) -> String {
         let (probe, untested) = match self.destination.port.map(|port| port.protocol) {
             Some(Protocol::Tcp) => ("a TCP connection", "no application data was sent"),

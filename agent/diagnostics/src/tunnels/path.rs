@@ -32,7 +32,7 @@ pub struct Peer {
     pub address: IpAddr,
 }
 
-/// The state of the round-trip path.
+/// The result of probing the tunnel to a peer and back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
     /// A packet of the requested size passes, with this round-trip time.

@@ -22,7 +22,8 @@ const BIN_DIR: &str = "/opt/cni/bin";
 const BIN_DIR_OF_DISTRIBUTIONS: &str = "/usr/lib/cni";
 /// The configuration's file name.
 const CONFLIST: &str = "10-weft.conflist";
-/// The configuration, without the network's name and port publishing.
+/// The template of the CNI configuration file. The network's name and the settings for publishing
+/// ports are added at installation.
 const TEMPLATE: &str = include_str!("../../../../dist/10-weft.conflist");
 /// The reference plugin that publishes ports.
 const PORTMAP: &str = "portmap";
@@ -42,7 +43,7 @@ pub(super) enum Runtime<'a> {
     Kubernetes(&'a [ipnetwork::IpNetwork]),
 }
 
-/// The action taken for a file.
+/// What the installation did with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum FileAction {
@@ -218,14 +219,15 @@ fn is_conflist(bytes: &[u8]) -> bool {
         .is_some_and(|plugins| plugins.iter().any(|plugin| plugin["type"] == NAME))
 }
 
-/// Returns an existing configuration's network, if it differs from `wanted`.
+/// Returns the network that an existing CNI configuration file uses, if it differs from `wanted`.
 fn other_network(path: &Path, wanted: &str) -> Option<String> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
     let network = plugin_field(&list, "network").or(list["name"].as_str())?;
     (network != wanted).then(|| network.to_owned())
 }
 
-/// Returns an existing configuration's socket, if it differs from `wanted`.
+/// Returns the control socket that an existing CNI configuration file uses, if it differs from
+/// `wanted`.
 fn other_socket(path: &Path, wanted: &Path) -> Option<PathBuf> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
     let socket = PathBuf::from(plugin_field(&list, "socket").unwrap_or(DEFAULT_SOCKET));

@@ -58,7 +58,8 @@ impl Directory {
             .with_hint(self.not_found_hint()))
     }
 
-    /// Returns the hint for a missing network: an invalid file, or the available networks.
+    /// Returns the hint for a network that was not found. The hint names an invalid configuration
+    /// file if there is one, and otherwise lists the available networks.
     fn not_found_hint(&self) -> String {
         if let Some((file, error)) = self.unusable.first() {
             return format!("`{}` cannot be used: {error}", file.display());

@@ -22,7 +22,7 @@ pub(super) struct Listed {
     netns: String,
     addresses: Vec<String>,
     namespace: Presence,
-    /// Whether the configuration directory has the network.
+    /// Whether the CNI configuration directory has a configuration for this attachment's network.
     #[serde(skip_serializing_if = "Option::is_none")]
     configured: Option<bool>,
 }

@@ -6,12 +6,12 @@ use weft_agent_client::failure::Failure;
 
 use crate::commands::output::printable;
 
-/// Converts an error from a network's plugins.
+/// Converts an error from a network's CNI plugins to a command failure with a hint.
 pub(super) fn of_plugins(network: &str, error: &Error) -> Failure {
     Failure::failed(format!("network `{network}`: {}", message(error))).with_hint(hint(error))
 }
 
-/// Converts an error from reading the cache.
+/// Converts an error from reading the CNI cache to a command failure with a hint.
 pub(super) fn of_cache(error: &Error) -> Failure {
     Failure::failed(printable(&error.to_string()))
         .with_hint("run as root, or choose another directory with --cache-dir")
@@ -33,7 +33,7 @@ fn hint(error: &Error) -> String {
     if let Some(code) = error.code() {
         return of_code(code).to_owned();
     }
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no hint of their own")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other errors have no specific hint")]
     let hint = match innermost(error) {
         Error::PluginNotFound { .. } | Error::NoPaths => {
             "choose another directory with --bin-dir; Debian's package \
@@ -78,7 +78,7 @@ fn of_code(code: Code) -> &'static str {
         Code::UNSUPPORTED_FIELD => "code 2: the configuration has a field the plugin does not know",
         Code::UNKNOWN_CONTAINER => "code 3: the plugin does not know the container",
         Code::INVALID_ENVIRONMENT => "code 4: an argument is missing or wrong",
-        Code::IO_FAILURE => "code 5: the plugin could not read or write",
+        Code::IO_FAILURE => "code 5: the plugin had an I/O error",
         Code::DECODING_FAILURE => "code 6: the plugin could not decode its input",
         Code::INVALID_NETWORK_CONFIG => "code 7: the network configuration is invalid",
         Code::INVALID_NETNS => "code 8: the network namespace is invalid",

@@ -87,7 +87,7 @@ pub(super) fn json(
     outcome(list, answer)
 }
 
-/// Converts an error result to a failure.
+/// Converts the plugins' error from CHECK or STATUS, if any, to the command's failure.
 pub(super) fn outcome(list: &NetworkConfigList, answer: &Result<(), Error>) -> Result<(), Failure> {
     match answer {
         Ok(()) => Ok(()),
