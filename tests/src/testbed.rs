@@ -237,8 +237,8 @@ impl Drop for Testbed {
         for host in &mut self.hosts {
             host.end();
         }
-        // Unmount repeatedly, because mounts can be stacked: each agent start bind-mounts a
-        // network's namespace file in a shared directory again.
+        // Unmount repeatedly, because mounts can be stacked on one path. In a shared directory,
+        // each agent start adds another bind mount on a network's namespace file.
         for _ in 0..100 {
             let mounts = mounts_below(self.directory.path());
             for path in mounts.iter().rev() {

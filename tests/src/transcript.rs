@@ -71,8 +71,8 @@ impl Caller {
         Self { socket, learnt, options: Map::new() }
     }
 
-    /// Copies the values that another engine received from its plugin for shared networks, as a
-    /// Swarm distributes these values to its nodes.
+    /// Copies the plugin responses that another simulated engine has received, except for pool ids.
+    /// This imitates a Swarm, which distributes the leader's allocations to all nodes.
     pub fn learn_from(&mut self, other: &Self) {
         let is_pool_id = |stub: &str| stub.contains('/') && stub.starts_with("weftglobal");
         let shared = other.learnt.iter().filter(|(stub, _)| !is_pool_id(stub));

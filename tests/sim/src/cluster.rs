@@ -145,7 +145,7 @@ impl Cluster {
         index
     }
 
-    /// Starts a stopped host from its disk, as a new boot.
+    /// Starts a stopped host from its disk, and increments its boot counter.
     pub fn start(&mut self, host: usize) {
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);

@@ -59,8 +59,8 @@ use trace::Trace;
 /// Lines of history that a failure prints.
 const HISTORY_MAX: usize = 60;
 
-/// A scheduled event. `generation` identifies the run of the host's agent that a stream or timer
-/// belongs to.
+/// A scheduled event. `generation` counts the starts of a host's agent, and identifies the agent
+/// process that a stream or timer belongs to.
 #[derive(Debug)]
 enum Event {
     Datagram { to: usize, from: SocketAddr, bytes: Vec<u8> },

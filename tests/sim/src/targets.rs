@@ -38,7 +38,7 @@ pub struct Scenario {
     pub judge: fn(&Tally) -> Vec<Finding>,
 }
 
-/// All scenarios, in the order of the table.
+/// All scenarios, in the order of the printed result table.
 pub const SCENARIOS: [Scenario; 13] = [
     Scenario::new("quiet", 100, quiet::run, quiet::judge),
     Scenario::new("churn", 20, churn::run, churn::judge).or_brief(churn::brief),

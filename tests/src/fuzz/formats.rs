@@ -39,8 +39,8 @@ pub fn facts(bytes: &[u8]) {
     let (one, other) = bytes.split_at(usize::from(*cut).min(bytes.len()));
     for join in [join_ranges, join_allocations] {
         let joined = |first: &[u8], second: &[u8]| {
-            // A stored value is always the result of a merge, so normalise the first value by
-            // merging it into an empty record.
+            // Normalise the first value by merging it into an empty record, as happens to every
+            // value before it is stored.
             let first = join(None, first).ok().flatten()?;
             let changed = join(Some(&first), second).ok()?;
             Some(changed.unwrap_or(first))

@@ -14,8 +14,8 @@ use super::{Host, PATIENCE, POLL_INTERVAL, Testbed, eventually};
 
 /// Links that the engine keeps even without containers.
 const ENGINE_LINKS: [&str; 2] = ["docker0", "docker_gwbridge"];
-/// Name prefix of links that the engine keeps in a Swarm, where the ingress network has a veth on
-/// the engine's bridge.
+/// Name prefix of the links that a Docker engine in a Swarm has even without containers: the
+/// Swarm's ingress network has a veth on the engine's bridge.
 const SWARM_LINK_PREFIX: &str = "veth";
 
 impl Testbed {

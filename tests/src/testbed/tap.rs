@@ -13,7 +13,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Larger than any packet, including those that the kernel segments later.
+/// The capture buffer's size in bytes. It fits any packet, including large GSO packets.
 const PACKET_MAX: usize = 70_000;
 const ETHERNET: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];

@@ -90,7 +90,7 @@ impl Entrance {
     /// # Panics
     /// No such process is running.
     pub(super) fn kill_by_name(self, name: &str) {
-        // Other hosts' processes are not visible in this PID namespace.
+        // The command runs in this host's PID namespace, so it cannot kill other hosts' processes.
         let mut kill = Command::new("bash");
         kill.args(["-c", r#"kill -KILL $(pidof "$1")"#, "kill", name]);
         let killed = self.enter(&kill).status().expect("nsenter starts");

@@ -9,8 +9,8 @@ async fn local_traffic_loses_nothing_when_the_agent_restarts_at_a_new_address() 
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
     let (_server, endpoint) = testbed.attach(0, "blue", "server").await;
     let server = addresses(&endpoint)[0];
-    // A restarted agent restores endpoints one by one. Use several endpoints, so that the host is
-    // only partly restored for longer.
+    // A restarted agent restores endpoints one by one. Use several endpoints, to lengthen the time
+    // in which some are restored and others are not.
     let mut clients = Vec::new();
     for number in 0..8 {
         let (client, _) = testbed.attach(0, "blue", &format!("client-{number}")).await;

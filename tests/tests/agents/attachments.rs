@@ -208,8 +208,8 @@ async fn a_sandbox_is_identified_by_its_namespace_not_its_path() {
     assert_eq!((&second.id, &second.key), (&first.id, &first.key));
     assert!(first.gateway.is_some() && second.gateway.is_none(), "one default route");
 
-    // The agent still finds the first attachment after its interface is renamed, even if a third
-    // attachment is requested for the same sandbox.
+    // Rename the first attachment's interface from `eth0` to `net0`. The agent must still recognise
+    // that attachment, even after a third attachment is requested for the same network namespace.
     for change in ["down", "name net0", "up"] {
         let name = if change == "up" { "net0" } else { "eth0" };
         let words = format!("link set {name} {change}");
@@ -315,7 +315,8 @@ async fn requested_addresses_are_assigned_or_the_attachment_is_refused() {
     let range: ipnetwork::IpNetwork = "10.64.0.200/30".parse().expect("a range");
     assert!(range.contains(within), "{within}");
 
-    // A recreated container gets its address immediately, on any host.
+    // A container that is deleted and added again gets its previous address without the usual reuse
+    // delay, on the same host or on another.
     for (before, next) in [(other, other), (other, host), (host, other)] {
         gone(before, "b").await;
         added(next, &given("10.64.0.99/24", add("b", &boxes[1]))).await;

@@ -343,7 +343,8 @@ async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
         host.install(&program);
         host.start(&["--config", &config]);
         host.is_one_of(1).await;
-        // Add a name that only the new resolver process knows, and wait until that name resolves.
+        // Add an endpoint after the version change. Only the new resolver process knows its name,
+        // so an answer shows that this process has taken over.
         let (_sandbox, added) = testbed.attach(0, "blue", name).await;
         wait_for(sandbox.namespace(), name, &addresses(&added)).await;
     }

@@ -48,7 +48,7 @@ async fn unused_addresses_and_pools_are_released() {
     let [claimed, forgotten] = MACS.map(|mac| caller.address(&pool, "", mac));
     caller.endpoint(&engine_id(1), &engine_id(2), &claimed, MACS[0]);
     assert_ne!(claimed, forgotten);
-    // A pool whose network is never created.
+    // Request a pool, but never create its network. The agent must release that pool too.
     caller.pool("unused", "10.82.0.0/24");
     let before = in_use(client, "used").await.expect("the pool of a network");
     eventually("the unused address is released", async || {
@@ -100,8 +100,8 @@ fn join_of(network: u32, endpoint: u32) -> Value {
     join
 }
 
-/// Creates endpoints with explicit addresses and restarts the agent. After the restart, any caller
-/// can get one of these addresses, unless that address's endpoint is joined to a sandbox.
+/// Creates endpoints with explicit addresses, and restarts the agent. The restarted agent grants
+/// such an address to any new request, unless the address's endpoint is attached to a container.
 async fn create_endpoints_and_restart(
     testbed: &mut Testbed,
     caller: &Caller,
@@ -334,7 +334,8 @@ async fn auxiliary_addresses_are_released_with_the_last_engine() {
     let pool = firm.subnets[0].pool;
     let subnet = pool.to_string();
     let aside = pool.iter().nth(200).expect("a host address").to_string();
-    // As on a single host, an auxiliary address is refused and a free address is allocated.
+    // An auxiliary address (`--aux-address`) that one host's engine has reserved is refused to
+    // containers on the other host, until no engine uses the network any more.
     let other = callers[1].whole_network(&engine_id(2), "firm", &subnet);
     let mut pools: Vec<Value> = Vec::new();
     for number in [1, 3] {

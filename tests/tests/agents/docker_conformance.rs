@@ -56,8 +56,8 @@ async fn a_repeated_call_gets_the_same_response() {
     let (testbed, mut callers) = plugins(1, LOCAL).await;
     for call in &read("standalone-a.jsonl") {
         let first = callers[0].replay(call);
-        // If a request asks for any free address, the plugin can recognise a repeat of that request
-        // only by its MAC address.
+        // Send each call twice. For a request for any free address, the container's MAC address is
+        // the only way for the plugin to recognise the second call as a repeat.
         let repeated = callers[0].replay(call);
         assert_eq!(first, repeated, "{}", call.path);
     }
@@ -93,7 +93,8 @@ async fn a_swarms_recorded_calls_are_served_on_all_nodes_and_by_a_new_leader() {
     for call in &read("swarm-new-leader-replay.jsonl") {
         callers[2].replay(call);
     }
-    // The new leader does not reallocate the address of a task on any node.
+    // After a leader change, a request for any free address must not return an address that a task
+    // already uses.
     let next = json!({
         "PoolID": callers[2].learnt_as("weftglobal/10.77.0.0/16"), "Address": "",
         "Options": {"com.docker.network.ipam.serial": "true"},

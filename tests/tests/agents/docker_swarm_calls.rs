@@ -232,7 +232,8 @@ async fn a_leader_allocates_an_explicit_address_only_once() {
     release(&callers[0], &network.pool_id, &named);
     task(&callers[0], &network, &named);
     twice(&callers[0], &network, &named);
-    // An address that is refused for another reason is not recorded as allocated.
+    // A request that is refused as invalid (here, for the subnet's network address) is not recorded
+    // as an allocation, so repeating it fails too.
     let outside = wanted(&network.pool_id, network.subnet.split('/').next().expect("a network"));
     for _ in 0..2 {
         let reply = callers[0].post("IpamDriver.RequestAddress", &outside);
@@ -269,8 +270,8 @@ async fn swarm_networks_sharing_a_weft_network_keep_each_others_addresses() {
         leader.refused("IpamDriver.RequestAddress", body, &[address, "already in use"]);
     };
     twice(&callers[0], &other, &address);
-    // A new leader normally restores all networks before any address. Here the restore of one
-    // network is late, as after a failure, and follows an address request.
+    // A new Swarm leader normally requests all existing networks again before any address. Here it
+    // requests the second network only after an address, as it would after a failed call.
     let one = replayed(&callers[1], &one);
     assert_eq!(task(&callers[1], &one, &address), address);
     let other = replayed(&callers[1], &other);
@@ -299,8 +300,8 @@ async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() 
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
     let new = allocate(&callers[0], OTHER);
     assert_ne!(new.cluster_id(), network.cluster_id());
-    // The node restarts with a task still in the old network. Its engine removes the task and the
-    // old network.
+    // The second node restarts while it still has a task in the deleted network. Its engine then
+    // removes the task and that network.
     start_again(&mut testbed, 1, GLOBAL).await;
     ended(&callers[1], &network, &pool_id, "e1", &address);
     callers[1].call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
@@ -370,14 +371,15 @@ async fn the_newest_request_takes_over_an_unused_reservation() {
             (engine_id(1), "10.81.0.9".to_owned(), subnet.to_owned(), pool_id)
         };
         let prefix = subnet.split('/').nth(1).expect("a prefix length");
-        // Request the address twice. The first attempt is aborted after its request, and never
-        // releases the address.
+        // Request the address twice, as two container starts would. The first start is aborted
+        // after this request, and never releases the address.
         for mac in &MACS[..2] {
             node.address(&pool_id, &address, mac);
         }
         let body = endpoint(&id, "e2", &address, prefix, MACS[1]);
         node.call("NetworkDriver.CreateEndpoint", body);
-        // Of two callers that were granted the address, the first to create an endpoint gets it.
+        // Both container starts were granted the address. The second has created its endpoint, so
+        // the endpoint of the first is refused.
         let body = endpoint(&id, "e1", &address, prefix, MACS[0]);
         node.refused("NetworkDriver.CreateEndpoint", body, &[&address, "already in use"]);
         release(node, &pool_id, &address);
@@ -396,8 +398,8 @@ async fn a_late_release_keeps_the_newest_reservation() {
     for mac in &MACS[..2] {
         node.address(&pool_id, &address, mac);
     }
-    // The first attempt was aborted, and releases the address only after the second attempt has
-    // requested it.
+    // The first container start was aborted. Its release of the address arrives only after the
+    // second start has requested the same address.
     release(node, &pool_id, &address);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
     let body = endpoint(ONE, "e2", &address, prefix, MACS[1]);
@@ -443,7 +445,8 @@ async fn an_unused_reservation_of_a_swarm_address_expires() {
         testbed.hosts[0].log().contains(words).then_some(())
     })
     .await;
-    // The address stays allocated until the leader releases it, and a task can still use it.
+    // Although the node's reservation has expired, the address stays allocated until the Swarm
+    // leader releases it, and a task can still use it.
     let body = wanted(&network.pool_id, &address);
     callers[0].refused("IpamDriver.RequestAddress", body, &["already in use"]);
     assert_ne!(task(&callers[0], &network, ""), address);

@@ -49,8 +49,8 @@ async fn a_cluster_can_encrypt_networks_by_default() {
     let too_large = NetworkCreate { mtu: Some(1400), ..with_subnets("large", &["10.70.0.0/24"]) };
     let refused = one.client.create_network(&too_large).await.expect_err("it does not fit");
     assert!(refused.to_string().contains("VXLAN and WireGuard"), "{refused}");
-    // Whether or not this kernel has WireGuard, only the network named `but-this` may get an
-    // unencrypted tunnel.
+    // The encrypted network `all` must never get an unencrypted tunnel, even if this kernel lacks
+    // WireGuard. Only the network `but-this`, created with `--encrypted=false`, may have one.
     let sandbox = testbed.sandbox("web");
     let attached = one.weft(&["attach", "all", "--netns", sandbox.text(), "--name", "web"]);
     if attached.code != 0 {

@@ -333,14 +333,15 @@ async fn a_truncated_or_corrupted_state_file_is_detected() {
         })
         .await;
         if code == Some(0) {
-            // The agent started, so the flipped bit was unused. The agent's state must be complete.
+            // The agent started, so the corrupted bit was in an unused part of the state file.
+            // Check that the agent has lost no state.
             testbed.settled().await;
             let endpoint = testbed.hosts[1].client.endpoint(None, "e1").await.expect("endpoint");
             assert_eq!(endpoint.state, EndpointState::Joined);
             assert_eq!(addresses(&endpoint), containers[1].addresses);
             testbed.hosts[1].stop();
-            // Continue with the file that the agent has just written. The agent would take the
-            // earlier file for a rolled-back disk.
+            // Use the state file that the agent has just written for the next round. Given the
+            // earlier file, the agent would conclude that its disk had been rolled back.
             whole = std::fs::read(&file).expect("the state file");
             continue;
         }
@@ -437,8 +438,8 @@ async fn docker_reservations_expire_on_time_despite_wall_clock_jumps() {
     caller.address(&pool, "", "02:42:00:00:00:02");
     tokio::time::sleep(TRAFFIC_TIME).await;
     assert_eq!(used().await, claimed + 1, "no reservation has expired");
-    // Move the wall clock back. A reservation whose timestamp is in the future expires as if it had
-    // just been created.
+    // Move the wall clock back, so that the address reservations have timestamps in the future.
+    // They must still expire, after the same time as new reservations.
     testbed.hosts[0].stop();
     clock.set(-TEN_YEARS);
     config(1);

@@ -1,4 +1,4 @@
-//! `weft forget`, and forgotten nodes that return.
+//! `weft forget`, and nodes that start again after it has removed them from the cluster.
 
 use weft_agent::control::HeldByEngine;
 use weft_api::control::{IpamPool, MemberResource, MemberState, StatusResource};
@@ -93,7 +93,7 @@ async fn a_forgotten_nodes_addresses_are_reused_and_it_returns_with_a_new_id() {
         .await;
         sandboxes.push(sandbox);
     }
-    // The forgotten node returns after its address has been reassigned.
+    // Restart the node that `weft forget` removed. Its endpoint's address has been reassigned.
     let config = testbed.config();
     testbed.hosts[2].start(&["--config", &config]);
     testbed.hosts[2].answers().await;

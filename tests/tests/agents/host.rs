@@ -19,7 +19,8 @@ async fn sysctls_that_egress_needs_are_repaired() {
     sandbox.reaches(&outside).await;
     let host = &testbed.hosts[0];
     host.finds_well("repairs").await;
-    // Change these settings as `sysctl --system` might. Strict reverse path filtering is harmless.
+    // Change the host's sysctls as `sysctl --system` might. Disabled forwarding needs a repair,
+    // whereas strict reverse path filtering does not affect Weft.
     for setting in [
         "net.ipv4.conf.all.rp_filter=1",
         "net.ipv4.conf.default.rp_filter=1",
@@ -85,7 +86,8 @@ async fn doctor_reports_a_forward_chain_that_docker_left_open() {
     let host = &testbed.hosts[0];
     host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let check = "firewall ip filter FORWARD";
-    // Docker's chains. Docker does not change the policy if forwarding was already enabled.
+    // Create Docker's chains, but leave the FORWARD policy at ACCEPT, as Docker does if IP
+    // forwarding was already enabled when it started.
     host.run("iptables-nft", &["-N", "DOCKER-USER"]);
     host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
     host.finds(check, "its policy is ACCEPT").await;

@@ -139,8 +139,8 @@ async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
         testbed.hosts[0].answers().await;
         testbed.settled().await;
     }
-    // While the agent is stopped, the resolver keeps the record of a detached endpoint. The
-    // restarted agent removes that record.
+    // An endpoint is detached on another host while this agent is stopped. The resolver keeps the
+    // stale DNS record until the restarted agent removes it.
     testbed.hosts[0].stop();
     stops.store(true, Ordering::Relaxed);
     let (client, count) = asking.join().expect("every lookup is answered");

@@ -172,7 +172,8 @@ async fn pending_cleanup_reaches_a_plugin_after_it_restarts() {
     refused.fails(1, "plugin `third`");
     testbed.hosts[0].detach("one").await;
     assert!(here.links().await.iter().all(|link| !link.up || link.name == "lo"));
-    // The pending cleanup survives a crash of the agent.
+    // The agent still has to release the detached endpoint at the unreachable plugin. It must do so
+    // even after a crash.
     testbed.hosts[0].kill();
     start(&mut testbed, 0).await;
     plugin.revive();
@@ -205,8 +206,8 @@ async fn requests_are_replayed_to_a_plugin_that_requires_it() {
     plugin.die().await;
     plugin.state().forget_pools();
     start(&mut testbed, 0).await;
-    // The plugin restarts after the agent. The agent repeats its earlier pool and address requests
-    // before it sends any new request.
+    // The third-party plugin restarts after the agent, and has lost its allocations. The agent must
+    // repeat its earlier pool and address requests before it sends any new request.
     plugin.revive();
     let (_two, two) = testbed.attach(0, "blue", "two").await;
     assert_eq!(addresses(&two), ips(&["198.18.1.3"]));

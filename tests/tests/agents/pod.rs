@@ -132,7 +132,8 @@ async fn pods_reach_each_other_and_are_listed_checked_and_deleted() {
     web.reaches(&addresses[1..]).await;
     db.reaches(&addresses[..1]).await;
 
-    // A second ADD would fail, and its rollback would delete the first attachment.
+    // `weft pod add` refuses a namespace that is already attached, without running the plugins.
+    // Their ADD would fail, and rolling it back would delete the existing attachment.
     fixture.pod(&format!("add pods --netns {}", web.text())).fails(1, "is already attached");
     fixture.configure("other", "10.97.0.0/24", &[]);
     fixture.pod(&format!("add other --netns {}", web.text())).fails(1, "`eth0` already exists in");
@@ -194,7 +195,7 @@ async fn gc_removes_only_attachments_of_deleted_namespaces() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_names_the_plugin_its_message_and_its_code_and_leaves_nothing() {
     let fixture = Fixture::new().await;
-    // A /30 has one address for a pod.
+    // A /30 has only one address for pods, because the gateway takes the other usable address.
     fixture.configure("tiny", "10.99.0.0/30", &[]);
     let (web, db) = (fixture.testbed.sandbox("web"), fixture.testbed.sandbox("db"));
     fixture.add("tiny", &web);

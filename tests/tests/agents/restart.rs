@@ -286,16 +286,16 @@ async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_agent_keeps_the_path_to_containers_of_a_stopped_peer() {
-    // The third node has no container, so it cannot send the restarted agent the records of the
-    // stopped peer's endpoints.
+    // The third node stays up, but has no container in the network. It therefore has no endpoint
+    // records that the restarted first agent could fetch while the second agent is down.
     let mut testbed = Testbed::cluster(3).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
     let (here, _) = testbed.attach(0, "blue", "one").await;
     let (_there, two) = testbed.attach(1, "blue", "two").await;
     here.reaches(&addresses(&two)).await;
     testbed.hosts[..2].iter_mut().for_each(Host::kill);
-    // Add an orphaned kernel entry. Its removal shows that the restarted agent has stopped waiting
-    // for endpoint records from other nodes.
+    // Add a kernel entry that belongs to no endpoint. The restarted agent removes it only after it
+    // has stopped waiting for other nodes' endpoint records, so the test can wait for that removal.
     let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
     let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
     let in_network = |script: &str| {

@@ -71,8 +71,8 @@ struct Fixture {
     far_addresses: Vec<IpNetwork>,
     near: Sandbox,
     _beside: Sandbox,
-    /// The network's namespace on each host. The next fields name its bridge, its VXLAN device and
-    /// the port of `far`.
+    /// The namespace of the network `blue` on each host. The next fields name links in it: the
+    /// bridge, the VXLAN device, and the bridge port of the container `far`.
     networks: Vec<Namespace>,
     bridge: String,
     tunnel: String,
@@ -345,8 +345,8 @@ async fn a_host_without_an_agent_traces_its_local_hops() {
     reports("packets");
     testbed.cut(&[Cut::Both(0)]);
     reports("underlay");
-    // No agent repairs these faults, so they accumulate. Each fault must be closer to the container
-    // than the previous fault, or the previous fault would hide it.
+    // No agent repairs these faults, so they accumulate. Each fault is therefore closer to the
+    // container than the one before, which would otherwise hide it from the trace.
     for (hop, namespace, line) in [
         ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
         ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),

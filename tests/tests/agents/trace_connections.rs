@@ -244,8 +244,9 @@ async fn hosts_and_other_networks_are_traced_too() {
         ("h2", "listener"),
         "0.0.0.0:8080",
     );
-    // Both traces are inconclusive: an application cannot resolve a node's name, and on a host,
-    // other traffic hides whether a packet was dropped.
+    // Both traces must report an unknown result. In the first, the container cannot resolve a
+    // node's name. In the second, the host's other traffic hides whether the UDP packet was
+    // dropped.
     let _silent = Server::udp(&testbed.hosts[1].namespace, "0.0.0.0:514", false);
     for (from, to) in [("app", "h2:8080"), ("h3", "h2:514/udp")] {
         let trace = host.trace(from, to);

@@ -36,7 +36,8 @@ fn database(engine: &Engine, network: &str) -> Vec<IpAddr> {
     engine.run(&[&name, "--network", network, "--network-alias=db"]).addresses(network)
 }
 
-/// Starts a container on two networks whose first instruction looks up `db`.
+/// Starts a container on two networks, and returns the addresses that it gets by resolving `db` as
+/// soon as it starts.
 fn first_lookup(engine: &Engine, [first, second]: [&str; 2]) -> Vec<IpAddr> {
     let create = ["create", "--network", first, IMAGE, "nslookup", "-type=a", "db."];
     let id = engine.docker(&create).line();
@@ -155,8 +156,8 @@ async fn a_slow_name_server_on_an_internal_network_is_awaited() {
             socket.send_to(&reply.build_bytes_vec().unwrap(), from).unwrap();
         }
     });
-    // Retry on SERVFAIL, which the engine returns if its own 4 s timeout expires on a stalled
-    // machine.
+    // Retry on SERVFAIL. The engine returns it if the test machine is so slow that the engine's own
+    // 4 s timeout for the upstream server expires.
     let respond = async || {
         let code = app.ask("slow.test", PATIENCE).ok()??.code;
         (code != RCODE::ServerFailure).then_some(code)

@@ -141,7 +141,8 @@ async fn network_options_reach_the_cluster_and_unsupported_uses_are_refused() {
     assert_eq!((blue.mtu, blue.subnets[0].gateway), (Some(1300), "10.72.0.9".parse().ok()));
     assert_eq!(blue.options["multicast"], "true");
 
-    // Omitted settings come from the cluster's network.
+    // Create a podman network for the existing Weft network `blue`. Settings that are omitted here,
+    // such as the gateway and MTU, come from `blue`.
     create("-o network=blue -o dns=false --subnet 10.72.0.0/24 --ip-range 10.72.0.64/28 part")
         .done();
     podman.serve("web", "--network part --dns 192.0.2.53").done();

@@ -42,8 +42,8 @@ async fn published_and_egress_connections_survive_upgrade_and_rollback() {
     let sandbox = container.sandbox();
     let inside = listen(sandbox.namespace());
     let outside = listen(&docker.testbed.hosts[1].namespace);
-    // Each pair lists the end outside the host first, because the packets from that end depend on
-    // the firewall mark.
+    // The open connections, each as (end on the LAN, end in the container). The LAN end sends first
+    // in the later check, because its packets are the ones that depend on the firewall mark.
     let mut open = Vec::new();
     for weft in [&today, &before, &today] {
         let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
@@ -61,8 +61,8 @@ async fn published_and_egress_connections_survive_upgrade_and_rollback() {
             transfer(inner, outer);
         }
     }
-    // No routing rule of the other release may remain, because it would leave the network open
-    // after a flush of the firewall rules.
+    // No routing rule of the other release may remain. After a flush of the firewall rules, such a
+    // rule would let outside traffic into the network.
     docker.testbed.hosts[0].run("sh", &["-c", "! ip -d rule | grep -v 'proto kernel'"]);
     container.remove();
 }

@@ -139,8 +139,8 @@ async fn a_service_does_not_serve_the_vip_of_another_that_has_its_name_as_alias(
     let canary = ["service", "create", "--quiet", "--no-resolve-image", "--name", "canary"];
     let network = format!("name={NETWORK},alias={SERVICE}");
     docker.engines[0].docker(&[&canary[..], &["--network", &network, IMAGE]].concat()).done();
-    // Start new tasks. They resolve the name `web`, which at this point has the VIPs of both
-    // services.
+    // Start more tasks of the service `web`. The name `web` resolves to two VIPs at this point:
+    // that service's own, and that of `canary`, which has `web` as an alias.
     docker.engines[0].docker(&["service", "scale", "--detach=false", "web=5"]).done();
     eventually("each service has one VIP, served by its own tasks", async || {
         let services = docker.testbed.hosts[0].client.services(&Default::default()).await.ok()?;

@@ -12,8 +12,8 @@ use weft_tests::testbed::{
 
 const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
-/// A Swarm takes ten seconds or more to elect a new leader, which then waits 30 seconds for an
-/// unresponsive node.
+/// The timeout for a Swarm's failover. Electing a new leader takes ten seconds or more, and that
+/// leader then waits 30 seconds for an unresponsive node.
 const FAILOVER: Duration = Duration::from_secs(150);
 
 /// A Swarm needs a managed plugin's full name, including the tag.
@@ -186,8 +186,8 @@ async fn a_fixed_address_is_exclusive_in_the_swarm_until_released() {
     let holder = docker.engines[0].run(&fixed);
     let address: IpAddr = "10.78.0.9".parse().expect("an address");
     assert_eq!(holder.addresses(NETWORK), [address]);
-    // A restarted container requests its address while the Swarm is still releasing the previous
-    // attachment.
+    // A restarted container keeps its fixed address, although it requests the address while the
+    // Swarm is still releasing the container's previous attachment.
     docker.engines[0].docker(&["restart", "--time", "0", &holder.id]).done();
     assert_eq!(holder.addresses(NETWORK), [address]);
     // A second container cannot get the address: the leader does not allocate an address that is in

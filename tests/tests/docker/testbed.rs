@@ -35,8 +35,8 @@ async fn engines_run_side_by_side_and_containers_outlive_a_killed_one_with_live_
     }
 }
 
-/// An empty cgroup that does not belong to the testbed, like an engine's cgroup before its first
-/// process starts.
+/// An empty cgroup that stands in for another Docker engine's cgroup before its first process
+/// starts. The testbed's cleanup must leave it alone.
 struct Bystander(PathBuf);
 
 impl Bystander {

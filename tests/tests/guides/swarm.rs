@@ -12,7 +12,8 @@ pub(crate) const GUIDE: &str = "docs/guides/swarm.md";
 const STACK: &str = include_str!("stack.yml");
 /// The node that runs Traefik. It is the only one that stays a manager throughout.
 pub(crate) const ENTRY: usize = 1;
-/// A Swarm waits up to 30 s for a node that does not respond, and updates one task at a time.
+/// The timeout for a Swarm to recover. A Swarm waits up to 30 s for a node that does not respond,
+/// and updates one task at a time.
 const RECOVERY: Duration = Duration::from_secs(240);
 
 /// A Swarm of managers that runs the stack `shop`.

@@ -316,7 +316,8 @@ pub(crate) fn remove_ops(mac: Mac, vtep: IpAddr, ips: &[IpAddr]) -> Vec<KernelOp
     std::iter::once(fdb).chain(neighbours).collect()
 }
 
-/// Three hosts on one network, each with one endpoint and entries for the others.
+/// Creates three hosts on one network. Each has one endpoint, and FDB and neighbour entries for the
+/// other hosts' endpoints.
 pub(crate) async fn three_hosts(underlay: Underlay) -> (Testbed, Vec<Endpoint>) {
     joined_hosts(3, underlay, Flooded::Nothing).await
 }

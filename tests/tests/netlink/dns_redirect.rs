@@ -1,4 +1,4 @@
-//! A sandbox's DNS queries are redirected to the resolver while it runs.
+//! A container's DNS queries are redirected to Weft's resolver for as long as the resolver runs.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 

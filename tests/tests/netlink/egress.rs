@@ -230,7 +230,8 @@ async fn leftover_egress_is_removed_by_name_alone() {
     let (mut bed, _endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     assert_eq!(routing_rules(&host.namespace).await, 8);
-    // Deleting the namespace deletes the host's veth end but leaves the rules.
+    // Deleting the network's namespace also deletes its veth on the host, but leaves the host's
+    // routing and nftables rules.
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     let observed = host.executor.observe().await.unwrap();
     assert_eq!(observed.host_links.iter().collect::<Vec<_>>(), ["wf-a"]);

@@ -196,7 +196,9 @@ enum Expect {
     Blocked,
 }
 
-/// Runs `uplink` on both hosts, builds the network, and then runs `change` on the sender's host.
+/// Checks that the eBPF fast path and the bridge path deliver the same packets. The shell script
+/// `uplink` runs on both hosts before the network is built, and `change` on the sender's host
+/// after.
 async fn compare(uplink: &str, change: &str, expect: Expect) {
     for underlay in [Underlay::V4, Underlay::V6] {
         let scenario = format!("{underlay:?} underlay\n{uplink}\n{change}");
@@ -236,8 +238,9 @@ async fn uplink_with_software_segmentation_and_gro() {
 async fn bridge_uplink_with_conntrack() {
     let uplink = "ip link add lan type bridge; ip link set wire master lan; address lan
         nft 'table inet t { chain c { type filter hook forward priority 0; ct state new; }; }'";
-    // With this setup, the fast path would lose packets only on older kernels. Also check which
-    // path receives the packets, so that the test can fail on any kernel.
+    // If the fast path wrongly received from this uplink, packets would be lost only on older
+    // kernels. So also check that the bridge path receives them, which detects the bug on any
+    // kernel.
     compare(uplink, "", Expect::ReceivedByBridge).await;
 }
 

@@ -203,8 +203,8 @@ async fn no_packet_is_lost_while_the_last_release_removes_the_fast_path() {
     let (bed, endpoints) = two_hosts(Underlay::V4).await;
     let (host, a, b) = (&bed.hosts[0], &endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
-    // Repeat the steps with which release 0.2.0 removes the fast path, up to the moment when the
-    // kernel has begun to delete the veth.
+    // Run the steps with which release 0.2.0 removes the fast path, and stop where its veth pair is
+    // down but not deleted yet. Traffic must still pass.
     sh(&host.namespace, "tc filter del dev uplink ingress prio 7950");
     sh(&host.network(), "tc filter del dev p10 ingress prio 7950");
     sh(&host.namespace, "ip link set ws7777 down");
@@ -284,7 +284,7 @@ async fn vpn_routes_firewalls_and_ipsec_force_the_bridge_path() {
         });
         assert_eq!(packets.to_hosts, to_hosts, "ip route {change}");
     }
-    // A firewall that filters outgoing VXLAN packets is not bypassed.
+    // The fast path must not bypass a firewall that filters outgoing VXLAN packets.
     let guard = "nft 'table inet keep { chain output { type filter hook output priority 0; \
                  udp dport 4789 oifname != \"uplink\" drop; }; }'";
     sh(&host.namespace, guard);
@@ -339,7 +339,7 @@ async fn oversized_packets_skip_the_fast_path() {
 async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
     let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let host = &mut bed.hosts[0];
-    // Recreate the state of a release without the fast path.
+    // Simulate kernel state left by a release that had no eBPF fast path.
     host.restart().await;
     host.executor.start_shortcut(None).await.unwrap();
     sh(&host.network(), "tc qdisc del dev p10 clsact");
@@ -359,8 +359,8 @@ async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
         });
         assert_eq!((taken.to_hosts, taken.from_hosts), (packets, 0));
     }
-    // Adding the qdisc for the eBPF programs pauses the uplink briefly, so Weft attaches the
-    // programs only after the host's last container is gone.
+    // Adding the qdisc for the eBPF programs briefly pauses the uplink's traffic. On a host that
+    // lacks the qdisc, Weft therefore attaches the programs only once no container is left.
     let host = &mut bed.hosts[0];
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     host.executor.observe().await.unwrap();

@@ -14,7 +14,8 @@ fn ensure(host: &Host, number: u8, hand_over: HandOver) -> KernelOp {
     KernelOp::EnsureHanded { namespace: NETWORK.to_owned(), link }
 }
 
-/// A host with the network, one joined endpoint, and one link that awaits an engine.
+/// Creates a host with the network, one attached endpoint, and a second endpoint whose veth is
+/// still on the host, waiting for a Docker engine to move it into a container.
 async fn waiting() -> (Testbed, Endpoint) {
     let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];

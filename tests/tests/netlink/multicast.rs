@@ -1,4 +1,5 @@
-//! Flooding segments, which form one broadcast domain across all hosts.
+//! Networks that flood broadcast and multicast traffic, and so form one broadcast domain across all
+//! hosts.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -90,7 +91,8 @@ async fn address_flooding_keeps_other_broadcast_local() {
     let (here, far) = (Listener::in_namespace(here), Listener::in_namespace(far));
     assert_eq!(delivered(&here, &endpoints[0].sandbox), GROUPS.len());
     assert_eq!(far.broadcasts(), 0);
-    // IPv6 resolves an unallocated address by multicast.
+    // An IPv6 address that Weft did not allocate is reachable too, because neighbour discovery's
+    // multicast packets are flooded to other hosts.
     sh(&endpoints[1].sandbox, "ip addr add fd77::9:9/64 dev eth0 nodad");
     assert!(pings(&endpoints[0].sandbox, "fd77::9:9".parse().unwrap()));
 }
@@ -166,7 +168,8 @@ async fn floating_ipv6_address_follows_advertisements() {
         for taker in &endpoints[1..] {
             sh(&taker.sandbox, "sysctl -qw net.ipv6.conf.eth0.ndisc_notify=1");
             sh(&taker.sandbox, &format!("ip addr add {moving}/64 dev eth0 nodad"));
-            // Setting a link's MAC makes the kernel advertise all its addresses.
+            // Set the link's MAC address to its current value. With `ndisc_notify`, this makes the
+            // kernel send a neighbour advertisement for each of the link's addresses.
             sh(&taker.sandbox, &format!("ip link set eth0 address {}", taker.mac));
             assert!(pings(&endpoints[0].sandbox, moving), "{floods:?}");
             tcp_round_trip(&endpoints[0].sandbox, &taker.sandbox, moving).unwrap();

@@ -6,8 +6,9 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_overlay::netlink::namespace;
 
-/// Prepares a pin directory on a new mount with the given propagation. Returns the directory's
-/// lines of the mount table, and whether pins are visible in another mount namespace.
+/// Prepares a directory for pinned (bind-mounted) network namespaces, on a new mount with the given
+/// propagation. Returns the directory's lines of the mount table, and whether pins are visible in
+/// another mount namespace.
 fn prepared_on(propagation: MsFlags) -> (String, bool) {
     assert!(nix::unistd::geteuid().is_root(), "this test mounts: run it as root");
     let directory = tempfile::tempdir().unwrap();
@@ -37,7 +38,8 @@ fn of(table: &str, path: &Path) -> String {
     table.lines().filter(|line| line.contains(&point)).collect()
 }
 
-/// Whether a new pin beside `path` is visible in a mount namespace that was created before the pin.
+/// Pins (bind-mounts) a new network namespace next to `path`, and returns whether the pin is
+/// visible in a mount namespace that was created earlier.
 fn is_seen_elsewhere(path: &Path) -> bool {
     let (pins, name) = (path.parent().unwrap().to_owned(), path.with_extension("later"));
     let (ready, wait) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());

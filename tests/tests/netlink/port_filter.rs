@@ -17,7 +17,7 @@ const MARKER: &[u8] = b"frame number";
 const ICMPV6: u8 = 58;
 const DESTINATION_OPTIONS: u8 = 60;
 
-/// The source addresses that a sender tries.
+/// The source MAC, IPv4 and IPv6 addresses that a sender puts into its frames.
 type Identity = (Mac, IpAddr, IpAddr);
 
 fn identity(host: u8, number: u8) -> Identity {
@@ -53,7 +53,8 @@ fn claims(from: &Endpoint, to: &Endpoint, (mac, v4, v6): Identity) -> Vec<(&'sta
     ]
 }
 
-/// Sends the frames from `claims`, and checks that all arrive if `allowed`, and none otherwise.
+/// Sends the frames that `claims` builds with the source addresses `claimed`. Checks that all
+/// arrive if `allowed`, and none otherwise.
 #[track_caller]
 fn check(from: &Endpoint, to: &Endpoint, claimed: Identity, allowed: bool) {
     let all_protocols = Protocol::from(i32::from(3_u16.to_be()));
@@ -138,8 +139,8 @@ async fn limits_and_filter_share_a_port_through_changes_and_restarts() {
         adopt(host, 10, sender).await;
         host.apply(vec![KernelOp::EnsureLimits { namespace, port, shaper, limits }]).await;
         if change != earlier_release {
-            // The filter must already work before the agent has adopted the receiver's existing
-            // port.
+            // Spoofed frames must already be dropped at this point, when the agent has restored the
+            // sender's bridge port but not yet the receiver's.
             filtered();
         }
         adopt(host, 11, &receiver).await;

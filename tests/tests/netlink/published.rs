@@ -43,7 +43,8 @@ impl Fixture {
         &mut self.bed.hosts[0]
     }
 
-    /// Pairs each family's wildcard address with the endpoint's address.
+    /// Returns the (host address, endpoint address) pairs that publish a port on all IPv4 and IPv6
+    /// addresses of the host.
     fn everywhere(&self) -> Vec<(IpAddr, IpAddr)> {
         vec![(ip("0.0.0.0"), self.endpoint.v4), (ip("::"), self.endpoint.v6)]
     }
@@ -61,7 +62,8 @@ impl Fixture {
         ports
     }
 
-    /// The endpoint's sandbox and listening address (port 80) in the family of `asked`.
+    /// Returns the endpoint's namespace, and its address with port 80. The address is IPv4 or IPv6,
+    /// matching `asked`.
     fn served(&self, asked: SocketAddr) -> (&Namespace, SocketAddr) {
         let own = if asked.is_ipv4() { self.endpoint.v4 } else { self.endpoint.v6 };
         (&self.endpoint.sandbox, SocketAddr::new(own, 80))

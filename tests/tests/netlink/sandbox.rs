@@ -1,4 +1,4 @@
-//! Moving interfaces that a remote driver created into sandboxes.
+//! Moving interfaces that a third-party network plugin created into containers' network namespaces.
 
 use weft_overlay::netlink::namespace::make_anonymous;
 use weft_overlay::netlink::sandbox::{self, Interface};

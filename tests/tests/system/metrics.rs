@@ -156,7 +156,8 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         let bytes = grown(&format!("weft_tunnel_{direction}_bytes_total"));
         let packets = grown(&format!("weft_tunnel_{direction}_packets_total"));
         assert!(packets >= 20.0, "{packets} {direction}");
-        // A frame is 14 bytes larger than its packet. The margin allows for other small packets.
+        // The counters include the 14-byte Ethernet header. The 20 % margin allows for unrelated
+        // small packets.
         let frames = 20.0 * f64::from(FULL + 14);
         assert!(
             (frames..frames * 1.2).contains(&bytes),
@@ -180,8 +181,8 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         assert_eq!(reported, f64::from(u32::try_from(count).expect("a small pool")), "{state}");
     }
 
-    // Only this node is attached to the network `idle`, so this node runs that network's background
-    // checks.
+    // Attach an endpoint to the network `idle` on this node only. This node must then be the one
+    // that runs the network's background checks, and reports their metrics.
     let _cache = testbed.attach(0, "idle", "cache").await;
     one.weft(&["service", "create", "cache", "--network=idle", "--port=80"]).done();
     let expected = [

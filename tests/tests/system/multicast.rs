@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Sandbox, Testbed, addresses, eventually_within};
 
-/// VRRP and JGroups take seconds to converge.
+/// The timeout for the tests' waits. VRRP and JGroups take seconds to converge.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A program that runs in a container's network namespace, with a private `/run`.
@@ -92,7 +92,7 @@ async fn keepalived_moves_an_address_between_hosts() {
         let command = "exec keepalived --dont-fork --log-console --vrrp --use-file $CONFIG";
         Program::start(at, &configuration, command)
     };
-    // Binding succeeds only for a local address.
+    // Detect which container has the floating address: a socket can bind only to a local address.
     let has_it = |at: &Sandbox| {
         run_in(at.namespace(), || UdpSocket::bind((moving, 0)).is_ok()).expect("a namespace")
     };
@@ -101,7 +101,8 @@ async fn keepalived_moves_an_address_between_hosts() {
     let taken = async || has_it(&near).then_some(());
     eventually_within(TIMEOUT, "an address at the first", taken).await;
     client.reaches(&[moving]).await;
-    // Without multicast between them, both instances would take the address.
+    // Give the second keepalived time to take the address too, as it would if it did not receive
+    // the first one's VRRP multicasts.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(has_it(&near) && !has_it(&far), "{}", second.printed());
     drop(first);

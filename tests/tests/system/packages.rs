@@ -141,8 +141,8 @@ impl Cluster {
         for _ in 0..2 {
             testbed.add_host().await;
         }
-        // Create the sandboxes first, because a host sees only the sandboxes that exist when it
-        // boots.
+        // Create the containers' network namespaces first, because a booted host sees only those
+        // that existed when it booted.
         let sandboxes = ["near", "far", "called"].map(|name| testbed.sandbox(name));
         let boot = |host| Machine { systemd: Systemd::boot_for_packages(host) };
         Self { machines: testbed.hosts.iter().map(boot).collect(), sandboxes, testbed }
@@ -189,7 +189,8 @@ async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
     let upgrade = |machine: &Machine| {
         machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
         machine.install(1);
-        // A peer on the previous release is not a fault. Retry while updates propagate.
+        // `weft trace` must pass even while the other host runs the previous release. Retry until
+        // the upgraded agent's state has propagated.
         let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
         let trace_passes = (0..20).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(200));

@@ -18,8 +18,8 @@ const LAYERS: [&[&str]; 7] = [
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 fn layer(package: &str) -> Option<usize> {
-    // Put the simulator in the layer of `agent-client`, so that its build does not wait for the
-    // agent.
+    // Treat the simulator as being in the same dependency layer as `agent-client`. It then cannot
+    // depend on the agent crate, and can be compiled in parallel with that crate.
     let name = package.strip_prefix("weft-")?.replace("sim", "agent-client");
     LAYERS.iter().position(|layer| layer.contains(&name.as_str()))
 }

@@ -327,8 +327,8 @@ fn the_readmes_figures_agree_with_the_performance_page() {
             .map(Into::into)
             .collect()
     };
-    // For each figure in the README, in order: the start of the row in the performance page that
-    // must contain the figure.
+    // Each benchmark number in the README must also appear in a table row of the performance page.
+    // These are the beginnings of those rows, in the order of the README's numbers.
     let rows = [
         "Attach on host A, until the first ping",
         "One write, until it is visible",

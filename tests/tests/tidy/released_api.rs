@@ -1,5 +1,6 @@
-//! Released paths that `scripts/api-check` cannot see: re-exports between crates, and items that
-//! only version 0.1.0 had. This file stops compiling when one of them is removed or changed.
+//! Uses the public API paths of earlier releases that `scripts/api-check` cannot check: re-exports
+//! between crates, and items that only version 0.1.0 had. This file stops compiling when one of
+//! them is removed or changed.
 
 #![expect(deprecated, reason = "released programs use deprecated items")]
 

@@ -1,4 +1,5 @@
-//! Names that have a standard term stay inside the `compat` modules.
+//! Checks that outdated identifiers, which standard terms have replaced, appear only in the
+//! backward-compatibility (`compat`) modules.
 
 use super::{none, texts};
 

@@ -12,7 +12,7 @@ use super::Disk;
 /// The commit at which a host crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Crash {
-    /// Number of commits that succeed first.
+    /// The number of commits that succeed before the one at which the host crashes.
     pub after: u32,
     /// The outcome of the interrupted commit.
     pub commit: Commit,
@@ -52,7 +52,8 @@ pub struct Host {
     pub(super) addr: SocketAddr,
     /// The state that survives restarts.
     pub disk: Disk,
-    /// The boot counter. A real agent stores it on disk.
+    /// The boot counter: the number of times that the host's process has started. A real agent
+    /// stores it on disk.
     pub boots: u64,
     pub(super) generation: u64,
     pub(super) accepted: u64,

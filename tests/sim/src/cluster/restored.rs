@@ -7,8 +7,8 @@ use super::{Cluster, Disk};
 use rand::Rng;
 
 impl Cluster {
-    /// Creates a cluster of `n` hosts that start at once with all members on their disks, as after
-    /// a power failure. Disks then discard writes, so that many hosts fit into memory.
+    /// Creates a cluster of `n` hosts that start at once, as after a power failure. Each host's
+    /// disk already lists all members. To save memory, the disks discard all later writes.
     pub fn restored(seed: u64, n: usize) -> Self {
         Self::restored_in_part(Self::new(seed), n, n)
     }

@@ -39,7 +39,8 @@ impl Nodes {
         process.writes.push(super::host::Host::joined_mark());
         process.node.found_cluster(&Self::pools(), now);
         self.drain(host);
-        // The operator has received the response, so a crash can no longer undo these commits.
+        // The operator has received the response, so a simulated crash must not lose the disk
+        // writes made so far. Discard the writes that would undo them.
         self.hosts[host].unannounced.clear();
     }
 
@@ -49,8 +50,9 @@ impl Nodes {
         if self.is_split() {
             self.ledger.tally.joins_in_splits += 1;
         }
-        // Relax the invariants if a seed was removed with `weft forget`. The other members never
-        // learn which nodes such a seed admits, or which address ranges it transfers.
+        // Relax the invariants if the host joins through a node that was removed with
+        // `weft forget`. The cluster never learns which nodes the removed node admits, or which
+        // address ranges it transfers.
         let mut ids = seeds.iter().filter_map(|seed| self.hosts[*seed].id());
         let any_forgotten = ids.any(|id| self.ledger.forgotten.contains(&id));
         self.ledger.allowance.forced |= any_forgotten;

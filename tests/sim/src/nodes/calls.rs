@@ -28,12 +28,12 @@ pub(super) enum PendingCall {
     Create(NetworkId, String),
     /// `weft network rm`, which first detaches this node from the network.
     Delete(NetworkId),
-    /// The call that connects an endpoint to its container. For an engine, this is the join that
-    /// follows the endpoint's creation. Other clients create and connect it in this one call.
+    /// The call that connects an endpoint to its container. A Docker engine sends it (`Join`) after
+    /// a separate call has created the endpoint. For other clients, it also creates the endpoint.
     Attach(EndpointRequest),
     /// An engine's address request.
     ReservationRequest(EndpointRequest),
-    /// An engine's endpoint creation, which is followed by a join.
+    /// A Docker engine's call that creates an endpoint. A second call connects it to the container.
     Make(EndpointRequest),
     /// The deletion of an endpoint.
     End,
@@ -73,9 +73,8 @@ impl EndpointRequest {
         Mac::from_bytes([2, id[2], id[3], id[4], id[5], id[6]])
     }
 
-    /// Returns the successive lists of virtual IPs for which the endpoint is a backend. Each
-    /// endpoint starts with one of two virtual IPs. One endpoint in four then changes to an empty
-    /// list.
+    /// Returns the service virtual IPs for which the endpoint is a backend, as one list per update.
+    /// The first list has one of two virtual IPs. For one endpoint in four, an empty list follows.
     fn serves(&self) -> Vec<Vec<IpAddr>> {
         let id = self.id.as_bytes();
         let first = vec![IpAddr::from([10, 255, 255, id[7] % 2])];
@@ -194,8 +193,8 @@ impl Nodes {
         let id = NetworkId::from_bytes(id);
         let mut request = weft_api::control::NetworkCreate::named(name);
         request.subnets.extend(pool.map(weft_api::control::SubnetRequest::of));
-        // The network's name determines whether it is encrypted, so concurrent creates of one name
-        // choose the same driver.
+        // Derive from the network's name whether it is encrypted, so that hosts that create the
+        // same name concurrently request the same driver.
         if name.bytes().map(u32::from).sum::<u32>() % 2 == 0 {
             Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
         }
@@ -266,7 +265,8 @@ impl Nodes {
                 self.ledger.tally.networks += 1;
                 self.claim_is_known(host, &Outcome::Defined((*definition).clone()));
                 self.note_on(host, format!("{} is {}", definition.name, id.short()));
-                // Ignore networks created by a node that does not know yet that it was forgotten.
+                // Do not expect the network to last if its creator was removed with `weft forget`,
+                // and has not learned of its removal yet.
                 if !self.ledger.forgotten.contains(&self.node(host).id()) {
                     self.ledger.acknowledged.insert(id, *definition);
                 }
@@ -292,9 +292,9 @@ impl Nodes {
                 let is_taken = |node: &weft_node::Node| {
                     named.is_some_and(|one| node.endpoints().has_address(request.network, one))
                 };
-                // Check the refusal against the disks only if no running agent has the address in
-                // memory. An endpoint can hold an address before its record is written or after its
-                // record is deleted.
+                // Check that the "in use" refusal matches the disks, unless a running agent has the
+                // address in memory. An endpoint can use an address before its record is written or
+                // after its record is deleted.
                 let mut running = self.hosts.iter().filter_map(|host| host.process.as_ref());
                 if !running.any(|process| is_taken(&process.node)) {
                     self.is_refused(request);
@@ -347,7 +347,7 @@ impl Nodes {
         }
     }
 
-    /// Checks that an "in use" refusal of a requested address is justified.
+    /// Checks that a requested address that was refused as "in use" really was in use.
     fn is_refused(&mut self, request: EndpointRequest) {
         if let Some(address) = request.named {
             self.hold(self.ledger.named_is_refused(request.network, address, request.asked));

@@ -94,7 +94,8 @@ impl Nodes {
                     format!("{:?} still belongs to {}, forgotten", holding.space, holding.owner)
                 })?;
                 let gone = matches!(state, None | Some(MemberState::Left));
-                // A used VNI may stay assigned to a node that left, because VNIs are never reused.
+                // A VNI that was used may stay assigned to a node that left the cluster. No other
+                // node needs that VNI, because VNIs are never reused.
                 let may_stay = holding.space == Space::Vni || self.ledger.allowance.ranges_left;
                 ensure(!gone || may_stay, &|| {
                     format!("{:?} still belongs to {}, which left", holding.space, holding.owner)

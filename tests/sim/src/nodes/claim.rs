@@ -16,7 +16,7 @@ impl Nodes {
     /// network or a `weft forget`.
     pub(super) fn claim_ended(&mut self, host: usize, claim: ClaimId, outcome: Outcome) {
         let Some(claimed) = self.process_mut(host).claims.remove(&claim) else {
-            // The claim was made before a restart, so no caller waits for it.
+            // The change was proposed before the agent restarted, so no caller waits for it.
             return self.note_on(host, format!("claim {claim} from before a restart ended"));
         };
         match (claimed, outcome) {
@@ -38,15 +38,15 @@ impl Nodes {
         }
     }
 
-    /// Excludes a forgotten node's endpoints from the checks. Other nodes may reuse the addresses
-    /// of those endpoints, even if the endpoints still run.
+    /// Excludes the endpoints of a node that was removed with `weft forget` from the checks. Other
+    /// nodes may reuse the addresses of those endpoints, even if the endpoints still run.
     pub(super) fn forgotten(&mut self, node: NodeId) {
         let victims = self.hosts.iter().filter(|host| host.id() == Some(node));
         let bound: Vec<Bound> = victims.flat_map(|host| host.bound()).collect();
         self.ledger.forget(&bound);
         if self.ledger.allowance.partitioned {
-            // Networks that the forgotten node created alone on its side of a partition are lost,
-            // because no other node knows them.
+            // If the removed node created a network while a partition isolated it, no other node
+            // knows that network. Stop expecting such networks to exist.
             let known: BTreeSet<NetworkId> =
                 self.members().flat_map(|host| self.networks_on_disk(host)).collect();
             let theirs = |made: &Definition| made.stamp.node == node && !known.contains(&made.id);
@@ -77,8 +77,8 @@ impl Nodes {
             },
             Outcome::Joined(_) | Outcome::Rotated(_) | Outcome::Refused(_) => return,
         };
-        // Skip the check if an earlier claim for the same subject succeeded. Only the nodes that
-        // were members at that time had to accept the claim.
+        // Skip the check if the same change to this network or node has succeeded before. Only the
+        // nodes that were members at that earlier time had to accept the change.
         if !self.ledger.in_force.insert(subject) {
             return;
         }
@@ -101,8 +101,8 @@ impl Nodes {
         }
     }
 
-    /// Returns whether a host's disk records the claimed change, either as completed or as a claim
-    /// that the host accepted for the same network or node id.
+    /// Returns whether a host's disk records a proposed change (claim) to this network or node,
+    /// either as completed or as a proposal that the host has accepted.
     fn knows_claim(&self, host: usize, (kind, id): (FactKind, [u8; 16])) -> bool {
         let disk = &self.hosts[host].disk;
         let fact = [&[kind.0], id.as_slice()].concat();

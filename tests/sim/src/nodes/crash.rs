@@ -19,15 +19,17 @@ use super::{Event, Nodes};
 pub enum Crash {
     /// Between two inputs.
     Now,
-    /// Between two inputs. The commits made since the agent's last packet or response are lost.
+    /// The agent is killed between two inputs, and the disk loses the commits made since the agent
+    /// last sent a packet or response.
     LosingUntold,
-    /// Before a commit. Nothing is written or sent.
+    /// The agent is killed before a disk commit, so nothing is written or sent.
     BeforeCommit,
-    /// During a commit. The store discards the partial commit.
+    /// The agent is killed during a disk commit. The store discards the partial commit.
     Torn,
-    /// After a commit. Nothing is sent.
+    /// The agent is killed after a disk commit, before it sends anything.
     AfterCommit,
-    /// After a commit and this many of its packets and responses.
+    /// The agent is killed after a disk commit, once it has sent this many of the packets and
+    /// responses that follow the commit.
     AfterSome(usize),
 }
 
@@ -95,8 +97,9 @@ impl Nodes {
         if self.hosts[host].process.is_some() {
             self.process_mut(host).planner.clear();
             self.program(host);
-            // The agent keeps running, so its next reconciliation would remove the kernel objects
-            // that its earlier runs left behind. Run that reconciliation here.
+            // A real agent keeps running after its membership ends, and its next reconciliation
+            // removes the kernel objects left from before its restarts. Run that reconciliation
+            // here.
             self.process_mut(host).is_resumed = true;
             self.reconcile(host);
         }
@@ -112,8 +115,8 @@ impl Nodes {
         }
     }
 
-    /// Starts a host's agent from its disk, with the node id in `identity` and a boot counter that
-    /// is one higher than in `identity`.
+    /// Starts a host's agent from its disk. The agent gets the node id of `identity`, and the next
+    /// value of its boot counter, which counts the agent's starts.
     pub(super) fn start(&mut self, host: usize, identity: Identity) {
         let identity = Identity { boots: identity.boots + 1, ..identity };
         let mut seed = [0; 32];
@@ -151,8 +154,8 @@ impl Nodes {
         let generation = there.generation;
         self.update_encryption(host);
         self.schedule(now + RECONCILE, Event::Reconcile { host, generation });
-        // A network that was committed just before a crash is active, although the node never
-        // reported the network. Record every active network in the ledger.
+        // If the agent crashed right after storing a new network, the network exists although the
+        // simulator never saw its creation. Record all stored networks for the invariant checks.
         let definitions: Vec<_> = self.node(host).db().definitions().cloned().collect();
         for definition in definitions {
             let held = self.ledger.define(&definition);

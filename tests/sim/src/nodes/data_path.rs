@@ -63,7 +63,8 @@ impl Nodes {
         }
     }
 
-    /// Checks that an entry deleted by its owner does not reappear.
+    /// Checks that a replicated table entry does not reappear after the node that wrote it has
+    /// deleted it.
     fn check_entry_stays_deleted(&mut self, host: usize, event: &TableEvent) {
         let id = (event.network, event.key.to_string());
         match (event.change, event.cause) {
@@ -169,7 +170,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Compares the kernel with the plan, and repairs it.
+    /// Compares a host's kernel with the planner's desired state, and repairs any differences.
     pub(super) fn reconcile(&mut self, host: usize) {
         let there = &mut self.hosts[host];
         let Some(process) = there.process.as_mut().filter(|process| process.is_resumed) else {

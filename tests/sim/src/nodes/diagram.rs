@@ -22,7 +22,7 @@ pub(super) struct Mark {
 /// The kind of an event.
 #[derive(Debug, Clone)]
 pub(super) enum Kind {
-    /// An action on a host, or a report from it.
+    /// A line of text that describes an action on a host, or an event that the host reported.
     Note { host: Option<usize>, text: String },
     /// A packet between two hosts.
     Packet { from: usize, to: usize, what: &'static str, bytes: usize, fate: &'static str },

@@ -93,7 +93,7 @@ impl Nodes {
                 let ended = planner.delete_network(network);
                 self.must(host, "delete a network", ended);
             }
-            // No caller waits for the result.
+            // Ignore the result of releasing the network's devices, because no caller waits for it.
             Operation::LetGo(network) => drop(planner.let_go(network)),
             Operation::MakeEndpoint { endpoint, taken, .. } => {
                 let addresses = addresses(&endpoint);
@@ -150,8 +150,8 @@ impl Nodes {
         Ok(Done::Whole)
     }
 
-    /// Unwraps the planner's result. An error means that the node requested an operation that
-    /// contradicts its earlier operations, and fails the run.
+    /// Unwraps the result of the planner, which computes kernel operations. An error fails the run,
+    /// because it means that the node's request contradicts its earlier requests.
     fn must<T>(&self, host: usize, what: &str, outcome: Result<T, PlanError>) -> T {
         outcome.unwrap_or_else(|error| {
             let what = format!("host {host} cannot {what}: {error}");

@@ -28,7 +28,7 @@ impl Nodes {
         self.network.split(one, other);
     }
 
-    /// Cuts one direction between two hosts.
+    /// Drops all packets from host `from` to host `to`.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.note_on(from, format!("cut to {to}, one way"));
         self.partitioned();

@@ -35,7 +35,8 @@ pub(super) struct Host {
     pub(super) addr: SocketAddr,
     pub(super) identity: Option<Identity>,
     pub(super) disk: Disk,
-    /// The writes that would undo all commits made since this host last sent a packet or response.
+    /// The writes that would undo all disk commits made since this host last sent a packet or
+    /// response. A simulated crash can apply them to lose those commits.
     pub(super) unannounced: Vec<Write>,
     pub(super) kernel: FakeKernel,
     pub(super) process: Option<Process>,
@@ -44,7 +45,7 @@ pub(super) struct Host {
     /// The arrival time of the latest datagram from each other host.
     pub(super) arrivals: BTreeMap<usize, Instant>,
     pub(super) wake: Option<Instant>,
-    /// A planned crash, and the number of commits that succeed first.
+    /// A planned crash, and the number of commits that succeed before it happens.
     pub(super) crash_point: Option<(u32, CrashPoint)>,
     /// Number of commits, across all restarts.
     pub(super) commits: u64,
@@ -71,14 +72,14 @@ pub(super) struct Process {
     pub(super) is_resumed: bool,
     /// Whether `weft leave` is waiting for the endpoints to be deleted.
     pub(super) leaves: bool,
-    /// Endpoints that the driver removed from their vanished sandboxes.
+    /// Endpoints that the driver detached because their container's network namespace was gone.
     pub(super) vanished: BTreeSet<EndpointId>,
     /// Table keys whose deletion this process has seen. The keys are endpoint ids, which are never
     /// reused, so a deleted key must not reappear.
     pub(super) deleted_keys: BTreeSet<(NetworkId, String)>,
     /// Networks whose deletion this process has seen.
     pub(super) deleted: BTreeSet<NetworkId>,
-    /// Members that this process knows to have left or been forgotten.
+    /// Nodes that this agent knows to have left, or to have been removed with `weft forget`.
     pub(super) gone: BTreeSet<NodeId>,
     /// The resolver's records.
     pub(super) directory: Directory,

@@ -5,14 +5,15 @@ use std::fmt;
 /// An invariant. docs/contributing/testing.md lists when each is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
-    /// No address is bound to two live endpoints.
+    /// No IP address is assigned to two existing endpoints.
     OneEndpointAnAddress,
     /// A released address is not reused during the reuse delay, unless the node has no other free
     /// address.
     AddressesRest,
     /// A request for a specific unused address is not refused as "in use".
     NamedIsGiven,
-    /// Every endpoint ends up complete or deleted, also on disk, and each call gets one response.
+    /// No endpoint stays half-created or half-deleted, in memory or on disk, and each client call
+    /// gets exactly one response.
     EndpointsSettle,
     /// No address stays allocated to an endpoint that will never exist.
     AddressesReturn,
@@ -24,7 +25,7 @@ pub enum Invariant {
     OneDurableOwner,
     /// A stored cluster-wide record is never replaced by an older version.
     VersionsGrow,
-    /// Deleted objects, and nodes that left or were forgotten, never reappear.
+    /// Deleted objects never reappear, nor do nodes that left or were removed with `weft forget`.
     NothingResurrects,
     /// Each name and pool belongs to one network. If a partition produced two conflicting networks,
     /// one of them accepts no new endpoints.

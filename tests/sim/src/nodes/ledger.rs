@@ -14,17 +14,18 @@ use weft_node::tunnel_ends::TunnelEndJoin;
 use super::invariant::{Check, Invariant, Violation, ensure};
 use super::tally::Tally;
 
-/// Faults in a run that relax some invariants.
+/// Records which faults have occurred in a run that make some invariants impossible to keep. The
+/// checks of those invariants are then relaxed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
     /// Members declared each other failed, so both sides of the partition may have created a
     /// network with the same name or pool.
     pub(super) partitioned: bool,
-    /// A node was removed with `weft forget --force`, or kept running after it was forgotten, so
-    /// two endpoints may share an address.
+    /// Whether two endpoints may share an address, because a node was removed with
+    /// `weft forget --force`, or kept running after `weft forget` removed it.
     pub(super) forced: bool,
-    /// Some node did not acknowledge a leave, or a disk was lost. Address ranges may therefore stay
-    /// assigned to a node that is no longer a member.
+    /// Whether address ranges may stay assigned to a node that is no longer a member. This happens
+    /// if a peer did not acknowledge that node's leave, or if a disk was lost.
     pub(super) ranges_left: bool,
     /// A disk was lost, rolled back or cloned, so acknowledged changes may be lost.
     pub(super) disks_lost: bool,
@@ -37,13 +38,13 @@ pub(super) struct Ledger {
     pub(super) allowance: Allowance,
     /// Nodes that any member has removed with `weft forget`. The checks ignore these nodes' disks.
     pub(super) forgotten: BTreeSet<NodeId>,
-    /// The record kind and the network or node id of each claim (a change that peers must accept)
-    /// that has succeeded.
+    /// The changes that needed the peers' agreement (claims) and have succeeded. Each is identified
+    /// by the kind of record that it wrote, and the id of the network or node.
     pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
-    /// Networks that became active on any node, each with the earliest creation stamp (Lamport time
-    /// and creator) that was seen.
+    /// Networks that became active on any node. If nodes recorded different creation timestamps
+    /// (Lamport time and creator) for a network, the definition with the earliest is kept.
     pub(super) defined: BTreeMap<NetworkId, Definition>,
     /// Networks whose creation was acknowledged to the client.
     pub(super) acknowledged: BTreeMap<NetworkId, Definition>,
@@ -52,8 +53,8 @@ pub(super) struct Ledger {
     /// Why each endpoint received its address, if the reason is known before the endpoint is
     /// stored.
     pub(super) given: BTreeMap<EndpointId, AllocationReason>,
-    /// Endpoints that an agent restored after a restart. Peers may receive a deletion from before
-    /// the restart after the agent has announced the endpoint again.
+    /// Endpoints that an agent restored after a restart. Their table entries may be deleted and
+    /// then reappear on a peer, because a deletion sent before the restart can arrive late.
     pub(super) restored: BTreeSet<String>,
     /// The endpoints that hold each address, each with the kind of disk record that assigns it.
     bound: BTreeMap<(NetworkId, IpAddr), BTreeSet<(EndpointId, Record)>>,
@@ -74,7 +75,7 @@ struct Owned {
 pub(super) enum AllocationReason {
     /// The allocator chose it.
     Automatic,
-    /// The allocator chose it, and the node had no other free address.
+    /// The allocator chose the address, and the node had no other free address.
     LastFree,
     /// The client requested it.
     Requested,
@@ -84,7 +85,7 @@ pub(super) enum AllocationReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Record {
     Endpoint,
-    /// A reservation for an endpoint that does not exist yet.
+    /// The record of an address that is reserved for an endpoint that does not exist yet.
     Reservation,
 }
 
@@ -151,8 +152,8 @@ pub(super) struct Commit<'a> {
 pub(super) enum WriteCause {
     /// The agent committed the write.
     Written,
-    /// The simulator reverted the disk: either a crash lost a commit made after the agent's last
-    /// packet or response, or the disk was wiped.
+    /// The simulator itself made the write, either to wipe the disk or to undo a commit that a
+    /// crash lost.
     Undone,
 }
 
@@ -172,7 +173,8 @@ impl Ledger {
     }
 
     fn commit_endpoint(&mut self, commit: &Commit<'_>) -> Check {
-        // Ignore the addresses on rolled-back or cloned disks, and on the disks of forgotten nodes.
+        // Ignore the addresses on rolled-back or cloned disks, and on the disks of nodes that were
+        // removed with `weft forget`.
         if commit.node.is_none_or(|node| self.forgotten.contains(&node)) {
             return Ok(());
         }
@@ -188,8 +190,8 @@ impl Ledger {
         for new in &new {
             let before = old.iter().find(|old| old.is_same_place(new));
             if let Some(before) = before.filter(|before| before.endpoint != new.endpoint) {
-                // An engine requested the same address for another endpoint. The address changes
-                // its holder without being released.
+                // An engine requested the same address for another endpoint. The address moves to
+                // that endpoint without being released.
                 let holders = self.bound.entry((new.network, new.address)).or_default();
                 holders.remove(&(before.endpoint, before.record));
             }
@@ -273,8 +275,9 @@ impl Ledger {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
-                // A network's definition may change only after a node was forgotten. Another node
-                // may then have completed the network's creation, with a lower Lamport timestamp.
+                // A network's definition may change only after `weft forget` has removed a node.
+                // Another node may then have finished creating the removed node's network, and have
+                // stored the definition with a lower Lamport timestamp.
                 FactKind::DEFINITION => new != old && self.forgotten.is_empty(),
                 // Each node that knew the deleted network adds the network's VNIs to the deletion
                 // record, so the set of VNIs may only grow.
@@ -324,7 +327,8 @@ impl Ledger {
         }
     }
 
-    /// Discards the state recorded for a disk that was lost, rolled back or cloned.
+    /// Stops tracking the address ranges and endpoint addresses on a disk that was lost, rolled
+    /// back or cloned.
     pub(super) fn discount(&mut self, host: usize, bound: &[Bound]) {
         for owners in self.owned.values_mut() {
             owners.remove(&host);
@@ -332,8 +336,8 @@ impl Ledger {
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }
 
-    /// Unbinds a forgotten node's addresses. Other nodes may reuse them even if its endpoints still
-    /// run.
+    /// Marks the endpoint addresses of a node that was removed with `weft forget` as free. Other
+    /// nodes may reuse the addresses even if the removed node's endpoints still run.
     pub(super) fn forget(&mut self, bound: &[Bound]) {
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }

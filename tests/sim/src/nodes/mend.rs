@@ -1,4 +1,4 @@
-//! Ends all faults, and performs an operator's recovery steps.
+//! Ends all simulated faults, and repairs the cluster as an operator would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,12 +8,12 @@ use weft_networkdb::{Member, MemberState, Reach};
 
 use super::Nodes;
 
-/// Maximum number of rounds of `weft forget` for lost nodes.
+/// Maximum number of rounds of `weft forget` to remove the nodes that no longer exist.
 const ROUNDS: usize = 6;
 
 impl Nodes {
-    /// Ends all faults: heals the network, restarts crashed agents, forgets nodes whose disks are
-    /// lost, and detaches endpoints that still run in deleted networks.
+    /// Ends all faults: heals the network, restarts crashed agents, runs `weft forget` for nodes
+    /// whose disks are lost, and detaches endpoints that still run in deleted networks.
     pub fn mend(&mut self) {
         self.note("mend");
         self.heal();
@@ -51,8 +51,8 @@ impl Nodes {
         }
     }
 
-    /// Maps each failed node that no longer exists on any host to a member that considers the node
-    /// failed. Members that are able to run `weft forget` are preferred.
+    /// Returns the failed nodes that cannot come back, because no host has their node id any more.
+    /// Each maps to a host that sees it as failed, preferably one that can run `weft forget`.
     pub(super) fn lost(&self) -> BTreeMap<NodeId, usize> {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         let mut hosts: Vec<usize> = self.members().collect();
@@ -70,7 +70,8 @@ impl Nodes {
         node.db().is_ready() && node.ipam().knows_owners()
     }
 
-    /// Returns whether a member suspects a node that no longer exists on any host.
+    /// Returns whether any member still lists a node that no longer exists as suspect, and so has
+    /// not declared it failed yet.
     fn is_in_doubt(&self) -> bool {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         self.members().any(|host| {
@@ -80,14 +81,14 @@ impl Nodes {
         })
     }
 
-    /// Runs `weft forget` in rounds.
+    /// Removes the nodes that cannot come back, because no host has their node id any more.
     ///
-    /// In each round, one member forgets all nodes that it knows and that no longer exist on any
-    /// host. `--force` is harmless here, because all remaining members are reachable and are asked
-    /// to agree.
+    /// In each round, one member runs `weft forget` for all such nodes that it knows. `--force` is
+    /// harmless here, because all remaining members are reachable and are asked to agree.
     fn forget_lost(&mut self) {
         for _ in 0..ROUNDS {
-            // If a lost node is only suspected so far, wait until it is declared failed.
+            // If a node that no longer exists is only suspected so far, wait until it is declared
+            // failed.
             if self.is_in_doubt() {
                 self.run(Duration::from_secs(10));
             }

@@ -21,7 +21,7 @@ use super::Nodes;
 pub(super) struct View {
     /// Live members.
     pub(super) alive: BTreeSet<NodeId>,
-    /// Unreachable members that have not left or been forgotten.
+    /// Unreachable members that have neither left nor been removed with `weft forget`.
     pub(super) failed: BTreeSet<NodeId>,
     /// Active networks. The value is true if the network is frozen (accepts no new endpoints).
     pub(super) networks: BTreeMap<NetworkId, bool>,
@@ -106,8 +106,8 @@ impl<'a> Model<'a> {
         }
         let known = |id: &NetworkId| self.deleted.contains(id) || self.networks.contains_key(id);
         let mut lost = ledger.acknowledged.keys().filter(|id| !known(id));
-        // A node that is alone in a partition can delete a network and then leave. The other nodes
-        // never learn of that deletion.
+        // After a partition, a deleted network may still exist: an isolated node can delete the
+        // network and then leave, so that the other nodes never learn of the deletion.
         let may_be_back = ledger.allowance.partitioned;
         let is_back = |id: &&NetworkId| !may_be_back && !self.deleted.contains(*id);
         let mut back = ledger.acknowledged_gone.iter().filter(is_back);

@@ -38,7 +38,7 @@ pub enum Mutation {
     ForgetsBookings,
     /// A driver is asked twice to join an endpoint.
     RepeatsWork,
-    /// A node leaves without handing over its ranges.
+    /// A node leaves the cluster without transferring its address ranges to a peer.
     LeavesWithoutHandOver,
     /// The disk loses the write that records a node's transfer of an address range to a peer.
     KeepsWhatItGave,
@@ -46,18 +46,18 @@ pub enum Mutation {
     WritesOldFact,
     /// A table entry is delivered again after the entry was deleted.
     ReplaysRecord,
-    /// The invariants are not relaxed for a partition, so it looks as if networks were created
-    /// without the agreement of the other members.
+    /// The simulator hides a partition from the invariant checks, so it looks to them as if
+    /// networks were created without the agreement of the other members.
     UnseenSplit,
     /// A network is reported with the VNI of another network.
     TellsVniTwice,
-    /// The disk loses the record that a node accepted a peer's claim (proposed change).
+    /// The disk loses the record that a node has accepted a change proposed by a peer.
     LosesAcceptance,
     /// A tunnel device is created with another network's VNI.
     MixesNetworks,
-    /// The executor creates all tunnel devices in the host's namespace.
+    /// VXLAN devices are created in the host's namespace, so encrypted networks bypass WireGuard.
     SendsPlain,
-    /// The driver does not return the entry that announces an endpoint to peers.
+    /// The driver omits the replicated table entry that announces a new endpoint to other nodes.
     ForgetsEntry,
     /// The executor does not remove FDB entries.
     ForgetsFdbDelete,
@@ -72,7 +72,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All mutations, at least one for each invariant.
+    /// All deliberate bugs, at least one for each invariant.
     pub const ALL: [Self; 25] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
@@ -131,7 +131,7 @@ impl Mutation {
     }
 }
 
-/// The active mutation and its state.
+/// The deliberate bug (mutation) that is enabled in this run, and its state.
 #[derive(Debug, Default)]
 pub(super) struct Planted {
     pub(super) mutation: Option<Mutation>,
@@ -147,7 +147,7 @@ impl Planted {
         self.mutation == Some(mutation)
     }
 
-    /// Applies the mutation to the definition of a newly active network.
+    /// Applies the enabled deliberate bug to the definition of a newly active network.
     pub(super) fn mutate_definition(&mut self, mut definition: Definition) -> Definition {
         if self.is(Mutation::TellsVniTwice) {
             for subnet in &mut definition.subnets {
@@ -165,7 +165,7 @@ impl Planted {
         serde_json::to_vec(&endpoint).expect("it was read just now")
     }
 
-    /// Applies the mutation to a disk write. Returns `None` if the write is lost.
+    /// Applies the enabled deliberate bug to a disk write. Returns `None` if the write is lost.
     pub(super) fn write(
         &mut self,
         (host, node): (usize, Option<NodeId>),
@@ -199,8 +199,9 @@ impl Planted {
                 write.value.is_some().then_some(write)
             }
             Some(Mutation::HandsOutTwice) if Endpoint::is_key(&write.key) => {
-                // Do not copy the address of a deleted endpoint. That would violate the reuse
-                // delay, and not the invariant that this mutation tests.
+                // Drop a deleted endpoint's address from the candidates for duplication. Using it
+                // would violate the reuse delay, instead of the invariant that this deliberate bug
+                // tests.
                 self.granted.retain(|_, (key, _)| *key != write.key || write.value.is_some());
                 let value = write.value.map(|value| self.double(&write.key, &value));
                 Some(Write { value, ..write })
@@ -214,7 +215,7 @@ impl Planted {
     }
 }
 
-/// Returns the total size of the encoded `ranges` that `node` owns.
+/// Returns how many values `node` owns in the encoded allocation ranges `ranges`.
 fn owns(ranges: &[u8], node: NodeId) -> u128 {
     let spans = read_ranges(ranges).ok().flatten().unwrap_or_default();
     let own = spans.iter().filter(|span| span.owner == node);
@@ -222,7 +223,8 @@ fn owns(ranges: &[u8], node: NodeId) -> u128 {
 }
 
 impl Nodes {
-    /// Applies the mutation to a kernel operation. Returns `None` if the operation is dropped.
+    /// Applies the enabled deliberate bug to a kernel operation. Returns `None` if the operation is
+    /// dropped.
     pub(super) fn mutate_op(&self, host: usize, op: KernelOp) -> Option<KernelOp> {
         match (self.planted.mutation, op) {
             (Some(Mutation::ForgetsFdbDelete), KernelOp::RemoveFdb { .. }) => None,

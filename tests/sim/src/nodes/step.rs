@@ -17,8 +17,8 @@ use super::ledger::{Bound, Commit, WriteCause};
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
-/// How long a ready node waits for its tables to sync before it deletes orphans. The agent's
-/// controller uses the same delay.
+/// How long a ready node waits for its replicated tables to sync before it deletes kernel entries
+/// that no table entry accounts for. The real agent uses the same delay.
 const TABLES_SETTLE: Duration = Duration::from_secs(10);
 /// Maximum number of rounds in one call of `drain`. Several rounds are needed because a response
 /// can cause a call, which causes another response.
@@ -181,7 +181,7 @@ impl Nodes {
             let Some(crash_after) = self.commit(host, writes) else {
                 return self.kill(host);
             };
-            // As in the agent, effects that end the membership come last.
+            // As in the agent, handle the outputs that end this node's cluster membership last.
             let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
             for effect in rest.into_iter().chain(ends).take(crash_after.unwrap_or(usize::MAX)) {
                 if self.hosts[host].process.is_some() {
@@ -326,8 +326,9 @@ impl Nodes {
             }
             Effect::HandedOver(unacknowledged) => {
                 self.note_on(host, format!("handed over, {} unacknowledged", unacknowledged.len()));
-                // A failed member may have transferred an address range to this node without
-                // announcing the transfer. That range stays assigned to this node after it leaves.
+                // A failed member may have transferred an address range to this leaving node, which
+                // never learned of the transfer. That range then stays assigned to this node after
+                // it has left.
                 let is_failed = |member: &Member| member.state == MemberState::Failed;
                 let any_failed = self.node(host).db().members().any(is_failed);
                 self.ledger.allowance.ranges_left |= !unacknowledged.is_empty() || any_failed;
@@ -340,8 +341,9 @@ impl Nodes {
                 self.end_membership(host);
             }
             Effect::Ready => {
-                // A node whose disk lists no peers becomes ready without contacting any, so its
-                // disk may still be an undetected old copy.
+                // Contact with a peer would have revealed a rolled-back disk. But a node whose disk
+                // lists no peers becomes ready without such contact, so its disk may still be
+                // outdated.
                 let knows_others = self.node(host).db().members().count() > 1;
                 self.hosts[host].is_stale &= !knows_others;
                 self.publish_routes(host);
@@ -404,11 +406,11 @@ impl Nodes {
         self.end_membership(host);
     }
 
-    /// Returns whether an alarm is expected.
+    /// Returns whether an alarm (a node's report of an inconsistency) is expected.
     ///
-    /// A node that was forgotten, or whose disk is outdated, raises an alarm on finding that peers
-    /// own its address ranges. A forced `weft forget` also takes over ranges that the forgotten
-    /// node had already transferred.
+    /// A node that was removed with `weft forget`, or whose disk is outdated, raises an alarm when
+    /// it finds that peers own its address ranges. `weft forget --force` also takes over ranges
+    /// that the removed node had already transferred to other nodes.
     fn may_alarm(&self, host: usize, alarm: &str) -> bool {
         let ledger = &self.ledger;
         let is_forgotten = ledger.forgotten.contains(&self.node(host).id());

@@ -43,7 +43,7 @@ tally! {
     calls_repeated,
     /// Calls that an engine omitted.
     forgotten_calls,
-    /// Sandboxes that vanished under their endpoints.
+    /// Container network namespaces that were deleted while their endpoints were still attached.
     vanished,
     /// Networks created.
     networks,
@@ -69,7 +69,7 @@ tally! {
     delayed,
     /// Datagrams dropped because the link between two hosts was cut.
     cut,
-    /// Cuts of one direction between two hosts.
+    /// The number of times that traffic between two hosts was blocked in one direction.
     one_way_cuts,
     /// Partitions into two sides.
     splits,
@@ -91,7 +91,7 @@ tally! {
     commits_untold,
     /// Agents crashed after a commit and some of its outputs.
     commits_half_told,
-    /// Writes that a crash undid before any later packet or response was sent.
+    /// Disk writes that a crash lost. The agent had sent no packet or response since making them.
     commits_lost,
     /// Restarts of all hosts at once.
     full_restarts,
@@ -103,9 +103,9 @@ tally! {
     left,
     /// Nodes that were forgotten.
     forgotten,
-    /// Nodes that were forgotten by force.
+    /// Nodes that were removed with `weft forget --force`.
     forced,
-    /// Forgotten nodes that returned and learned that they were forgotten.
+    /// Nodes that restarted after `weft forget` had removed them, and learned of their removal.
     returned,
     /// Disks lost.
     disks_lost,

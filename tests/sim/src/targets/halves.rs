@@ -12,7 +12,7 @@ use super::tally::{Finding, Tally};
 use super::world::{NODES, all_alive, every, local, millis, scenario_rng, seconds};
 use crate::cluster::Cluster;
 
-/// Number of pairs of conflicting definitions. Each side creates one of each pair.
+/// Number of pairs of conflicting networks. Each side of the partition creates one of each pair.
 const PAIRS: u8 = 4;
 
 pub(super) fn run(seed: u64) -> Tally {
@@ -32,8 +32,8 @@ pub(super) fn run(seed: u64) -> Tally {
         for (side, group) in [&left, &right].into_iter().enumerate() {
             let host = group[rng.random_range(0..group.len())];
             let side = u8::try_from(side).expect("two");
-            // Even pairs have the same name and different pools. Odd pairs have different names,
-            // and one pool contains the other.
+            // In even-numbered pairs, both networks have the same name but different pools. In
+            // odd-numbered pairs, the names differ, and one pool contains the other.
             let (name, pool) = match (pair % 2, side) {
                 (0, _) => (format!("net-{pair}"), format!("10.{pair}.{side}.0/24")),
                 (_, 0) => (format!("net-{pair}-0"), format!("10.{pair}.0.0/23")),
@@ -79,7 +79,8 @@ fn definition(number: u8, name: &str, pool: &str) -> Definition {
     }
 }
 
-/// Returns whether every node resolved a pair's conflict correctly.
+/// Returns whether every node resolved the conflict between a pair of networks correctly: the
+/// earlier network keeps the name, and the later one accepts no new endpoints.
 fn settled(cluster: &Cluster, nodes: usize, pair: u8) -> bool {
     let pair = [id(1 + 2 * pair), id(2 + 2 * pair)];
     let known = cluster.db(0);

@@ -9,8 +9,8 @@ use super::world::{
 };
 
 const JOINS: usize = 5;
-/// The size of the large cluster. It exceeds both the number of peers to which a node pushes its
-/// writes, and the number of peers that may send their initial hello message to a new node.
+/// The number of nodes in the large cluster. A node pushes its writes to a limited number of peers,
+/// and a limited number of peers send a hello message to a new node. This size exceeds both limits.
 const MANY: usize = 48;
 
 pub(super) fn run(seed: u64) -> Tally {
@@ -40,7 +40,8 @@ fn grow(seed: u64, nodes: usize, names: [&'static str; 2]) -> Tally {
         others.write(&mut cluster, other, &format!("other-{host}"));
         cluster.run(seconds(5) + between(&mut rng, millis(0), seconds(1)));
         for (observations, of) in [&mut own, &mut others].into_iter().zip(names) {
-            // `own` and `others` read the same host outputs, so do not consume the outputs.
+            // The trackers `own` and `others` both need the hosts' outputs, so read the outputs
+            // without consuming them.
             observations.peek(&cluster, 0..host + 1);
             observations.note(&mut tally, of, host + 1);
         }

@@ -424,7 +424,8 @@ fn disk_from_before_a_rotation_is_detected_or_locked_out() {
         cluster.start(2);
         cluster.run(seconds(20));
     };
-    // Peers still accept the old key on the restored disk, so the node detects the rollback.
+    // The restored disk has an old cluster key that peers still accept, so the node can reach its
+    // peers and detects that its disk was rolled back.
     restore(&mut cluster);
     let rolled_back =
         |output: &Output| matches!(output, Output::RolledBack { reason: RolledBackBy::Boot(_) });

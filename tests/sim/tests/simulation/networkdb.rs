@@ -151,8 +151,8 @@ fn node_declared_failed_recovers_automatically() {
         cluster.contact = None;
         cluster.network.heal();
         cluster.until(seconds(15), "all hold all alive", everyone_alive);
-        // If no first packet across the restored links was recorded, the nodes reconnected over a
-        // stream and converged immediately.
+        // `contact` is the time of the first packet after the partition ended. If there is none,
+        // the nodes reconnected over a stream and converged immediately.
         let took = cluster.contact.map_or(Duration::ZERO, |contact| cluster.now() - contact);
         assert!(took < seconds(2), "seed {seed}: {took:?} from the first contact");
     }
@@ -240,8 +240,9 @@ fn joiner_is_known_to_all_before_it_contacts_them() {
             everyone_alive(c) && c.running().all(|host| c.db(host).is_ready())
         });
         cluster.run(seconds(5));
-        // A peer that does not learn of the new node in time sends the new node a hello message
-        // with a member list. If every peer did so, the new node would receive more than 6 frames.
+        // Check that peers learn of the join quickly. Each peer that learns of the new node too
+        // late sends it a hello message. If all peers did so, the new node would receive more than
+        // 6 frames.
         let frames = cluster.db(joiner).counters().frames_in;
         assert!(frames <= 6, "{frames} frames (seed {seed})");
     }
@@ -296,8 +297,8 @@ fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
         (0..4).all(|host| state(c, host, (host + 2) % 4) == MemberState::Failed)
             && (0..4).all(|host| state(c, host, 3 - host) == MemberState::Failed)
     });
-    // The other side of the partition never learns of the new node, so the new node is not removed
-    // when that side forgets this side's nodes.
+    // Add a node on one side of the partition. The other side never learns of it, so it is not
+    // removed when the other side runs `weft forget` for the nodes that it cannot reach.
     let newcomer = cluster.add();
     cluster.join(newcomer, &[0]);
     cluster.until(seconds(20), "a new one is in one half", |c| c.db(newcomer).is_ready());
@@ -512,7 +513,8 @@ fn the_same_seed_gives_the_same_bytes() {
 #[test]
 fn a_down_of_an_older_boot_is_ignored() {
     let mut cluster = Cluster::formed(16, 4);
-    // Hosts 0 and 1 cannot reach the restarted host 3, so they declare its previous boot failed.
+    // Hosts 0 and 1 cannot reach host 3 after its restart, so they declare it failed. That
+    // declaration refers to the agent process from before the restart.
     cluster.network.split(&[3], &[0, 1]);
     cluster.restart(3);
     cluster.run(seconds(20));

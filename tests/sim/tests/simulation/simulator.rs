@@ -5,7 +5,7 @@ use std::process::Command;
 use weft_sim::nodes::schedule::{Faults, Knobs, run};
 use weft_sim::nodes::{Invariant, Mutation, Tally};
 
-/// Number of seeds within which a mutation must be caught.
+/// Number of seeds within which a deliberate bug must be caught.
 const SEEDS: u64 = 40;
 
 /// Sums the counters over a few seeds.
@@ -29,7 +29,8 @@ fn with(knobs: &[(&str, &str)]) -> Knobs {
     calm
 }
 
-/// Knob settings, the name of the counter that they increase, and its accessor.
+/// A test case: fault settings as (name, value), the name of the counter that those faults must
+/// increase, and a function that reads that counter.
 type Row = (&'static [(&'static str, &'static str)], &'static str, fn(&Tally) -> u64);
 
 const CRASHES: (&str, &str) = ("crashes", "always");

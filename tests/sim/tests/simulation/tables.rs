@@ -201,7 +201,8 @@ fn a_disk_that_lost_records_of_its_own_is_detected() {
     create(&mut cluster, 2, "a");
     cluster.until(seconds(2), "spread", |c| everywhere(c, "a"));
     cluster.crash(2);
-    // Restore a disk copy from before the write, but keep the current boot counter.
+    // Restore a disk copy from before the write. Keep the current boot counter (the number of agent
+    // starts), so that only the missing record can reveal the rollback.
     cluster.host_mut(2).disk = old;
     cluster.start(2);
     cluster.until(seconds(5), "it stops", |c| {
@@ -293,8 +294,9 @@ fn network_outlives_its_creator_despite_lost_announcements() {
             let claim = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
             (host, claim)
         });
-        // The proposals for the new networks have already been sent. Cut the links, so that hosts 0
-        // and 1 accept the proposals but never receive the outcome.
+        // Hosts 2 and 3 have already sent their proposals for new networks. Drop their further
+        // packets to hosts 0 and 1, which therefore accept the proposals but never learn the
+        // outcome.
         for (host, _) in claims {
             cluster.network.cut(host, 0);
             cluster.network.cut(host, 1);

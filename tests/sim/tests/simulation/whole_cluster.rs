@@ -60,7 +60,7 @@ fn two_creates_of_one_name_at_once_make_one_network() {
 #[test]
 fn a_pool_is_usable_to_its_last_address_from_any_host() {
     let (mut nodes, network) = with_network(3, 3);
-    // A /28 has 16 addresses, minus network, broadcast and gateway.
+    // A /28 has 13 usable addresses: 16 minus the network, broadcast and gateway addresses.
     for turn in 0..6 {
         for host in 0..3 {
             nodes.attach(host, network);
@@ -199,8 +199,8 @@ fn losing_an_unannounced_commit_is_not_a_rollback() {
     let (mut nodes, _) = with_endpoints(8, 3);
     let (endpoint, _) = nodes.endpoints(2)[0];
     nodes.vanish(2, endpoint);
-    // No peer knows of the vanished sandbox when the crash happens. If no client waits for a
-    // change, the node delays sending that change by 2 ms.
+    // Crash before any peer has learned that the container is gone. This is possible because a node
+    // waits 2 ms before it sends a change that no client is waiting for.
     nodes.crash(2, Crash::LosingUntold);
     assert!(nodes.tally().commits_lost > 0, "the knob shows effect");
     nodes.restart(2);
@@ -279,7 +279,8 @@ fn a_node_that_leaves_takes_its_endpoints_and_leaves_its_ranges() {
     assert_eq!(nodes.endpoints(0).len(), 1);
 }
 
-/// Crashes host 3, waits until its peers detect the failure, and forgets it on `successor`.
+/// Crashes host 3, waits until its peers detect the failure, and removes it by running
+/// `weft forget` on `successor`.
 fn forget_3(nodes: &mut Nodes, successor: usize) {
     nodes.crash(3, Crash::Now);
     nodes.until(seconds(30), "host 3 is seen as failed", |nodes| {
@@ -292,7 +293,8 @@ fn forget_3(nodes: &mut Nodes, successor: usize) {
     assert_eq!(nodes.tally().forgotten, 1);
 }
 
-/// Restarts the forgotten host 3, and waits until it ends its membership.
+/// Restarts host 3 after `weft forget` has removed it, and waits until it learns of the removal and
+/// ends its membership.
 fn return_of_3(nodes: &mut Nodes) {
     nodes.restart(3);
     nodes.until(seconds(30), "host 3 learns that it was forgotten", |nodes| !nodes.runs(3));

@@ -14,7 +14,7 @@ use weft_overlay::netlink::Namespace;
 
 use crate::process;
 
-/// Creates labs and tracks them for removal.
+/// Creates test clusters (labs) in network namespaces, and tracks them for removal.
 #[derive(Debug, Clone)]
 pub(crate) struct Fixtures {
     weft: PathBuf,
@@ -22,7 +22,7 @@ pub(crate) struct Fixtures {
     removed: Arc<AtomicUsize>,
 }
 
-/// A running lab with one network.
+/// A running test cluster with one network.
 #[derive(Debug)]
 pub(crate) struct Fixture {
     pub(crate) standing: Standing,
@@ -34,7 +34,7 @@ impl Fixtures {
         Self { weft, made: Arc::default(), removed: Arc::default() }
     }
 
-    /// Creates a lab of `nodes` hosts, with one network and one endpoint per host.
+    /// Creates a test cluster of `nodes` hosts, with one network and one endpoint per host.
     pub(crate) async fn make(&self, nodes: u32) -> anyhow::Result<Fixture> {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let size = Size { nodes, networks: 1, endpoints: 1, inside: Inside::V4, ..Size::default() };

@@ -22,9 +22,9 @@ const KINDS: [&str; 4] = ["none", "bridge", OVERLAY, WEFT];
 /// Docker's attachable overlay network, for standalone containers.
 const OVERLAY: &str = "bench-overlay";
 const WEFT: &str = "bench-weft";
-/// Containers whose first ping reply is timed.
+/// The number of containers started to measure the time until the first ping reply.
 const PINGS: u8 = 12;
-/// Endpoints created and deleted through the plugin socket.
+/// The number of endpoints that are created and deleted through the plugin socket.
 const ENDPOINTS: u32 = 100;
 /// The ping settings. The interval is short, so that it adds little to the measured time.
 const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };

@@ -20,7 +20,7 @@ use crate::table::{Row, short, spread};
 
 const NODES: u32 = 3;
 pub(crate) const TABLE: &str = "bench";
-/// Writes measured one at a time.
+/// The number of writes that are measured one at a time.
 const SINGLE: usize = 400;
 /// Pause between single writes, so that they are not batched.
 const PAUSE: Duration = Duration::from_millis(15);
@@ -34,7 +34,7 @@ const BURSTS: usize = 3;
 const MANY: usize = 10_000;
 /// Concurrent calls; the control socket allows 256.
 const AT_ONCE: usize = 128;
-/// About the size of a peer record.
+/// The size of each written value, which is close to the size of a real endpoint's record.
 const VALUE_BYTES: usize = 64;
 /// Timeout for each watch event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -35,7 +35,7 @@ use anyhow::Context;
 use bed::Fixtures;
 use table::{Row, Table};
 
-/// Time limit for one part, including its lab setup.
+/// Time limit for one part of the benchmark, including the setup of its test cluster.
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...

@@ -19,7 +19,7 @@ use crate::table::{Row, short, spread};
 
 /// Queries of each kind.
 const LOOKUPS: usize = 1000;
-/// New containers whose first resolution is timed.
+/// The number of containers started to measure how soon a new container's name resolves.
 const RUNS: usize = 12;
 /// Timeout for a response, and for a new name to resolve.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,8 @@ async fn on_engines() -> anyhow::Result<Vec<Row>> {
     let (mut ours, mut engines) = (Vec::new(), Vec::new());
     for _ in 0..LOOKUPS {
         // Alternate between Weft's and the engine's DNS server, so that both are measured under the
-        // same load. The engine is asked for a local container, because it resolves no others.
+        // same load. Query the engine for a container on this host, because it knows no remote
+        // containers.
         ours.push(ask(&asks, "there")?);
         engines.push(ask(&asks_engine, "here")?);
     }

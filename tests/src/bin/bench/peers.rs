@@ -210,7 +210,7 @@ fn definition() -> anyhow::Result<Definition> {
     })
 }
 
-/// A peer on one of 24 hosts.
+/// Builds the table key and record of a fake remote endpoint, located on one of 24 hosts.
 fn peer(number: u32) -> anyhow::Result<(String, PeerRecord)> {
     let mut id = [0; 16];
     id[..4].copy_from_slice(&number.to_be_bytes());

@@ -46,7 +46,7 @@ impl Row {
         Self { cells, verdict: Verdict::Broken }
     }
 
-    /// Adds a reference value, measured in the same minute.
+    /// Adds a baseline value for comparison, which was measured in the same minute as this row.
     pub(crate) fn against(mut self, text: String) -> Self {
         self.cells[3] = text;
         self

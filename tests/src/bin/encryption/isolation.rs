@@ -64,7 +64,8 @@ pub(crate) async fn endpoint_is_closed_to_the_lan_after_a_ruleset_flush() {
 pub(crate) async fn dns_prefers_the_shared_encrypted_network() {
     let testbed = cluster().await;
     let (app, db) = (testbed.sandbox("app"), testbed.sandbox("db"));
-    // Attach the unencrypted network first, so that attachment order alone would prefer it.
+    // Attach the unencrypted network first. If DNS chose a network by attachment order, it would
+    // then return the unencrypted address.
     for (network, interface) in [(PLAIN, "eth0"), (SECRET, "eth1")] {
         for (host, name, sandbox) in [(0, "app", &app), (1, "db", &db)] {
             let place = ["--netns", sandbox.text(), "--ifname", interface];

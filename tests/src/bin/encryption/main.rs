@@ -65,7 +65,7 @@ impl Pair {
 
     /// Returns the round-trip times of the first and second packet to the far container.
     async fn answers_within(&self) -> [Duration; 2] {
-        // Wait until the near host has the far container's entry.
+        // Wait until the first host has received the second container's FDB and neighbour entries.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let mut took = [Duration::ZERO; 2];
         for took in &mut took {
@@ -347,7 +347,8 @@ async fn keys_are_rotated(testbed: &mut Testbed, secret: &Pair) {
     let ping = secret.near.0.stream_to(secret.far()[0]);
     testbed.hosts[0].client.rotate_key(&RotateRequest::default()).await.expect("a new key");
     ping.lost_nothing().await;
-    // Forget a node whose kernel keeps its tunnel and container running.
+    // Remove a node with `weft forget` after killing only its agent. Its WireGuard tunnel and its
+    // container keep running.
     let forgotten = testbed.hosts[2].client.status().await.expect("a status").node;
     testbed.hosts[2].kill();
     let request = ForgetRequest {

@@ -18,7 +18,8 @@ use super::isolation::cluster;
 use super::wire::WIREGUARD_PORT;
 use super::{Pair, SECRET, place};
 
-/// Longer than the 10 s after which WireGuard acknowledges received data with a keepalive.
+/// How long the hosts stay idle. It exceeds the 10 s after which WireGuard acknowledges received
+/// data with a keepalive.
 const IDLE: Duration = Duration::from_secs(12);
 const LAST_KEY: u8 = 100;
 

@@ -19,8 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Process {
     /// Resident memory, in KiB.
     pub(crate) resident_kib: u64,
-    /// Anonymous resident memory, in KiB. The remainder is the executable, which is paged in on
-    /// demand.
+    /// Anonymous resident memory, in KiB. Other resident memory is mostly the executable, which is
+    /// paged in on demand.
     pub(crate) anonymous_kib: u64,
     /// Open descriptors.
     pub(crate) descriptors: u64,

@@ -52,7 +52,7 @@ struct Tolerance {
     more: u64,
 }
 
-/// Allows no growth. It applies to counts of objects that are created and deleted again.
+/// A tolerance of zero growth, for counts of objects that the test creates and deletes again.
 const EXACT: Tolerance = Tolerance { of: Statistic::Max, percent: 0, more: 0 };
 /// Allows slight growth, for counts that fluctuate: the streams between agents, and the threads
 /// that are blocked on disk I/O.

@@ -117,7 +117,8 @@ async fn exposing_a_second_network_keeps_udp_working_in_the_first() {
     for network in ["blue", "green"] {
         weft(host, &format!("expose {network}")).done();
     }
-    // The reply needs the routing rules that the container got for its second network, `green`.
+    // Connect to the container's address on its second network, `green`. The reply works only with
+    // the routing rules that Weft added in the container for that network.
     reporter::reaches(&host.namespace, (addresses(&second)[0], PORT).into()).await;
     assert_reaches(host, &fixture.web.addresses).await;
 }

@@ -65,7 +65,8 @@ async fn an_idle_connection_outlives_more_short_flows_than_the_tables_hold() {
     let mut idle = idle_connection(&fixture).await;
     let outside = &fixture.outside().namespace;
     let entrances = fixture.entrances();
-    // Each flow has its own source port. Both destinations are addresses of the first node.
+    // Create many short UDP flows, each with its own source port, to the first node's IPv4 and IPv6
+    // addresses.
     let flood = || {
         for port in 20_000..60_000 {
             if let Ok(socket) = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)) {
@@ -103,8 +104,8 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
 async fn a_full_flow_table_is_reported_and_a_client_restores_its_connection() {
     let fixture = Fixture::new().await;
     let (client, server) = idle_connection(&fixture).await;
-    // Drop packets in the backend, so that it sends no resets. The flow table then treats each ACK
-    // packet as an open connection.
+    // Make the backend drop the test's packets, so that it sends no TCP resets. Each bare ACK
+    // packet then occupies an entry of the flow table, as an open connection would.
     let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
                    tcp dport 83-84 drop; }; }'";
     fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84");

@@ -94,8 +94,8 @@ async fn icmp_errors_pass_in_both_directions() {
         let closed = reporter::udp_socket(&outside.namespace, (address, 8081).into());
         let error = reporter::udp(&closed, 10, PATIENCE).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{address}");
-        // Lower the MTU from the first node to the client. The backend must learn the lower path
-        // MTU from that node.
+        // Lower the MTU of the route from the first node, which forwards the connection, to the
+        // client. The backend must learn this path MTU from the first node.
         let client = address_like(outside, address);
         sh(&first.namespace, &format!("ip route add {client} dev eth0 mtu lock 1280"));
         let stream = reporter::open(&outside.namespace, 0, (address, PUBLISHED).into(), PATIENCE);
@@ -177,7 +177,8 @@ async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
                  tc filter del dev $link ingress prio 7910; done";
     let pinned = std::fs::read_dir(pins).unwrap().next().unwrap().unwrap().path();
     sh(&Namespace::open(pinned).unwrap(), strip);
-    // The kernel notifies the agent of this flush, so the agent runs its next repair scan early.
+    // Also flush one of Weft's nftables chains. The kernel notifies the agent of that change, so
+    // the agent starts its next check and repair early.
     sh(&fixture.nodes()[1].namespace, "nft flush chain ip weft-access published");
     reporter::reaches(outside, entrance).await;
 }

@@ -121,8 +121,9 @@ async fn tuning_firewall_and_sbr_work_in_a_chain_and_pass_check() {
     let of_db = ips(&runtime.added(&routed, &db_pod))[0];
     let rules = print(db.namespace(), "ip rule list");
     assert!(rules.contains(&format!("from {of_db}")), "{rules}");
-    // With the `sbr` (source-based routing) plugin, the pod's replies use this interface, but its
-    // outgoing connections must select the interface explicitly.
+    // The `sbr` (source-based routing) plugin routes only packets that already have the pod's
+    // address as their source. So the pod can reply, but cannot connect without binding to its
+    // address.
     let there = Runtime::on(&testbed, 1);
     let far = testbed.sandbox("far");
     let plain = there.list("pods", VERSION, json!({}), &[]);
@@ -155,7 +156,8 @@ async fn the_reference_bandwidth_refuses_and_nothing_is_limited_or_left() {
         "ingressRate": 8_000_000, "ingressBurst": 8_000_000,
         "egressRate": 8_000_000, "egressBurst": 8_000_000,
     });
-    // Several pods, so that the result does not depend on interface indexes.
+    // Test with several pods, so that the test cannot pass only because of a particular interface
+    // index.
     for number in 0..6 {
         let sandbox = testbed.sandbox(&format!("pod-{number}"));
         let limited = asking(pod(&format!("pod-{number}"), &sandbox), "bandwidth", limits.clone());
@@ -245,7 +247,8 @@ async fn host_local_addresses_are_used_claimed_and_released() {
     let refused = there.add(&far_list, &pod("far", &far)).expect_err("taken in the cluster");
     assert_eq!(refused.code().map(|code| code.0), Some(101), "{refused}");
     assert_eq!(handed_out("there"), 0, "the refused address was released");
-    // On the runtime's retry, host-local allocates the next address.
+    // When the runtime retries the refused ADD, the `host-local` IPAM plugin allocates the next
+    // address, which is free.
     let of_far = there.added(&far_list, &pod("far", &far));
     assert_eq!(of_far.ips[0].address.to_string(), "10.74.0.3/29");
     web.reaches(&ips(&of_far)).await;

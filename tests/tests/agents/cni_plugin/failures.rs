@@ -60,7 +60,8 @@ async fn a_call_waits_for_an_agent_that_is_restarted() {
     runtime.added(&list, &pod("web", &web));
     testbed.hosts[0].stop();
     let plugin = start_add(&runtime, &list, &pod("db", &db));
-    // Keep the cleanly stopped agent down for longer than the plugin would wait for a killed agent.
+    // The CNI plugin waits longer for an agent that stopped cleanly than for one that was killed.
+    // Keep the agent down for longer than the shorter timeout.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     testbed.hosts[0].start(&[]);
     let output = plugin.wait_with_output().expect("our own child");
@@ -91,8 +92,8 @@ async fn without_an_agent_del_is_spooled_and_other_commands_fail() {
     runtime.del(&list, &new_pod);
     assert_eq!(spooled_dels(&testbed), 3);
 
-    // A container of the same name may be added before the agent has processed the DELs that the
-    // plugin queued on disk while the agent was down.
+    // While the agent was down, the plugin queued the DELs on disk. Add one of those containers
+    // again right after the agent starts, possibly before the agent has processed the queue.
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
     let again = eventually("the agent attaches again", async || {
@@ -138,7 +139,8 @@ async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
     let stays_pod = pod("stays", &stays);
     let begin = Instant::now();
     runtime.added(&list, &stays_pod);
-    // Spread the kills from the start of an ADD to well past its end, however busy the host is.
+    // Scale the delay before each kill to the measured duration of an ADD, so that the kills range
+    // from the ADD's start to well past its end, even on a busy host.
     let apart = begin.elapsed() / 20;
     let mut attached_by_then = 0;
     for step in 0..40_u32 {
@@ -220,7 +222,8 @@ async fn a_runtime_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
         std::thread::sleep(Duration::from_millis(2 * step));
         weft.kill().expect("our own child");
         weft.wait().expect("our own child");
-        // The plugin that the runtime started may still be running.
+        // Send DEL at once, although the CNI plugin that the killed runtime started may still be
+        // running its ADD.
         let words = [&["pod", "del", "pods", "--netns", sandbox.text()][..], &more].concat();
         run_in(&host.namespace, || host.weft(&words)).expect("the namespace").done();
         eventually(&format!("nothing is left of step {step}"), async || {
@@ -252,8 +255,8 @@ fn churn(
             runtime.check(list, &container).expect("it is as it was made");
         }
         runtime.del(list, &container);
-        // Removing the address from `in_use` only after DEL causes no false duplicate, because the
-        // agent's delay before reusing a released address is much longer than this step.
+        // Between the DEL and this line, the address is released but still listed in `in_use`. No
+        // other thread can get it in that time, because the agent's reuse delay is much longer.
         in_use.lock().expect("a lock").remove(&ip);
         sandbox.vanish();
     }

@@ -245,7 +245,8 @@ impl Engine {
         info["Value"]["com.docker.network.portmap"].clone()
     }
 
-    /// Makes the endpoint its container's gateway, which publishes the port.
+    /// Sends `ProgramExternalConnectivity`, which gives the container egress through this endpoint
+    /// and publishes port 8080.
     pub(crate) fn program_external(&self, endpoint: &Endpoint) {
         self.call(PROGRAM_EXTERNAL, &self.external_body(endpoint));
         assert_eq!(self.info(endpoint)[0]["HostPort"], 8080);

@@ -50,7 +50,8 @@ async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
     for pool in &pools {
         callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
     }
-    // After the pools are released, the same request counts as a new attempt and succeeds.
+    // Once the engine has released the pools that it rejected, the plugin treats the same pool
+    // request as a new attempt, and grants it.
     callers[0].call(REQUEST, named);
 }
 

@@ -10,7 +10,8 @@ const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";
 const CREATE: &str = "NetworkDriver.CreateNetwork";
 
-/// Creates a network as Compose 2 does, which does not pass on the file's `ipam.options`.
+/// Creates a network as Compose 2 does, which does not pass the Compose file's `ipam.options` to
+/// the IPAM driver.
 fn composed(caller: &Caller, id: u32, subnet: &str, driver_opts: &Value) -> Reply {
     let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
                       "Options": null, "V6": false});
@@ -37,8 +38,8 @@ async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let client = &testbed.hosts[1].client;
     let known = client.network("blue", Detail::Verbose).await.expect("one network");
     assert_eq!(known.detail.expect("details").nodes.len(), 2);
-    // Without a subnet in the file, each engine gets a different subnet. Only the first engine's
-    // subnet matches the cluster network, so the second engine is refused.
+    // Without a subnet in the Compose file, each engine gets a different subnet. Only the first
+    // engine's subnet matches the cluster network, so the second engine is refused.
     let green = json!({"network": "green"});
     assert_eq!(composed(&callers[0], 3, "", &green).error(), None);
     let known = client.network("green", Detail::Plain).await.expect("a network");
@@ -46,8 +47,8 @@ async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let response = refused.error().expect("a refusal");
     let subnet = known.subnets[0].pool.to_string();
     assert!(response.contains(&format!("config: [{{subnet: {subnet}}}]")), "{response}");
-    // With a subnet but no network name in the file, the second engine is refused, with a hint to
-    // set the same name on both engines.
+    // With a subnet but no network name in the Compose file, the second engine is refused, with a
+    // hint to set the same name on both engines.
     assert_eq!(composed(&callers[0], 5, "10.8.0.0/24", &json!({})).error(), None);
     let refused = composed(&callers[1], 6, "10.8.0.0/24", &json!({}));
     let response = refused.error().expect("a refusal").to_owned();
@@ -124,7 +125,8 @@ async fn an_unknown_option_gets_a_suggestion() {
     let other = host.weft(&["network", "create", "x", "--opt", "color=red"]);
     other.done();
     assert!(other.stderr.contains("`color`"), "{other:?}");
-    // A network that is local to one engine is marked as such.
+    // A network created without a cluster network's name exists for one engine only.
+    // `weft network ls` and `weft doctor` both point that out.
     assert_eq!(composed(&callers[0], 1, "10.7.0.0/24", &json!({})).error(), None);
     let listed = host.weft(&["network", "ls"]).stdout;
     let alone = listed.lines().find(|line| line.contains("docker-000000000001"));

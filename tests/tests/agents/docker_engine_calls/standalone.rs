@@ -70,8 +70,9 @@ async fn a_network_of_version_28_may_be_ipv6_only() {
     nothing_is_left(&testbed).await;
 }
 
-/// Before version 28, the engine programs the new gateway endpoint after the old one has left.
-/// Since 28, both are joined at once, and only one is the gateway.
+/// One of a container's endpoints provides its egress and published ports. Before version 28, the
+/// engine moves that role only after the old endpoint has left the container. Since version 28,
+/// both endpoints are attached at once, and only one has the role.
 #[tokio::test(flavor = "multi_thread")]
 async fn egress_and_published_ports_move_between_endpoints_in_each_version() {
     let (testbed, callers) = plugins(3, LOCAL, "").await;

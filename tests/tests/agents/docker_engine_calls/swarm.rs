@@ -10,7 +10,7 @@ use super::nothing_is_left;
 const GLOBAL: &str = "global";
 const ID: &str = "l90db1umq2kdmpkbhk7z0gkzs";
 
-/// The leader's allocation for a network, which Swarm sends to every node.
+/// The pool and options that the Swarm leader allocated for a network, and sends to every node.
 struct Network {
     pool_id: Value,
     subnet: Value,

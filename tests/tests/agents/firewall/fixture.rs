@@ -14,8 +14,8 @@ pub(super) const PORT: u16 = 5000;
 pub(super) struct Container {
     pub(super) sandbox: Sandbox,
     pub(super) addresses: Vec<IpAddr>,
-    /// The name of the namespace of the container's Weft network. The host's link to that namespace
-    /// has the same name.
+    /// The name of the network namespace that contains the Weft network's bridge. The host's veth
+    /// to that namespace has the same name.
     pub(super) network: String,
 }
 

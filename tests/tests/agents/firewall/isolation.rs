@@ -67,7 +67,8 @@ fn on_bridge(fixture: &Fixture, bridge: &str, number: u8) -> Sandbox {
     sandbox
 }
 
-/// Routes `green`'s container through a VXLAN device that sends to the host.
+/// Creates a VXLAN device in `from` that injects packets into the network `green`, by sending them
+/// to the host with that network's VNI. Routes the address of `green`'s container through it.
 async fn tunnel_to_green(fixture: &Fixture, from: &Namespace) {
     let kernel = fixture.host().kernel().await;
     let mut devices = kernel.observed.namespaces[&fixture.green.network].vxlans.values();
@@ -96,8 +97,8 @@ async fn containers_cannot_send_into_another_network_by_vxlan() {
         never_arrives(&sender, &green, &in_green).await;
         never_arrives(&sender, &lan, &other_host).await;
     }
-    // VXLAN packets from the operator's own bridge are accepted, because a machine behind that
-    // bridge may be a cluster node.
+    // VXLAN packets from a bridge that the operator created (here `br-lan`) are accepted, because a
+    // machine behind that bridge may be a cluster node.
     let machine = on_bridge(&fixture, "br-lan", 9);
     tunnel_to_green(&fixture, machine.namespace()).await;
     let control = udp(fixture.green.sandbox.namespace(), "::", PORT + 1);

@@ -38,8 +38,8 @@ async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
     }
     testbed.hosts[1].finds("cluster", "an eviction is not finished").await;
 
-    // Run the eviction's next steps manually, so that the test can pause while the old key and a
-    // new key are both valid.
+    // Run the remaining steps of `weft evict` one by one, so that the test can try to join while
+    // both the old and the new cluster key are valid.
     testbed.hosts[0].weft(&["forget", "h3"]).done();
     testbed.hosts[0].weft(&["key", "rotate"]).done();
     for seed in &testbed.hosts[..2] {
@@ -72,8 +72,9 @@ async fn an_eviction_that_locks_out_an_absent_node_needs_force() {
     let locked_out = format!("h2 ({}) is locked out", absent.short());
     assert!(forced.code == 0 && forced.stderr.contains(&locked_out), "{forced:?}");
 
-    // The second host missed the key change, so it first connects to the evicted host. After the
-    // second host rejoins the cluster, it must not pass the new key to the evicted host.
+    // The second host was down during the key change, so it still has the old key and connects to
+    // the evicted host. After it rejoins with the new key, it must not pass that key to the evicted
+    // host.
     start(&mut testbed.hosts[1], &[]).await;
     testbed.hosts[1].is_one_of(2).await;
     join(&testbed.hosts[1], &token_file(&testbed, "new"), &testbed.hosts[0]).line();

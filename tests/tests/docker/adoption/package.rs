@@ -18,7 +18,8 @@ fn token_file(docker: &Docker) -> String {
     file
 }
 
-/// Runs the guide's command on each node.
+/// Starts the packaged agent on each node, and runs `weft swarm setup` as the Swarm guide
+/// describes.
 async fn set_up(docker: &mut Docker) {
     for host in 0..docker.engines.len() {
         docker.start_packaged_agent(host).await;
@@ -112,7 +113,8 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     calls.all_succeeded();
     assert_eq!(stack::listed_vip(&docker, 1), vip);
 
-    // The engine must not log this error. Verbose network listings would fill the log with it.
+    // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
+    // repeat them, and so fill the engine's log.
     assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
 
     docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
@@ -197,7 +199,8 @@ async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
         docker.testbed.hosts[0].weft(&["network", "inspect", NETWORK, "--json"]).json()
     };
     let before: NetworkResource = network(&docker);
-    // One node dies. The other keeps its agent and its task, but the Swarm cannot stop the task.
+    // Power off one node. On another node, kill only the Docker engine: its agent and its task keep
+    // running, but the Swarm cannot stop the task.
     docker.power_off(1);
     docker.engines[2].kill();
     let manager = &docker.engines[0];
@@ -258,8 +261,8 @@ async fn the_full_plugin_of_the_last_release_migrates_without_losing_a_request()
     let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
     assert!(settings.expect("a file").contains("rest_seconds = 7"));
     assert_eq!(docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(), json!({"steps": []}));
-    // The old DNS resolver stopped with the managed plugin that ran the agent, so the new resolver
-    // had no records to take over.
+    // Check for failed requests only after the migration. The old DNS resolver stopped together
+    // with the managed plugin, so the new resolver started without DNS records.
     let calls = client.keep_calling().await;
     docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, NETWORK, 2).await;

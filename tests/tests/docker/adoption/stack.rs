@@ -10,7 +10,7 @@ use weft_tests::testbed::{Container, Docker, IMAGE, eventually, eventually_withi
 /// The engine's names of the network and the service.
 pub(super) const NETWORK: &str = "shop_default";
 pub(super) const SERVICE: &str = "shop_web";
-/// A Swarm waits up to 30 s for a node that does not respond.
+/// The timeout for a Swarm's failover. A Swarm waits up to 30 s for a node that does not respond.
 pub(super) const FAILOVER: Duration = Duration::from_secs(150);
 
 /// Returns the stack file's settings for a Weft network. The network is attachable, so that the

@@ -10,8 +10,8 @@ use super::endpoints::{NETWORKS, RED};
 
 pub(super) const EXPOSED_HOST: usize = 2;
 const PORT: u16 = 80;
-/// The port for testing access from an exposing host. It is not published, because replies from a
-/// published UDP port match a separate routing rule, which could hide a failure.
+/// The port for testing access from a host that ran `weft expose`. It is not published, because
+/// replies from a published UDP port match a separate routing rule, which could hide a failure.
 const UNPUBLISHED_PORT: u16 = 81;
 const PUBLISHED: u16 = 8080;
 

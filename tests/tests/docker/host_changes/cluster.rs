@@ -23,7 +23,8 @@ const FOUNDER: usize = 1;
 const LAN_MACHINE: usize = HOSTS;
 
 pub(super) struct Node {
-    /// The node's index in the testbed's hosts. A reinstall moves the node to a new machine.
+    /// The index of the node's current machine in the testbed's hosts. It changes when a test step
+    /// reinstalls the node, which moves the node to a new machine.
     pub(super) machine: usize,
     pub(super) id: Option<NodeId>,
     pub(super) local: IpAddr,
@@ -95,8 +96,9 @@ impl Cluster {
         let commands = [
             "address add 198.18.7.254/24 dev eth0",
             "address add 192.168.77.254/24 dev eth0",
-            // The LAN machine uses its routes to endpoints only for its own datagrams. Drop
-            // datagrams that it would forward to endpoints, because they would loop.
+            // The LAN machine has routes to endpoints only for sending its own test datagrams. As
+            // the hosts' router, it must not forward datagrams along them, because those would
+            // loop.
             "rule add iif eth0 to 10.80.0.0/16 blackhole",
         ];
         ip(lan, &commands);

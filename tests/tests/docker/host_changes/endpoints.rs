@@ -109,8 +109,8 @@ impl Cluster {
         }
     }
 
-    /// Adds routes on the LAN machine to a host's endpoints, so that the datagrams which this host
-    /// must drop do reach it.
+    /// Routes a host's endpoint addresses from the LAN machine to that host. Test datagrams from
+    /// the LAN then reach the host, so the test can check that the host drops them.
     pub(super) fn route_lan_to_endpoints(&self, host: usize) {
         let gateways = [self.nodes[host].local, self.host(host).addresses()[1]];
         let local = self.endpoints.iter().filter(|endpoint| endpoint.party.host() == Some(host));

@@ -1,4 +1,5 @@
-//! The steps of a seed, and the flows that each step may interrupt.
+//! Generates the sequence of host changes (steps) for a random seed, and defines which traffic each
+//! step may interrupt.
 
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -14,7 +15,7 @@ pub(super) const SEEDS_PER_ROUND: u64 = 3;
 /// A change to the hosts, applied under traffic. Hosts are numbered from 0.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Step {
-    /// All uplinks get this MTU, or 1500 if they already have it.
+    /// Sets the MTU of all uplinks to this value, or back to 1500 if they already have this MTU.
     Mtu(u32),
     /// A host gets a new address while its agent runs.
     Address(usize),
@@ -50,8 +51,8 @@ impl Step {
     }
 }
 
-/// Returns the steps for a seed. Each group of `SEEDS_PER_ROUND` seeds divides one step of every
-/// kind among its seeds. Each seed also gets one extra step, which may repeat a kind.
+/// Returns the steps for a seed. A shuffled list with one step of every kind is split among
+/// `SEEDS_PER_ROUND` consecutive seeds. Each seed also gets one extra step of a random kind.
 pub(super) fn generate(seed: u64) -> Vec<Step> {
     let round = one_of_each(seed / SEEDS_PER_ROUND).into_iter().zip(0..);
     let share = round.filter(|(_, index)| index % SEEDS_PER_ROUND == seed % SEEDS_PER_ROUND);

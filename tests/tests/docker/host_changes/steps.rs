@@ -1,4 +1,4 @@
-//! Applies each step, including the operator actions that the manual requires.
+//! Applies each host change (step), including the operator actions that the manual requires.
 
 use std::net::IpAddr;
 

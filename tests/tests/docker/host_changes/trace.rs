@@ -15,7 +15,8 @@ const PORT: u16 = 7001;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
 
 impl Cluster {
-    /// Traces from each endpoint to the next one of its network, and once across networks.
+    /// Checks that `weft trace` agrees with a real TCP connection, from each endpoint to the next
+    /// one in its network, and for one pair of endpoints in different networks.
     pub(super) async fn traces_agree(&self) {
         let all = &self.endpoints;
         let listen = |one: &Endpoint| Server::tcp(one.sandbox.namespace(), &format!("[::]:{PORT}"));

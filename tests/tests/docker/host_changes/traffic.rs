@@ -79,8 +79,8 @@ impl Flow {
         from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL))
     }
 
-    /// Egress through `docker_gwbridge` needs the engine's rules, which are not restored after a
-    /// flush.
+    /// Returns whether the flow is egress through `docker_gwbridge`. Such flows need Docker's own
+    /// firewall rules, which Docker does not restore after a flush.
     fn belongs_to_docker(&self) -> bool {
         self.to == Party::Lan
             && matches!(self.from, Party::Endpoint { network: RED, frontend: Frontend::Docker, .. })
@@ -124,7 +124,8 @@ impl State {
         flows
     }
 
-    /// Ignores errors: they show as missing rounds at the receiver.
+    /// Sends one round of test packets. Send errors are ignored, because the receiver detects the
+    /// missing packets.
     fn send(&mut self) {
         for flow in self.datagram_flows() {
             let mut payload = serde_json::to_vec(&(flow, self.round)).expect("JSON");
@@ -171,7 +172,8 @@ impl State {
         forbidden.map(|(flow, rounds)| format!("{flow:?}: {}\n", rounds.len())).collect()
     }
 
-    /// Lists the selected allowed flows that lack some of these rounds.
+    /// Lists the allowed flows, among those that `select` accepts, that lost the packet of any of
+    /// these sending rounds.
     fn missing(&self, rounds: Range<u32>, select: impl Fn(&Flow) -> bool) -> String {
         let flows = self.datagram_flows().into_iter().chain(self.connections.keys().copied());
         let describe = |flow: Flow| {
@@ -211,7 +213,8 @@ impl Traffic {
             socket
         };
         let [sender, receiver] = run_in(namespace, || [0, PORT].map(bind)).expect("the namespace");
-        // Datagrams that wait for an unreachable neighbour must not block the other flows.
+        // Enlarge the socket buffers, so that datagrams queued for an unreachable neighbour do not
+        // block the other flows.
         setsockopt(&sender, sockopt::SndBufForce, &BUFFER_BYTES).expect("a socket option");
         setsockopt(&receiver, sockopt::RcvBufForce, &BUFFER_BYTES).expect("a socket option");
         self.state().parties.insert(party, Sockets { addresses, sender, receiver });
@@ -253,13 +256,14 @@ impl Traffic {
         }
     }
 
-    /// Waits until a few more rounds have been sent.
+    /// Waits until a few more rounds of test packets have been sent.
     pub(super) async fn runs_for_a_while(&self) {
         let end = self.state().round + 3;
         eventually("traffic is sent", async || (self.state().round >= end).then_some(())).await;
     }
 
-    /// Waits until two new rounds in a row arrive on all allowed flows. Returns the next round.
+    /// Waits until every allowed flow delivers its packets in two consecutive new sending rounds.
+    /// Returns the number of the next round.
     pub(super) async fn recovers(&self) -> u32 {
         self.runs_for_a_while().await;
         for (with_tcp, timeout) in [(false, PATIENCE), (true, TCP_BACKOFF_MAX)] {

@@ -34,13 +34,16 @@ pub(super) struct Flow {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Check {
-    /// Which endpoints a container gets for a name.
+    /// Resolves a name in a container, and records which endpoints the answer contains.
     Resolve(usize, Resolver, String),
-    /// Which endpoints a container gets for the alias `db`, if it queries as soon as it starts.
+    /// Resolves the alias `db` as soon as a container starts, and records which endpoints the
+    /// answer contains.
     ResolveAtStartup(usize),
-    /// Which server replies to a new flow, and which source address it sees.
+    /// Opens a new flow, and records which server replies and which source address that server
+    /// sees.
     Open(Flow),
-    /// Which server replies to a flow from before the last step.
+    /// Sends on a flow that was opened before the scenario's last step, and records which server
+    /// replies.
     Reuse(Flow),
 }
 

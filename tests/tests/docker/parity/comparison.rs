@@ -34,7 +34,7 @@ pub(super) struct Summary {
 }
 
 struct Comparison<'c> {
-    /// The observer of the bridge deployment, then the observer of the Weft deployment.
+    /// The runners of the checks: first for Docker's bridge networks, then for Weft.
     observers: [Observer<'c>; 2],
     scenario: Scenario,
     open_flows: Vec<Flow>,

@@ -26,8 +26,8 @@ impl Mismatch<'_> {
 
 type Rule = fn(&Mismatch<'_>) -> bool;
 
-/// For each row of the guide's table: its first cell, and a rule that selects the mismatches that
-/// the row describes.
+/// The documented differences between Weft and Docker's bridge networks. Each has the first cell of
+/// its table row in the Docker guide, and a rule that recognises the mismatches it explains.
 pub(super) const ROWS: &[(&str, Rule)] = &[
     ("Address after a restart", address_after_restart),
     ("Host to container address", host_to_container),
@@ -74,7 +74,8 @@ fn lan_to_container(one: &Mismatch<'_>) -> bool {
     let (Client::Lan, Target::Endpoint(to, network)) = (flow.client, flow.target) else {
         return false;
     };
-    // The engine lets the LAN reach a bridge endpoint that has the container's default route.
+    // Docker lets the LAN connect directly to a container's address on a bridge network, if that
+    // network provides the container's default route.
     let is_bridge = one.scenario.networks[network] == NetworkKind::LocalBridge;
     one.scenario.containers[to].published_port.is_some() && (one.weft == NO_REPLY || is_bridge)
 }

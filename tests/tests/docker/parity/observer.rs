@@ -14,7 +14,7 @@ pub(super) struct Observer<'d> {
     /// All addresses of each container, including the one on `docker_gwbridge`.
     addresses: BTreeMap<usize, Vec<Ipv4Addr>>,
     flows: BTreeMap<Flow, Control>,
-    /// Flows that got a reply since the last step.
+    /// The flows that were opened and got a reply since the scenario's last step.
     new_flows: BTreeMap<Flow, Control>,
 }
 
@@ -122,7 +122,8 @@ impl<'d> Observer<'d> {
         }
     }
 
-    /// Names the owner of an address. Other words stay as they are.
+    /// If `word` is an IP address, returns the name of the container or host that has it. Returns
+    /// any other word unchanged.
     fn name(&self, word: &str) -> String {
         let Ok(address) = word.parse::<Ipv4Addr>() else { return word.to_owned() };
         let owner = self.addresses.iter().find(|(_, all)| all.contains(&address));

@@ -9,8 +9,8 @@ use rand_chacha::ChaCha8Rng;
 
 /// Aliases that containers share, within a network and across networks.
 pub(super) const ALIASES: [&str; 2] = ["db", "web"];
-/// The index of the network with many replicas. It is reused across scenarios, because starting the
-/// replicas is slow.
+/// The index of the network in which many containers (replicas) share one DNS name. All scenarios
+/// reuse that network, because starting the replicas is slow.
 pub(super) const REPLICA_NETWORK: usize = 3;
 const CONTAINERS: usize = 4;
 const STEPS: usize = 5;
@@ -77,8 +77,8 @@ impl Scenario {
             pick(rng, &[EngineGateway, WeftGateway, Internal]),
             pick(rng, &[WeftGateway, Internal, LocalBridge]),
         ];
-        // Vary the order of the network names, which decides which network answers a DNS query
-        // first.
+        // Vary which kind of network gets which name, because the order of the names decides which
+        // network answers a DNS query first.
         networks.rotate_left(rng.random_range(0..REPLICA_NETWORK));
         if rng.random_ratio(1, 4) {
             networks.push(Internal);
@@ -161,7 +161,7 @@ impl Scenario {
         }
     }
 
-    /// The third octet is the network's index.
+    /// Returns a network's subnet. Its third octet is the network's index.
     pub(super) fn subnet(&self, network: usize) -> String {
         let second = if network == REPLICA_NETWORK { 0 } else { 1 + self.seed % 50 };
         format!("10.{second}.{network}.0/24")

@@ -10,7 +10,8 @@ use super::observer::Observer;
 use super::probe::NO_REPLY;
 use super::scenario::{NetworkKind, Scenario};
 
-/// The number of flows that are traced in each state. A trace that fails takes over a second.
+/// The number of flows that are traced after each step of a scenario. It is small, because a trace
+/// that finds a fault takes over a second.
 const PER_STATE: usize = 10;
 
 /// Selects flows from containers on Weft networks. `offset` varies the selection.

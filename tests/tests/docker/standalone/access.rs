@@ -15,14 +15,14 @@ use super::compose::{container, down, project, up};
 const NETWORK: &str = "shop";
 const NODES: usize = 3;
 const PORT: u16 = 80;
-/// The port for testing access from an exposing host. It is not published, because replies from a
-/// published UDP port match a separate routing rule, which could hide a failure.
+/// The port for testing access from a host that ran `weft expose`. It is not published, because
+/// replies from a published UDP port match a separate routing rule, which could hide a failure.
 const UNPUBLISHED_PORT: u16 = 81;
 const PUBLISHED: u16 = 8080;
 const VIRTUAL_IP: &str = "10.93.0.200";
 const FRAGMENTED_BYTES: usize = 5000;
 
-/// Starts the nodes, followed by a machine outside the cluster.
+/// Starts a cluster of `NODES` hosts with Docker engines, and adds a last host outside the cluster.
 async fn cluster() -> Docker {
     let mut docker = Docker::cluster(NODES).await;
     docker.testbed.add_host().await;
@@ -106,7 +106,7 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
         }
     }
 
-    // Containers use the port too, on their own host and on others.
+    // Containers can connect to the published port too, on their own host and on other hosts.
     let client = container(&docker, 1, &backends[0].1, "web").sandbox();
     for to in ports.iter().filter(|to| to.is_ipv4()) {
         for (_, _, name, ..) in &backends {

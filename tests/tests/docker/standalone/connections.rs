@@ -136,8 +136,8 @@ fn cached_mac(container: &Container, address: IpAddr) -> Option<String> {
     word_after(&String::from_utf8_lossy(&shown.stdout), "lladdr")
 }
 
-/// Waits until recent peers of the container have learned its new MAC address, without any new
-/// traffic.
+/// Waits until the neighbour caches of `peers` have the container's new MAC address, without
+/// sending any traffic.
 async fn wait_for_mac(mac: &str, container: &Container, peers: &[&Container]) {
     for address in container.addresses("again") {
         for peer in peers {
@@ -165,7 +165,8 @@ async fn restarted_container_is_reachable_and_keeps_its_static_address() {
             reach_each_other(container, peer, "again").await;
         }
         for _ in 0..2 {
-            // The engine assigns a new MAC address, which recent peers must learn.
+            // A restart gives the container a new MAC address. Containers that recently exchanged
+            // traffic with it have cached the old address, and must learn the new one.
             let before = mac(container, "again");
             here.docker(&["restart", &container.id]).done();
             if container.id == fixed.id {

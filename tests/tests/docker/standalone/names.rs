@@ -148,16 +148,16 @@ async fn containers_resolve_each_other_across_hosts() {
     }
     assert_eq!(looked_up(&far, "both").len(), 4, "of each host, in both families");
     assert_eq!(answers_by_tcp(&far, "both"), 2);
-    // Names resolve from a container's first instruction.
+    // Names already resolve when a container's process starts.
     for _ in 0..5 {
         let run = ["run", "--rm", "--network=blue", IMAGE, "nslookup", "near"];
         assert_eq!(parse_nslookup(&docker.engines[1].docker(&run).stdout), sorted(&near));
     }
 
-    // Without an upstream server, a query for an unknown name fails immediately.
+    // An internal network has no upstream DNS server, so a query for an unknown name fails at once.
     unknown_name_fails_on_internal_network(&docker);
 
-    // The engine resolves names outside Weft's networks, even after it restarts.
+    // The names of containers on Docker's own networks still resolve, even after an engine restart.
     let engine = &docker.engines[1];
     engine.docker(&["network", "create", "own"]).line();
     let inner = engine.run(&["--name=inner", "--network=own"]);
@@ -181,7 +181,8 @@ async fn containers_resolve_each_other_across_hosts() {
     assert_eq!(looked_up(&inner, "near"), sorted(&near));
     assert_eq!(looked_up(&inner, "inner"), inner.addresses("own"));
     docker.testbed.hosts[1].detach("by-hand").await;
-    // A name on the engine's network takes precedence over the same name on a Weft network.
+    // If a name exists both on one of Docker's own networks and on a Weft network, a container that
+    // is on both networks gets the address from Docker's network.
     let outer = docker.engines[0].run(&["--name=inner", "--network=blue"]);
     eventually("the name resolves where it is not shadowed", async || {
         (looked_up(&near, "inner") == sorted(&outer)).then_some(())

@@ -206,8 +206,8 @@ async fn options_that_conflict_with_the_cluster_network_are_refused() {
     create(&["--subnet", "10.76.0.0/24"]).refuses(&["10.76.0.0/24", "firm"]);
     let late = ["--opt", "network=firm"];
     create(&late).refuses(&["--ipam-opt network=firm"]);
-    // `--opt network=` arrives after the pool is allocated, so it works only with the network's own
-    // subnet.
+    // Docker passes `--opt network=` to the plugin only after it has allocated a subnet. The option
+    // therefore works only together with a `--subnet` that equals the Weft network's subnet.
     create(&[&late[..], &["--subnet", "10.76.0.0/24"]].concat()).line();
     let near = here.run(&["--network", "firm"]);
     let far = there.run(&["--network", "firm"]);

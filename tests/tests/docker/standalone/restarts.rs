@@ -65,7 +65,7 @@ async fn containers_outlive_an_engine(end: Shutdown) {
         ping.lost_nothing().await;
     }
     assert_eq!(docker.testbed.hosts[0].kernel().await.observed, before.observed);
-    // The engine has restored the container: it can restart, disconnect and reconnect it.
+    // After its restart, the engine can still restart, disconnect and reconnect the container.
     let engine = &docker.engines[0];
     engine.docker(&["restart", &near.id]).done();
     near.sandbox().reaches(&far.addresses("blue")).await;
@@ -275,8 +275,8 @@ async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_anothe
     let db = docker.engines[0].run(&fixed);
     far.sandbox().reaches(&db.addresses("fixed")).await;
     docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
-    // Wait longer than Weft reserves an address for a restarting container, but less than the delay
-    // before Weft reuses a released address.
+    // Wait until the address is no longer reserved for the stopped container's restart, but is
+    // still in the reuse delay of released addresses. The container must get it back anyway.
     tokio::time::sleep(std::time::Duration::from_secs(32)).await;
     docker.engines[0].docker(&["start", &db.id]).done();
     far.sandbox().reaches(&db.addresses("fixed")).await;

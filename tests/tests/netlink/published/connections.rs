@@ -67,8 +67,8 @@ async fn a_half_closed_connection_outlasts_the_hosts_conntrack_timeouts() {
     let short = ["fin_wait", "close_wait"]
         .map(|state| (format!("netfilter/nf_conntrack_tcp_timeout_{state}"), "1"));
     sysctl::write_all(&fixture.host().namespace, &short).unwrap();
-    // Recreate the rules, because Weft's conntrack timeout policy copies the host's other timeouts
-    // only when the policy is created.
+    // Recreate Weft's nftables rules, so that the short timeouts above take effect. Weft's
+    // conntrack timeout policy copies the host's timeouts only when the policy is created.
     sh(&fixture.host().namespace, "nft flush ruleset");
     let way = fixture.host().way_out();
     fixture.host().apply(vec![KernelOp::EnsureWayOut { namespace: NETWORK.to_owned(), way }]).await;

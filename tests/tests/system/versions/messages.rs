@@ -12,8 +12,8 @@ const FILES: [&str; 4] = [
     "ipam/tests/golden/messages-1.hex",
 ];
 
-/// Each crate checks that it encodes and decodes its golden bytes. This test prevents those files
-/// from being regenerated.
+/// Each crate tests its message encodings against reference (golden) files. This test prevents
+/// those files from being regenerated, which would hide an incompatible change.
 #[test]
 fn golden_message_files_are_append_only() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -99,7 +99,7 @@ async fn record(directory: &Path) {
     let join = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2),
         "SandboxKey": "/var/run/docker/netns/0123456789ab"});
     callers[0].call("NetworkDriver.Join", join);
-    // A pool for a network that the engine has not created yet.
+    // Also record a pool that the engine has requested, but whose network it has not created.
     callers[0].pool(UNUSED, "10.73.0.0/24");
 
     let leaver = testbed.add_host().await;
@@ -127,8 +127,8 @@ async fn record(directory: &Path) {
     copy(&runtime.cache, &directory.join("cache"));
 }
 
-/// Starts current agents on a recording, as after a reboot. The cluster must be unchanged, and its
-/// stale endpoints can be removed and recreated.
+/// Starts agents of the current version on recorded data directories, as after a reboot. Checks
+/// that the cluster is unchanged, and that endpoints from before the reboot can be recreated.
 async fn check_restore(recording: &Path) {
     let said = fs::read(recording.join("said.json")).expect("the snapshot");
     let said: Snapshot = serde_json::from_slice(&said).expect("the snapshot");
@@ -143,13 +143,14 @@ async fn check_restore(recording: &Path) {
         host.answers().await;
     }
     testbed.settled().await;
-    // A reserved pool that is unused for five minutes is released, and the recording is older than
-    // that.
+    // Exclude the network `UNUSED` from the comparison. The agent releases a reserved pool that
+    // stays unused for five minutes, and the recorded state is older than that.
     let lasting = |networks: &Value| -> Vec<Value> {
         let networks = networks.as_array().expect("networks").iter();
         networks.filter(|network| network[0] != UNUSED).cloned().collect()
     };
-    // A CNI endpoint does not survive a reboot: the runtime creates a new one.
+    // Exclude the CNI endpoint from the comparison. It does not survive a reboot, because the
+    // runtime creates a new one.
     let by_hand = |endpoints: &Value| -> Vec<Value> {
         let endpoints = endpoints.as_array().expect("endpoints").iter();
         endpoints.filter(|endpoint| endpoint[0] != "pod-eth0").cloned().collect()

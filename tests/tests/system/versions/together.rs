@@ -15,7 +15,7 @@ use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_bin
 const HOSTS: usize = 3;
 /// The index of the host whose agent is killed instead of stopped.
 const KILLED: usize = 1;
-/// The most pings that may be lost when release 0.1.0 replaces the killed agent.
+/// The most pings that may be lost when a killed agent is rolled back to release 0.1.0.
 const LOST_MAX: u64 = 10;
 
 /// Queries a host through its own version's CLI, because the control socket's protocol may differ
@@ -116,8 +116,8 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        // Only release 0.1.0 loses pings when it replaces a killed agent. Later releases recreate
-        // the eBPF fast path under the same link names.
+        // A rollback to release 0.1.0 after a kill may lose pings, because that release deletes the
+        // eBPF fast path's veths. Later releases recreate the fast path under the same link names.
         let is_back_after_kill =
             host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
         if is_back_after_kill {
@@ -249,8 +249,8 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
 async fn a_node_too_old_for_access_from_hosts_is_named() {
     let mut testbed = Testbed::cluster(HOSTS).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    // Expose and unexpose the network, which leaves traces in the state file. The earlier release
-    // must still start with that file.
+    // Run `weft expose` and `weft unexpose`, which leave records in the state file. The earlier
+    // release must still start with that file.
     knows(&testbed.hosts[2], "blue").await;
     for command in ["expose", "unexpose"] {
         testbed.hosts[2].weft(&[command, "blue"]).done();

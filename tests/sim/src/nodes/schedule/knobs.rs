@@ -78,7 +78,7 @@ knobs! {
     crashes: 0.7,
     /// Whether the network is partitioned into two sides.
     splits: 0.6,
-    /// Whether one direction between two hosts is cut.
+    /// Whether traffic between two hosts is sometimes blocked in one direction.
     one_way: 0.6,
     /// Whether hosts flap.
     flaps: 0.4,
@@ -86,9 +86,9 @@ knobs! {
     stalls: 0.4,
     /// Whether nodes leave.
     leaves: 0.6,
-    /// Whether crashed nodes are forgotten. Some of them restart anyway.
+    /// Whether crashed nodes are removed with `weft forget`. Some of them restart anyway.
     forgets: 0.6,
-    /// Whether some nodes are forgotten by force.
+    /// Whether some nodes are removed with `weft forget --force`.
     force: 0.1,
     /// Whether disks are lost.
     lost_disks: 0.25,

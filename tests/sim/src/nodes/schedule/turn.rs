@@ -282,8 +282,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Rolls back or clones a disk. Detection is guaranteed only if a peer that knows the newer
-    /// state is reachable.
+    /// Rolls back or clones a disk, if all members are up. A node is only guaranteed to detect its
+    /// outdated disk if it can reach a peer that knows the newer state.
     fn roll_back_or_clone_disk(&mut self) {
         let Some(host) = self.member() else { return };
         let (olds, clones) = (self.has(self.knobs.old_disks), self.has(self.knobs.cloned_disks));

@@ -42,7 +42,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct NamespacePair {
     pub(crate) near: Namespace,
     pub(crate) far: Namespace,
-    /// An address of the far end.
+    /// An IP address in the server's namespace, `far`.
     pub(crate) to: IpAddr,
 }
 

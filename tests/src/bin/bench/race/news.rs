@@ -21,14 +21,15 @@ const WRITES: u8 = 30;
 const GOSSIP_MS: u64 = 200;
 /// Timeout for one update. Docker's full sync, every 30 s, recovers lost updates.
 const TIMEOUT: Duration = Duration::from_secs(35);
-/// The port of the engine's NetworkDB diagnostic server, which also accepts entries.
+/// The port of the diagnostic server of Docker's NetworkDB, through which entries can be written.
 const DIAGNOSTICS: u16 = 2000;
 const SERF_PORT: u16 = 7946;
 const SERF_CALLS: u16 = 7373;
 
 /// Waits before a write, so that the writes are spread evenly over the gossip interval.
 async fn pause(number: u8) {
-    // 67 is coprime to the gossip interval, so each `number` below the interval gets its own delay.
+    // Spread the pauses over the gossip interval. 67 is coprime to `GOSSIP_MS`, so all values of
+    // `number` below `GOSSIP_MS` give different pauses.
     let pause = u64::from(number) * 67 % GOSSIP_MS;
     tokio::time::sleep(Duration::from_millis(pause)).await;
 }
