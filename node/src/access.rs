@@ -1,7 +1,8 @@
-//! Replicated records of exposed networks and published services (ADR 41).
+//! Cluster-wide records of which hosts can reach a network's containers (exposed networks), and of
+//! which services have ports on every host (published services). See ADR 41.
 //!
-//! Each record is one fact of kind [`FactKind::ACCESS`]. The highest version wins, and a removed
-//! record stays as a version without a value until its network is deleted.
+//! The records have the kind [`FactKind::ACCESS`]. The highest version wins, and a removed record
+//! stays as a version without a value until its network is deleted.
 
 mod desired;
 mod memory;
@@ -21,11 +22,11 @@ use crate::Node;
 pub use desired::desired;
 pub use memory::{BackendMemory, PeerBackend};
 
-/// The tag of an exposure record. A record's subject (key) is the network's id, this byte, and the
-/// node's id.
+/// The byte that marks a record as that of a network exposed on a host. The record's key is the
+/// network's id, this byte, and the node's id.
 const EXPOSURE: u8 = b'h';
-/// The tag of a published service's record. The subject is the network's id, this byte, and the
-/// service's name.
+/// The byte that marks a record as that of a published service. The record's key is the network's
+/// id, this byte, and the service's name.
 const SERVICE: u8 = b's';
 const FACT_BYTES_MAX: usize = 16 << 10;
 
@@ -34,7 +35,8 @@ const FACT_BYTES_MAX: usize = 16 << 10;
 pub struct Exposure {
     /// The host is a Kubernetes node, and the network is its pod network.
     pub kubernetes: bool,
-    /// If the host is behind NAT, its own address, which containers see as the client's address.
+    /// The host's local address, set only if the host is behind NAT. Containers see this address as
+    /// the source of the host's connections.
     pub local_address: Option<IpAddr>,
 }
 
@@ -48,7 +50,7 @@ pub struct Published {
     pub labels_of: Option<EndpointId>,
 }
 
-/// A fact's state, as JSON.
+/// One version of a cluster-wide record, as JSON.
 #[derive(Serialize, Deserialize)]
 struct State<T> {
     version: u64,
@@ -59,7 +61,8 @@ struct State<T> {
 pub(crate) struct AccessJoin;
 
 impl Join for AccessJoin {
-    /// Keeps the bytes unchanged, to preserve fields that later releases add.
+    /// Selects the newer of two versions of a record. Its bytes are stored without re-encoding, to
+    /// preserve fields that later releases add.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let new = (version(incoming)?, incoming);
         let is_newer = match current {
@@ -106,9 +109,9 @@ fn write<T: Serialize>(
 ) -> Result<(), FactError> {
     let subject = [network.as_bytes(), &[tag][..], key].concat();
     let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
-    // Do not write a removal for a record that never existed. Nodes of earlier releases cannot
-    // store this kind of fact, so after any such write, their set of facts would differ from the
-    // other nodes' forever.
+    // Do not write a deletion marker for a record that never existed. Nodes that run earlier
+    // releases cannot store this kind of record, so after any such write, their cluster-wide
+    // records would differ from the other nodes' forever.
     if current.is_none() && value.is_none() {
         return Ok(());
     }
@@ -135,10 +138,11 @@ pub fn published(node: &Node) -> BTreeMap<(NetworkId, String), Published> {
     all.collect()
 }
 
-/// Exposes a network on this host. `None` removes the exposure.
+/// Exposes a network on this host, so that the host's programs can connect to the network's
+/// containers. `None` removes the exposure.
 ///
 /// # Errors
-/// networkdb refused the fact.
+/// The replicated database refused the record.
 pub fn set_exposure(
     node: &mut Node,
     network: NetworkId,
@@ -149,10 +153,10 @@ pub fn set_exposure(
     write(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
 }
 
-/// Updates [`Exposure::local_address`] in this host's records.
+/// Updates [`Exposure::local_address`] in the record of each network that is exposed on this host.
 ///
 /// # Errors
-/// networkdb refused a fact.
+/// The replicated database refused a record.
 pub fn set_local_address(
     node: &mut Node,
     local_address: Option<IpAddr>,
@@ -169,7 +173,7 @@ pub fn set_local_address(
 /// Publishes a service, or with `None` withdraws its ports.
 ///
 /// # Errors
-/// networkdb refused the fact.
+/// The replicated database refused the record.
 pub fn set_published(
     node: &mut Node,
     (network, name): (NetworkId, &str),
@@ -182,7 +186,7 @@ pub fn set_published(
 /// Ends all exposures and published services of a network, so that it can be deleted.
 ///
 /// # Errors
-/// networkdb refused a fact.
+/// The replicated database refused a record.
 pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
     for (_, host) in exposures(node).keys().filter(|(id, _)| *id == network) {
         write(node, (network, EXPOSURE, host.as_bytes()), None::<Exposure>, now)?;

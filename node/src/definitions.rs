@@ -1,8 +1,7 @@
 //! Network creation.
 //!
 //! Unspecified fields of a request are filled in from the existing network of that name, or else
-//! with newly allocated blocks (subnet pools and VNIs). The definition is then proposed to the
-//! cluster.
+//! with newly allocated subnet pools and VNIs. The definition is then proposed to the cluster.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -25,7 +24,7 @@ pub(crate) struct Draft {
     definition: Definition,
     origins: Vec<Origin>,
     blocks: Vec<Block>,
-    /// Subnets that are yet to be filled in.
+    /// The requested subnets that have not been given their pool and VNI yet.
     open: VecDeque<(Option<SubnetRequest>, BlockWant)>,
     /// The pool for the first subnet in `open`, once that pool is allocated.
     pool: Option<IpNetwork>,
@@ -38,7 +37,7 @@ pub(crate) struct Draft {
     existing: Option<Definition>,
 }
 
-/// A request to ipam for a block: a subnet pool or a VNI.
+/// A request to the address allocator for a block: a subnet pool or a VNI.
 ///
 /// A pool that Weft chooses never overlaps a prefix that is on-link on any member's host. The pool
 /// also avoids the hosts' routed prefixes, unless that leaves no free pool. One wide route
@@ -48,8 +47,8 @@ pub(crate) struct BlockRequest {
     want: BlockWant,
     /// Additional prefixes to avoid.
     also: Vec<IpNetwork>,
-    /// Selects the members' routes that the block must avoid: only the on-link prefixes, or the
-    /// routed prefixes too.
+    /// Which of the member hosts' routes a new subnet pool must not overlap: only the on-link
+    /// prefixes, or the routed prefixes too.
     reach: Reach,
     recipient: Recipient,
 }
@@ -116,7 +115,7 @@ impl Node {
     }
 
     /// Fills in the draft's remaining subnets, and pauses when a subnet needs a pool or VNI from
-    /// ipam. Once all subnets are complete, proposes the network to the cluster.
+    /// the address allocator. Once all subnets are complete, proposes the network to the cluster.
     fn fill(&mut self, mut draft: Box<Draft>, now: Instant) {
         while let Some((subnet, want)) = draft.open.front() {
             let v6 = *want == BlockWant::Default6;
@@ -168,7 +167,8 @@ impl Node {
         self.drafts.insert(claim, draft);
     }
 
-    /// Reserves a default pool for a future network. The pool also avoids the prefixes in `also`.
+    /// Reserves a subnet from the cluster's default address pools for a future network. The subnet
+    /// overlaps neither the member hosts' on-link prefixes nor the prefixes in `also`.
     pub fn reserve_pool(
         &mut self,
         want: BlockWant,
@@ -190,7 +190,7 @@ impl Node {
         self.ipam.take_block(ticket, want, &avoid, now);
     }
 
-    /// Handles ipam's response to a block request.
+    /// Handles the address allocator's response to a request for a subnet pool or a VNI.
     pub(crate) fn block_granted(
         &mut self,
         mut request: BlockRequest,

@@ -62,13 +62,13 @@ impl Node {
         }
     }
 
-    /// Describes an alarm from ipam.
+    /// Describes an alarm from the address allocator.
     pub(crate) fn allocation_alarm(&self, alarm: &weft_ipam::Alarm) -> String {
         use weft_ipam::Alarm as A;
         match alarm {
             A::TwoOwners { space, first, version, one, other } => format!(
-                "{} has version {version} of both `{}` and `{}`: two nodes are recorded as its \
-                 owner",
+                "{} has version {version} of both `{}` and `{}`: two ownership records with the \
+                 same version name different nodes as the range's owner",
                 self.place(*space, *first),
                 self.member_name(*one),
                 self.member_name(*other)
@@ -80,8 +80,9 @@ impl Node {
                 self.member_name(*heir)
             ),
             A::RolledBack { space, first } => format!(
-                "{} was given away by this node, whose disk does not know it: the state file is \
-                 an old copy or a clone",
+                "{} was given away by this node, whose disk does not know it: the cluster has \
+                 recorded a transfer that this node's state file lacks, so that file is an old \
+                 copy or a clone",
                 self.place(*space, *first)
             ),
         }
@@ -91,18 +92,19 @@ impl Node {
     fn place(&self, space: weft_ipam::Space, first: u128) -> String {
         match space {
             weft_ipam::Space::Subnet { network, pool } => format!(
-                "the range at address {first} of subnet {pool} of network `{}`",
+                "the range starting at address {first} of subnet {pool} of network `{}`",
                 self.network_name(network)
             ),
-            weft_ipam::Space::Vni => format!("the range at VNI {first}"),
+            weft_ipam::Space::Vni => format!("the range starting at VNI {first}"),
             weft_ipam::Space::Blocks(blocks) => {
-                format!("the range at subnet {first} of the default pool {}", blocks.pool)
+                format!("the range starting at subnet {first} of the default pool {}", blocks.pool)
             }
         }
     }
 }
 
-/// Returns the name of a limit in the counters of `weft status`. These names must not change.
+/// Returns the name under which `weft status` counts how often a resource limit was reached. These
+/// names must not change.
 pub(crate) const fn bound_name(bound: Bound) -> &'static str {
     match bound {
         Bound::Members => "Members",

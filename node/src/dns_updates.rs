@@ -56,7 +56,8 @@ pub fn change(node: &Node, event: &TableEvent) -> Option<Update> {
     }
 }
 
-/// Whether the agent on a container's host is unreachable, which hides the container's entry.
+/// Whether the agent on a container's host is unreachable. The replicated database hides the
+/// entries of unreachable nodes, so a failed lookup of the container's entry indicates this.
 fn is_unreachable(node: &Node, network: NetworkId, key: &str) -> bool {
     node.db().entry(network, HOSTNAMES_TABLE, key).is_none()
 }

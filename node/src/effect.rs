@@ -53,16 +53,17 @@ pub enum Effect {
     },
     /// A member changed.
     Member(MemberEvent),
-    /// A claim (a cluster-wide operation that the peers must accept) succeeded or failed.
+    /// A proposal (a cluster-wide change that the peers must accept, such as creating a network)
+    /// succeeded or failed.
     Claim {
         /// The claim's id.
         id: weft_networkdb::ClaimId,
         /// The claim's result.
         outcome: weft_networkdb::Outcome,
-        /// Whether the claim was proposed to peers.
+        /// Whether the proposal was sent to peers, which may then have stored it.
         asked: bool,
     },
-    /// A request to ipam ended.
+    /// A request to the address allocator ended.
     Granted {
         /// The request's ticket.
         ticket: weft_ipam::Ticket,
@@ -83,13 +84,14 @@ pub enum Effect {
     /// This node, which is leaving, has handed over all its address ranges. The listed members have
     /// not acknowledged the handover.
     HandedOver(Vec<NodeId>),
-    /// The leave has been announced to the cluster.
+    /// This node has announced to the cluster that it is leaving.
     Left,
     /// The node has synchronised with its peers, so it may allocate addresses.
     Ready,
-    /// This node's disk was rolled back or cloned, or the cluster forgot this node.
+    /// This node must stop using its node id: its disk was rolled back or cloned, or it was removed
+    /// from the cluster with `weft forget`.
     RolledBack(RolledBackBy),
-    /// The key ring changed. Use these keys for new streams.
+    /// The cluster's encryption keys changed. Use these keys for new connections to peers.
     Keys(KeyRing),
     /// A message from a peer's agent. Like any datagram, such messages may be lost.
     PeerMessage {

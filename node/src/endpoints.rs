@@ -40,8 +40,8 @@ use crate::definitions::BlockRequest;
 use crate::reservations::Pending;
 use crate::restart::Resuming;
 
-/// The lowest ticket (request id) that this state machine uses for its own requests to ipam.
-/// External callers use lower tickets.
+/// The lowest request id that this state machine uses for its own requests to the address
+/// allocator. Callers outside this crate use lower ids.
 const TICKETS: u64 = 1 << 63;
 
 /// The object of a driver operation.
@@ -51,7 +51,7 @@ pub(crate) enum Subject {
     Network(NetworkId),
 }
 
-/// The origin of a request to ipam for an address or a block.
+/// Who asked the address allocator for an address, a subnet pool or a VNI, and gets the response.
 #[derive(Debug)]
 pub(crate) enum Requester {
     Endpoint(EndpointId),
@@ -62,9 +62,11 @@ pub(crate) enum Requester {
 /// A timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
-    /// An endpoint that is being created checks again for a conflicting MAC or address.
+    /// When this timer fires, an endpoint that is being created checks again whether another
+    /// endpoint uses its MAC or address.
     Endpoint(EndpointId),
-    /// The time for which a network is kept after a container exits has ended.
+    /// When this timer fires, the grace period for which a network stays set up after a container
+    /// exits is over.
     Network(NetworkId),
     /// The failed restore of an endpoint is retried.
     RetryRestore(EndpointId),
@@ -77,7 +79,7 @@ pub struct Endpoints {
     by_id: BTreeMap<EndpointId, Lifecycle>,
     /// The network and name of every endpoint.
     names: BTreeSet<(NetworkId, String, EndpointId)>,
-    /// The networks that container engines have created objects for, by the engine's network id.
+    /// The cluster networks that local container engines use, keyed by the engine's own network id.
     holds: BTreeMap<String, Hold>,
     bookings: BTreeMap<(NetworkId, IpAddr), Reservation>,
     pub(crate) usages: BTreeMap<NetworkId, Usage>,
@@ -184,7 +186,8 @@ impl Endpoints {
             || self.forwarded.contains(&network)
     }
 
-    /// Whether the driver has yet to create a network that this host forwards traffic into.
+    /// Whether some network is still being set up by the driver so that this host can forward
+    /// traffic into it.
     pub fn awaits_driver(&self) -> bool {
         let mut usages = self.forwarded.iter().filter_map(|network| self.usages.get(network));
         usages.any(|usage| usage.known != DriverState::Created)
@@ -195,7 +198,8 @@ impl Endpoints {
         self.forwarded.iter().copied().filter(|network| !self.usages.contains_key(network))
     }
 
-    /// Whether an engine keeps this node attached to the network.
+    /// Whether this node must stay attached to the network, even without local endpoints, because a
+    /// container engine uses the network.
     pub fn is_held(&self, network: NetworkId) -> bool {
         let keeps = |hold: &Hold| match hold.attached_for {
             AttachedFor::TheNetwork => hold.network == network,
@@ -204,8 +208,8 @@ impl Endpoints {
         self.holds.values().any(keeps)
     }
 
-    /// Whether an address is reserved by an engine or used by an endpoint, including one being
-    /// created.
+    /// Whether an address is reserved by a container engine or used by an endpoint, including one
+    /// being created.
     pub fn has_address(&self, network: NetworkId, address: IpAddr) -> bool {
         let has = |life: &Lifecycle| {
             let make = life.transition.as_ref().and_then(|transition| transition.make.as_ref());
@@ -230,7 +234,8 @@ impl Endpoints {
             && self.asked.is_empty()
     }
 
-    /// Returns the record that a container engine uses a network, by the engine's network id.
+    /// Looks up a container engine's own network id, and returns the record of which cluster
+    /// network the engine uses under that id.
     pub fn hold(&self, engine_network: &str) -> Option<&Hold> {
         self.holds.get(engine_network)
     }
@@ -315,7 +320,8 @@ impl Endpoints {
         self.bookings.remove(&(network, address))
     }
 
-    /// Allocates a ticket (request id) for a request to ipam, and records who gets the response.
+    /// Allocates a ticket (request id) for a request to the address allocator, and records who gets
+    /// the response.
     pub(crate) fn next_ticket(&mut self, requester: Requester) -> Ticket {
         self.serial += 1;
         let ticket = Ticket(TICKETS | self.serial);
@@ -367,7 +373,8 @@ fn is_engines(endpoint: &Endpoint, engine_endpoint: &str) -> bool {
     endpoint.engine.as_ref().is_some_and(|of| of.engine_endpoint == engine_endpoint)
 }
 
-/// Whether a ticket (ipam request id) comes from this state machine rather than an external caller.
+/// Whether a request to the address allocator was made by this state machine, rather than by a
+/// caller outside this crate.
 pub(crate) const fn is_own(ticket: Ticket) -> bool {
     ticket.0 & TICKETS != 0
 }

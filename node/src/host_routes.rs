@@ -1,5 +1,5 @@
-//! Facts that list each host's addresses, routes and name servers outside Weft. New networks must
-//! not overlap a host's on-link prefixes.
+//! Cluster-wide records that list each host's addresses, routes and name servers outside Weft. New
+//! networks must not overlap a host's on-link prefixes.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,14 +16,14 @@ use crate::codec;
 /// The maximum number of routes that a host publishes. A host with more publishes only the widest
 /// prefixes.
 const ROUTES_MAX: usize = 1024;
-/// The maximum size of the fact, in bytes.
+/// The maximum size of one host's encoded record of routes, in bytes.
 const FACT_BYTES_MAX: usize = 64 << 10;
 
-/// One host's fact. The newest version wins.
+/// The cluster-wide record of one host's routes. The newest version wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct HostRoutes {
-    /// A major and a minor version. The first state is (1, 0), and each change increments the minor
-    /// version.
+    /// The record's version as (major, minor). It starts at (1, 0), and each change increments the
+    /// minor version.
     version: (u64, u64),
     /// The on-link prefixes, then [`ROUTED_FOLLOW`], then the routed prefixes.
     routes: Vec<IpNetwork>,
@@ -32,7 +32,7 @@ struct HostRoutes {
 /// A marker in the list of routes that separates on-link from routed prefixes.
 ///
 /// Release 0.1.0 treats the marker (127.0.0.0/8) as another prefix to avoid, which is harmless
-/// because no network can use it. Facts written by that release have no marker, so all their
+/// because no network can use it. Records written by that release have no marker, so all their
 /// prefixes count as on-link.
 const ROUTED_FOLLOW: IpNetwork = IpNetwork::V4(loopback());
 
@@ -63,7 +63,7 @@ pub struct HostRoute {
     pub reach: Reach,
 }
 
-/// Merges two states of one host's fact.
+/// Merges two versions of a host's record of routes, by keeping the newer version.
 #[derive(Debug, Clone, Copy)]
 pub struct HostRoutesJoin;
 
@@ -71,8 +71,8 @@ impl Join for HostRoutesJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = decode(incoming)?;
         let newer = match current {
-            // Only one node writes this fact, so equal versions have equal routes. The comparison
-            // still includes the routes, so that all nodes always pick the same state.
+            // Only one node writes this record, so equal versions should have equal routes. If they
+            // differ anyway, comparing the routes too makes all nodes pick the same record.
             Some(current) => incoming > decode(current)?,
             None => true,
         };
@@ -105,7 +105,7 @@ pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Ve
 /// Publishes this host's routes if they have changed.
 ///
 /// # Errors
-/// networkdb refused the fact.
+/// The replicated database refused the record.
 pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<(), FactError> {
     let subject = node.id().as_bytes().to_vec();
     let current =
@@ -121,7 +121,7 @@ pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<()
     node.with_db(now, |db| db.put_fact(FactKind::HOST_ROUTES, &subject, &fact, now))
 }
 
-/// Returns the routes of all members that have neither left nor been forgotten.
+/// Returns the routes of all members, except those that left or were removed with `weft forget`.
 pub fn of_members(node: &Node) -> Vec<HostRoute> {
     let of_member = |(member, routes): (String, Vec<IpNetwork>)| {
         let own = routes.iter().position(|to| *to == ROUTED_FOLLOW).unwrap_or(routes.len());
@@ -139,7 +139,8 @@ pub fn by_host(node: &Node) -> Vec<(String, IpNetwork)> {
     of_members(node).into_iter().map(|route| (route.member, route.to)).collect()
 }
 
-/// The facts of members that have neither left nor been forgotten, with the members' names.
+/// Each current member's name and published routes. Omits members that left or were removed with
+/// `weft forget`.
 fn facts(node: &Node) -> impl Iterator<Item = (String, Vec<IpNetwork>)> + '_ {
     node.db().facts(FactKind::HOST_ROUTES).filter_map(|(subject, bytes)| {
         let id = NodeId::from_bytes(subject.try_into().ok()?);

@@ -27,19 +27,20 @@ const LABEL_BYTES_MAX: usize = 63;
 /// An endpoint's names and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hostnames {
-    /// Its names. The first is the display name.
+    /// The endpoint's DNS names. The first is the display name.
     pub names: Vec<String>,
-    /// Its addresses, at most one of each family.
+    /// The endpoint's addresses, at most one of each family.
     pub addresses: Vec<IpAddr>,
-    /// The time at which it joined its sandbox, in seconds since 1970.
+    /// The time at which the endpoint joined its sandbox, in seconds since 1970.
     #[serde(default)]
     pub since_s: Option<u64>,
-    /// The virtual IPs for which it is a backend.
+    /// The virtual IPs for which the endpoint is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
 
-/// An entry's value. Earlier releases neither write nor read `sandbox`.
+/// The value of an entry in the table of host names. Earlier releases neither write nor read
+/// `sandbox`.
 #[derive(Serialize, Deserialize)]
 struct Value {
     #[serde(flatten)]
@@ -73,7 +74,7 @@ impl Hostnames {
         sandbox.or_else(|| hostnames.names.into_iter().rfind(is_id))
     }
 
-    /// Decodes an entry's value. `None` if it is malformed.
+    /// Decodes the value of an entry in the table of host names. Returns `None` if it is malformed.
     pub fn decode(value: &[u8]) -> Option<Self> {
         serde_json::from_slice(value).ok()
     }

@@ -1,4 +1,5 @@
-//! networkdb's configuration, including the merge functions for facts that other crates define.
+//! Configures the replicated database (networkdb), including the functions that merge two versions
+//! of the cluster-wide records that other crates define.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,25 @@ use crate::access::AccessJoin;
 use crate::host_routes::HostRoutesJoin;
 use crate::tunnel_ends::TunnelEndJoin;
 
-/// The kinds of facts that ipam defines. Each pair has networkdb's and ipam's value for one kind.
+/// The kinds of cluster-wide records that belong to the address allocator. Each pair holds the
+/// identifier of one kind in `weft_networkdb` and in `weft_ipam`.
 pub(crate) const IPAM_KINDS: [(FactKind, weft_ipam::FactKind); 2] = [
     (FactKind::RANGES, weft_ipam::FactKind::Ranges),
     (FactKind::ALLOCATION, weft_ipam::FactKind::Allocation),
 ];
 
-/// Converts a fact kind to ipam's type, if it belongs to ipam.
+/// Converts a kind of cluster-wide record to the address allocator's own type. Returns `None` if
+/// records of that kind do not belong to the allocator.
 pub(crate) fn ipam_kind(kind: FactKind) -> Option<weft_ipam::FactKind> {
     IPAM_KINDS.into_iter().find(|(theirs, _)| *theirs == kind).map(|(_, ours)| ours)
 }
 
-/// An ipam merge function. It returns the new state, or `None` if nothing changed.
+/// A function of the address allocator that merges a received version of a record into the stored
+/// version. It returns the merged record, or `None` if nothing changed.
 type JoinStates = fn(Option<&[u8]>, &[u8]) -> Result<Option<Vec<u8>>, weft_ipam::JoinError>;
 
-/// Adapts an ipam merge function to networkdb's interface.
+/// Wraps one of the address allocator's merge functions, so that the replicated database can call
+/// it.
 struct IpamJoin(JoinStates);
 
 impl Join for IpamJoin {

@@ -1,5 +1,5 @@
-//! Connects networkdb, ipam and the local endpoints. The facts, messages and responses that they
-//! exchange never leave this crate.
+//! Connects the replicated database (networkdb), the address allocator (ipam) and the local
+//! endpoints. The records, messages and responses that they exchange never leave this crate.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::{counters, descriptions, joins};
 
-/// The channel of ipam's messages between nodes.
+/// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
 /// The channel for messages between agents, which the node does not interpret.
 pub const AGENTS_CHANNEL: u8 = 2;
@@ -28,7 +28,8 @@ pub struct NodeConfig {
     pub cluster: ClusterId,
     /// This node's id.
     pub node: NodeId,
-    /// Identifies this run of the process. The caller must already have stored it on disk.
+    /// Identifies this run of the agent, as opposed to earlier runs. The caller must already have
+    /// stored the value on disk.
     pub boot: Boot,
     /// This node's name.
     pub name: String,
@@ -38,7 +39,7 @@ pub struct NodeConfig {
     pub keys: KeyRing,
     /// Seed of every random choice.
     pub seed: [u8; 32],
-    /// The reuse delay of released addresses.
+    /// How long a released address stays unused before it is allocated again.
     pub rest: Duration,
 }
 
@@ -48,7 +49,7 @@ pub enum RestoreError {
     /// networkdb's state cannot be restored.
     #[error(transparent)]
     Db(#[from] weft_networkdb::RestoreError),
-    /// ipam's state cannot be restored.
+    /// The address allocator's state cannot be restored.
     #[error(transparent)]
     Ipam(#[from] weft_ipam::RestoreError),
     /// The stored record of an endpoint, of a container engine's network, or of an address
@@ -64,7 +65,8 @@ pub struct Node {
     pub(crate) db: NetworkDb,
     pub(crate) ipam: Ipam,
     pub(crate) endpoints: Endpoints,
-    /// Network definitions whose claims are in progress.
+    /// The new networks that this node has proposed to the cluster and that await a decision, by
+    /// proposal id.
     pub(crate) drafts: BTreeMap<ClaimId, Box<Draft>>,
     pub(crate) outputs: VecDeque<Effect>,
 }
@@ -136,24 +138,24 @@ impl Node {
         &self.db
     }
 
-    /// Read access to ipam.
+    /// Read access to the address allocator.
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
-    /// Returns the counters of networkdb and ipam, by name.
+    /// Returns the counters of the replicated database and of the address allocator, by name.
     pub fn counters(&self) -> std::collections::BTreeMap<String, u64> {
         counters::of(&self.db, &self.ipam)
     }
 
-    /// Modifies networkdb and processes the resulting outputs.
+    /// Runs `change` on the replicated database, and processes the outputs that the change causes.
     pub fn with_db<T>(&mut self, now: Instant, change: impl FnOnce(&mut NetworkDb) -> T) -> T {
         let result = change(&mut self.db);
         self.settle(now);
         result
     }
 
-    /// Modifies ipam and processes the resulting outputs.
+    /// Runs `change` on the address allocator, and processes the outputs that the change causes.
     pub fn with_ipam<T>(&mut self, now: Instant, change: impl FnOnce(&mut Ipam) -> T) -> T {
         let result = change(&mut self.ipam);
         self.settle(now);
@@ -162,7 +164,7 @@ impl Node {
 
     /// Proposes to the cluster to forget (remove) members that are permanently down.
     ///
-    /// The proposal also includes already forgotten members that still own address ranges. This
+    /// The proposal also includes already removed members that still own address ranges. This
     /// happens if the node that took over their ranges failed too, before it replicated the
     /// takeover.
     pub fn forget(
@@ -185,7 +187,8 @@ impl Node {
             MemberState::Suspect | MemberState::Failed => true,
             MemberState::Alive | MemberState::Left | MemberState::Forgotten => false,
         };
-        // A peer is not available if it is leaving too, or has not synced facts since its return.
+        // A peer cannot take over this node's data if the peer is leaving too, or has not synced
+        // the cluster-wide records since it became reachable again.
         let is_available = |member: &Member| {
             member.state == MemberState::Alive
                 && self.db.facts_synced(member.id)
@@ -263,7 +266,8 @@ impl Node {
         }
     }
 
-    /// Passes facts and messages between networkdb and ipam until neither has output.
+    /// Passes cluster-wide records and messages between the replicated database and the address
+    /// allocator, until neither has more output.
     pub(crate) fn exchange(&mut self, now: Instant) {
         loop {
             let mut idle = true;
@@ -326,8 +330,9 @@ impl Node {
                 Effect::Claim { id, outcome, asked }
             }
             Db::Defined(definition) => {
-                // Pass ipam the network's address ranges that have already arrived, before ipam
-                // acts on the definition.
+                // The records of which node owns which address range can arrive before the
+                // network's definition. Pass those records to the address allocator first, so that
+                // it has them when it handles the definition.
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();
@@ -394,8 +399,8 @@ impl Node {
         self.outputs.push_back(output);
     }
 
-    /// Takes over the ranges of forgotten members, so that the takeover is committed in the same
-    /// transaction as their removal.
+    /// Takes over the address ranges of members that were removed with `weft forget`. Doing so here
+    /// stores the takeover and the removal in one disk transaction.
     fn inherit(&mut self, outcome: &weft_networkdb::Outcome, now: Instant) {
         if let weft_networkdb::Outcome::Forgotten(nodes) = outcome {
             let taken: Vec<_> = self.db.vnis().collect();

@@ -18,8 +18,8 @@ use crate::node::Node;
 use crate::{HOSTNAMES_TABLE, NAMES_TABLE};
 
 impl Node {
-    /// Deletes the entries and attachments that no endpoint needs. Call it once the tables are
-    /// synced.
+    /// Deletes this node's replicated table entries that no endpoint needs, and detaches from
+    /// unused networks. Call it once the tables are synced.
     pub fn delete_strays(&mut self, now: Instant) {
         for network in self.db.own_attachments() {
             self.delete_orphans_of(network, now);
@@ -52,8 +52,8 @@ impl Node {
         };
         let is_needed = |id: EndpointId| {
             self.endpoints.life(id).is_some_and(|life| {
-                // An endpoint with a transition in progress may be joining a sandbox, and then
-                // reuses its entry.
+                // An endpoint with a command in progress may be about to join a sandbox, and would
+                // then need the table entry. So keep its entry too.
                 let joins = life.endpoint.sandbox.is_some() || life.transition.is_some();
                 is_named || joins
             })
@@ -61,7 +61,8 @@ impl Node {
         entry.owner == self.id && !id.is_some_and(is_needed)
     }
 
-    /// Releases the addresses and blocks of endpoints and networks whose creation did not complete.
+    /// Releases the addresses, subnet pools and VNIs that were allocated for endpoints and networks
+    /// whose creation did not complete.
     pub(crate) fn release_orphans(&mut self, now: Instant) {
         let reserved: BTreeSet<EndpointId> =
             self.endpoints.bookings().map(|booking| booking.endpoint).collect();

@@ -29,7 +29,8 @@ pub struct ReservationRequest {
     pub address: Option<IpAddr>,
     /// The sub-pool for automatic assignment.
     pub within: Option<IpNetwork>,
-    /// The interface's MAC, which identifies a repeated request.
+    /// The MAC of the container's interface. A second request with the same MAC is treated as a
+    /// request for the same endpoint.
     pub mac: Option<Mac>,
     /// Who allocates the address. If a Swarm's leader does, `address` is set.
     pub by: AllocatedBy,
@@ -39,7 +40,7 @@ pub struct ReservationRequest {
     pub now_s: u64,
 }
 
-/// A reservation that waits for ipam.
+/// A reservation request that waits for the address allocator's response.
 #[derive(Debug)]
 pub(crate) struct Pending {
     params: ReservationRequest,
@@ -109,7 +110,7 @@ impl Node {
         subnets.iter().find(|subnet| subnet.pool == pool).cloned()
     }
 
-    /// The existing reservations for the same interface.
+    /// The existing reservations in the request's network that have the same MAC as the request.
     fn earlier_reservations(&self, params: &ReservationRequest) -> Vec<Reservation> {
         let of = |one: &&Reservation| {
             params.mac.is_some() && one.network == params.network && one.mac == params.mac
@@ -117,8 +118,8 @@ impl Node {
         self.endpoints.bookings().filter(of).cloned().collect()
     }
 
-    /// Returns the endpoint id of an earlier request for the same interface (MAC) that still waits
-    /// for ipam.
+    /// Finds an earlier request with the same network and MAC that still waits for the address
+    /// allocator, and returns that request's endpoint id.
     fn awaited(&self, params: &ReservationRequest) -> Option<EndpointId> {
         let mac = params.mac?;
         self.endpoints.asked.values().find_map(|requester| match requester {
@@ -131,11 +132,11 @@ impl Node {
         })
     }
 
-    /// If an aborted call left an unused reservation for the address that this request specifies,
-    /// transfers the reservation to this request.
+    /// If the request asks for a specific address, and an aborted call left that address reserved
+    /// but unused, transfers the reservation to the request.
     ///
-    /// An automatically assigned address is never transferred, because the engine that received the
-    /// address does not expect to lose it.
+    /// An automatically assigned address is never transferred, because the container engine that
+    /// received the address does not expect to lose it.
     fn take_over(&mut self, params: &ReservationRequest) -> Option<Reservation> {
         let named = self.endpoints.booking(params.network, params.address?)?.clone();
         let is_free = named.choice == Choice::Named
@@ -161,7 +162,8 @@ impl Node {
     fn rebind(&mut self, booking: &Reservation, endpoint: EndpointId) -> bool {
         let address = booking.address.ip();
         match booking.by {
-            // A Swarm leader's allocation is not bound to an endpoint id, so ipam needs no update.
+            // The local address allocator has no record of an address that a Swarm's leader
+            // allocated, so there is nothing to update.
             AllocatedBy::SwarmLeader => true,
             AllocatedBy::ThisNode => {
                 let space = self.space_of(booking.network, address);
@@ -187,7 +189,7 @@ impl Node {
         }
     }
 
-    /// Handles ipam's response to a reservation request.
+    /// Handles the address allocator's response to a reservation request.
     pub(crate) fn reservation_granted(
         &mut self,
         pending: &Pending,
@@ -291,7 +293,7 @@ impl Node {
     /// Releases the unused reservations that have expired, or whose network is deleted.
     ///
     /// A reservation expires after waiting `waiting_s_max` seconds for its endpoint, or
-    /// `lingering_s_max` seconds after the engine released it.
+    /// `lingering_s_max` seconds after the container engine released it.
     pub fn expire_bookings(
         &mut self,
         (waiting_s_max, lingering_s_max): (u64, u64),
@@ -315,9 +317,9 @@ impl Node {
             let age_s_max = match (booking.standing, booking.by) {
                 (ReservationState::Waiting, _) => waiting_s_max,
                 (ReservationState::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
-                // Only older releases kept a released address from this node's allocator reserved.
-                // Drop the reservation at once, because an explicit request can get the address
-                // without it.
+                // This release frees such an address as soon as it is released, so the reservation
+                // was stored by an older release. Let it expire at once: a container engine can
+                // still request the address explicitly.
                 (ReservationState::Lingering, AllocatedBy::ThisNode) => 0,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);

@@ -64,7 +64,7 @@ impl Node {
         }
     }
 
-    /// Records the result of restoring an engine's network.
+    /// Records the result of restoring a container engine's network.
     pub(crate) fn hold_restored(&mut self, hold: &Hold, refusal: Option<Refusal>) {
         if let Some(resuming) = &mut self.endpoints.resuming {
             resuming.engines.remove(&hold.engine_network);
@@ -141,9 +141,9 @@ impl Node {
         }
     }
 
-    /// Removes an endpoint whose restore failed from its sandbox. The driver is not called, because
-    /// it does not know the endpoint. Returns `false` if the endpoint was restored or has no
-    /// sandbox.
+    /// If an endpoint could not be restored after an agent restart, removes the sandbox from the
+    /// endpoint's record. The driver is not called, because it does not know the endpoint. Returns
+    /// `false` if the endpoint was restored or has no sandbox.
     pub(crate) fn leave_unrestored(&mut self, id: EndpointId, now: Instant) -> bool {
         let life = self.endpoints.life_mut(id).filter(|life| life.stage < Stage::Made);
         let Some((sandbox, life)) =

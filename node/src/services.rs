@@ -24,7 +24,7 @@ const NAME_BYTES_MAX: usize = 63;
 /// A service's parameters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceName {
-    /// The name of the backend containers.
+    /// The service's name. The containers with this DNS name are its backends.
     pub name: String,
     /// The TCP port for health checks.
     pub port: Option<u16>,
@@ -42,23 +42,26 @@ pub struct Service {
 }
 
 impl ServiceName {
-    /// Whether the name is a single valid DNS label, as required for the backend containers' name.
+    /// Whether the service's name is a single valid DNS label. It must be, because the backend
+    /// containers have it as their DNS name.
     pub fn is_valid(&self) -> bool {
         self.name.len() <= NAME_BYTES_MAX && !self.name.contains('.') && is_hostname(&self.name)
     }
 
-    /// Returns the label under which ipam reserves the service's virtual IP.
+    /// Returns the label that the address allocator stores with the service's virtual IP. The label
+    /// encodes the service's name and health check port.
     pub fn purpose(&self) -> Purpose {
         Purpose::Auxiliary(self.to_string())
     }
 
-    /// Parses the label under which ipam reserved an address. Returns `None` if the address does
-    /// not belong to a service.
+    /// Parses a service's name and health check port from the label that the address allocator
+    /// stores with a reserved address. Returns `None` if the address does not belong to a service.
     pub fn of(purpose: &Purpose) -> Option<Self> {
         let Purpose::Auxiliary(text) = purpose else { return None };
         let mut words = text.strip_prefix(SERVICE)?.split(' ');
         let name = words.next()?.to_owned();
-        // Ignore further words, which later releases may add.
+        // The label's second word is the port. Ignore any further words, which later releases may
+        // add.
         let port = words.next().map(str::parse).transpose().ok()?;
         Some(Self { name, port }).filter(Self::is_valid)
     }

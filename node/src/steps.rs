@@ -1,11 +1,11 @@
 //! The endpoint lifecycle.
 //!
 //! An [`EndpointCommand`] sets an endpoint's target stage. [`Node::advance`] takes steps until the
-//! endpoint reaches that stage, and waits for ipam, a driver or a peer where necessary. If a step
-//! fails, the earlier steps are undone in reverse. The endpoint's record is written at the target
-//! stage, in one commit with the addresses, name and table entries. A crash before that commit
-//! leaves the endpoint's previous state, or no endpoint if it was new. `orphans.rs` removes any
-//! leftovers.
+//! endpoint reaches that stage, and waits for the address allocator, a driver or a peer where
+//! necessary. If a step fails, the earlier steps are undone in reverse. The endpoint's record is
+//! written at the target stage, in one commit with the addresses, name and table entries. A crash
+//! before that commit leaves the endpoint's previous state, or no endpoint if it was new.
+//! `orphans.rs` removes any leftovers.
 
 mod conflict;
 mod down;
@@ -33,7 +33,8 @@ impl Node {
         &self.endpoints
     }
 
-    /// Creates an endpoint. If its engine has already created it, returns the existing one.
+    /// Creates an endpoint. If its container engine has already created it, returns the existing
+    /// one.
     pub fn make_endpoint(&mut self, make: Make, call: Call, now: Instant) {
         self.handle_create(make, Some(call));
         self.settle(now);
@@ -176,7 +177,8 @@ impl Node {
         }
     }
 
-    /// Creates an endpoint's state with only an id and a name.
+    /// Starts tracking a new endpoint, which at first has only an id and a name. Later steps add
+    /// its addresses and its interface.
     fn begin(&mut self, make: &mut Make) -> Result<EndpointId, Refusal> {
         if self.endpoints.is_closed {
             return Err(Refusal::Leaving);
@@ -356,8 +358,8 @@ impl Node {
         transition
     }
 
-    /// Handles a failed step: sets the endpoint's target stage back to its transition's
-    /// `rollback_to`, so that the completed steps are undone.
+    /// Handles a failed step by lowering the endpoint's target stage to `rollback_to`. The state
+    /// machine then undoes the completed steps to reach that stage.
     pub(crate) fn roll_back(&mut self, id: EndpointId, refusal: Refusal) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(transition) = &mut life.transition else { return };
@@ -379,7 +381,8 @@ impl Node {
         self.endpoints.runnable.push_back(id);
     }
 
-    /// Completes a transition by persisting the endpoint and responding to the caller.
+    /// Finishes a command once the endpoint has reached its target stage: stores the endpoint on
+    /// disk and responds to the caller.
     fn finish_transition(&mut self, id: EndpointId, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(transition) = life.transition.take() else { return };
@@ -410,8 +413,9 @@ impl Node {
         }
         let answer = transition.refusal.map_or(Ok(Reply::Done), Err);
         let network = life.endpoint.network;
-        // Delete the table entries here too. If the sandbox was gone at startup, the endpoint never
-        // left it normally, so the entries from the previous run still exist.
+        // An endpoint normally deletes its replicated table entries when it leaves its sandbox. If
+        // the sandbox was already gone when the agent started, that step never ran, so delete the
+        // entries here too.
         let entries = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
         self.unpublish(network, entries.into(), now);
         if life.endpoint.container.is_some() && self.linger(network, now) {
@@ -477,7 +481,7 @@ impl Node {
     }
 }
 
-/// Checks that an engine's repeated request matches the existing endpoint.
+/// Checks that a container engine's repeated request matches the existing endpoint.
 fn check_matches(endpoint: &Endpoint, make: &Make) -> Result<(), Refusal> {
     let same = make.addresses.named().all(|address| endpoint.has(address))
         && (make.mac.is_none() || make.mac == endpoint.mac);
@@ -500,8 +504,8 @@ fn join(
             Err(Refusal::Joined(life.endpoint.name.clone(), sandbox.key.clone()))
         }
         Some(sandbox) if sandbox.key == place.key => Ok(None),
-        // The engine specified a different sandbox. Leave the current sandbox first, then run the
-        // join again.
+        // The container engine specified a different sandbox. Leave the current sandbox first, then
+        // run the join again.
         Some(_) => {
             life.next.push_front((EndpointCommand::Join(place), call));
             Ok(Some(Transition::to(Stage::Made, Stage::Made, None)))

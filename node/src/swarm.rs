@@ -1,7 +1,8 @@
 //! Networks that belong to a Docker Swarm.
 //!
 //! If the Swarm uses its own IPAM driver, its leader allocates without Weft's knowledge. Weft then
-//! allocates nothing in that network, so that there is still only one allocator (ADR 39).
+//! allocates nothing in that network, because two independent allocators could assign the same
+//! address (ADR 39).
 
 use std::net::IpAddr;
 
@@ -36,7 +37,8 @@ pub fn check_allocator(definition: &Definition) -> Result<(), ControlError> {
 
 fn allocator_error(definition: &Definition) -> ControlError {
     ControlError::forbidden(format!(
-        "the Swarm allocates the addresses of network `{}`, so only its containers can use it",
+        "the Swarm allocates the addresses of network `{}`, so only the Swarm's containers can \
+         use the network",
         definition.name
     ))
     .with_hint(

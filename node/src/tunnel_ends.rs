@@ -1,8 +1,8 @@
-//! Replicated facts with each host's UDP ports for tunnels and its public key for encrypted
+//! Cluster-wide records with each host's UDP ports for tunnels and its public key for encrypted
 //! tunnels.
 //!
-//! A host without this fact runs an older release, which neither answers tunnel probes nor supports
-//! encryption.
+//! A host without this record runs an older release, which neither answers tunnel probes nor
+//! supports encryption.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,10 +17,12 @@ use weft_overlay::wireguard::{Peer, PublicKey, Secret};
 use crate::Node;
 use crate::codec;
 
-/// The maximum size of the fact, in bytes. It leaves room for later releases to add fields.
+/// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
+/// to add fields.
 const FACT_BYTES_MAX: usize = 1024;
 
-/// The part of the fact that every release reads.
+/// The first part of a host's tunnel record, which every release can read. Newer releases append
+/// the settings for encrypted tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct TunnelEnd {
     /// Incremented with every change. The newest version wins.
@@ -40,12 +42,13 @@ pub struct EncryptedEnd {
     pub told: u64,
 }
 
-/// Merges two states of one host's fact.
+/// Merges two versions of a host's tunnel record, by keeping the newer version.
 #[derive(Debug, Clone, Copy)]
 pub struct TunnelEndJoin;
 
 impl Join for TunnelEndJoin {
-    /// Keeps the bytes unchanged, to preserve fields that later releases add.
+    /// Selects the newer of two versions of a record. Its bytes are stored without re-encoding, to
+    /// preserve fields that later releases add.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let new = (decode(incoming)?, incoming);
         let newer = match current {
@@ -64,8 +67,8 @@ fn decode(bytes: &[u8]) -> Result<TunnelEnd, JoinError> {
         .map_err(|error| JoinError(format!("tunnel end: {error}")))
 }
 
-/// Decodes the encrypted tunnel endpoint that follows the `TunnelEnd` fields. Returns `None` if an
-/// older release wrote the fact without it.
+/// Decodes a host's WireGuard key and port, which follow the `TunnelEnd` fields in its tunnel
+/// record. Returns `None` if an older release wrote the record without them.
 fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd)>(bytes);
     whole.ok().map(|(_, encrypted)| encrypted)
@@ -74,7 +77,7 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
 /// Publishes this host's tunnel ports and key if they have changed.
 ///
 /// # Errors
-/// networkdb refused the fact.
+/// The replicated database refused the record.
 pub fn publish(
     node: &mut Node,
     port: u16,

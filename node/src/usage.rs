@@ -19,8 +19,9 @@ use crate::node::Node;
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Records that a container engine uses a network. This keeps the node attached to the network
-    /// until `release_hold`, unless the hold attaches only for endpoints.
+    /// Records that a container engine uses a network. The node then stays attached to the network
+    /// until `release_hold`. With `AttachedFor::Endpoints`, it is attached only while the network
+    /// has local endpoints.
     pub fn hold_network(&mut self, hold: Hold, call: Call, now: Instant) {
         let (network, engine_network) = (hold.network, hold.engine_network.clone());
         if self.endpoints.is_closed {
@@ -30,8 +31,8 @@ impl Node {
             self.endpoints.put_hold(hold);
             self.answer(Some(call), Ok(Reply::Done));
         } else {
-            // Record the engine's use of the network first, so that the node is not detached while
-            // the driver creates the network.
+            // Record the container engine's use of the network first, so that the node is not
+            // detached while the driver creates the network.
             self.endpoints.put_hold(hold);
             self.ensure_known(network, User::Engine(engine_network, Some(call)), now);
         }
@@ -222,8 +223,9 @@ impl Node {
                     return self.answer(call, Ok(Reply::Done));
                 };
                 match known {
-                    // There is no call during a restore after a restart. Keep the engine's record
-                    // even if the driver failed, because the engine still has the network.
+                    // No caller is waiting, so the network is being restored after an agent
+                    // restart. Keep the record that the container engine uses the network even if
+                    // the driver failed, because the engine still has the network.
                     known if call.is_none() => self.hold_restored(&hold, known.err()),
                     Ok(()) => {
                         self.persist(hold.to_write());

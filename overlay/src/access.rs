@@ -13,7 +13,7 @@ const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
 const STICKY_SLOTS: u64 = 1024;
 const BACKENDS_MAX: usize = 4096;
 
-/// The MAC address from which a host sends into networks.
+/// The source MAC address that a host uses for the traffic that it forwards into Weft networks.
 pub fn host_mac(node: NodeId) -> Mac {
     let id = node.as_bytes();
     Mac::from_bytes([MAC_PREFIX[0], MAC_PREFIX[1], id[0], id[1], id[2], id[3]])

@@ -26,8 +26,8 @@ pub struct Addresses {
     pub mac: Mac,
     /// The logical time of the address allocation, and the node that allocated the addresses.
     pub stamp: Stamp,
-    /// The stamp of an earlier allocation that this one supersedes, if any. See
-    /// [`crate::PeerRecord::replaces`].
+    /// The logical time and node of an earlier allocation of the same address, which this
+    /// allocation supersedes. See [`crate::PeerRecord::replaces`].
     pub replaces: Option<Stamp>,
 }
 
@@ -81,7 +81,8 @@ pub struct Sandbox {
 /// networks gets its default routes from only one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DefaultRoute {
-    /// Through the gateway, if the network has egress.
+    /// The default routes go through this endpoint's gateway, if the network allows outbound
+    /// traffic.
     #[default]
     Gateway,
     /// No default route through this endpoint.

@@ -125,7 +125,7 @@ pub enum PlanError {
     #[error("cannot publish ports: network {0} is internal or has no gateway")]
     NoWayOut(NetworkId),
     /// The endpoint has no address in the family of the host address.
-    #[error("endpoint {endpoint} has no address that can be published at {address}")]
+    #[error("endpoint {endpoint} has no address that host address {address} can forward to")]
     CannotPublish {
         /// The endpoint.
         endpoint: EndpointId,
@@ -139,7 +139,7 @@ pub enum PlanError {
     #[error("invalid interface name `{0}`: use 1 to 15 bytes without slash, colon or space")]
     BadInterfaceName(String),
     /// Another endpoint has that interface name in that sandbox.
-    #[error("interface {ifname} of that sandbox belongs to endpoint {by}")]
+    #[error("interface {ifname} in the container's namespace belongs to endpoint {by}")]
     InterfaceTaken {
         /// The interface.
         ifname: String,

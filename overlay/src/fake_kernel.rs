@@ -50,7 +50,8 @@ pub enum FakeError {
 #[derive(Debug, Clone)]
 struct HandedPair {
     host_link: String,
-    /// The sandbox that the engine moved the container end to; `None` while it is on the host.
+    /// The sandbox that the container engine moved the container end to; `None` while it is on the
+    /// host.
     taken: Option<PathBuf>,
 }
 

@@ -1,9 +1,9 @@
 //! Resolves conflicts between endpoints that claim the same address or MAC.
 //!
-//! Each claim has a stamp: the logical time and node of its allocation. The claim with the lowest
-//! (stamp, endpoint id) wins, unless a later claim names that stamp in `replaces`. Node liveness is
-//! ignored, so the winner depends only on the endpoint records, and nodes with the same records
-//! agree.
+//! Each endpoint has a `stamp`: the logical time and node of its address allocation. The endpoint
+//! with the lowest (stamp, endpoint id) wins, unless a later allocation names that stamp in
+//! `replaces`. Node liveness is ignored, so the winner depends only on the endpoint records, and
+//! nodes with the same records agree.
 
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
@@ -15,7 +15,8 @@ use crate::peer_db::{Claimant, Conflict, Subject};
 /// Where the claiming endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
-    /// On this node. The endpoint is reached through its bridge port, so it needs no tunnel entry.
+    /// The endpoint is on this node. It is reached through its bridge port, so the VXLAN device
+    /// needs no entry for it.
     Here,
     /// On another node.
     Peer,
@@ -41,7 +42,8 @@ impl<T> Holder<T> {
     }
 }
 
-/// All claims to one address or MAC. The usual single claim needs no heap allocation.
+/// All endpoints that use one address or MAC. The usual case of a single endpoint needs no heap
+/// allocation.
 #[derive(Debug)]
 pub(crate) struct Holders<T> {
     winner: Holder<T>,
@@ -49,8 +51,8 @@ pub(crate) struct Holders<T> {
 }
 
 impl<T> Holders<T> {
-    /// The winning claim, if its endpoint is on another node and therefore needs an FDB or
-    /// neighbour entry.
+    /// The endpoint that gets the traffic for the address or MAC, if that endpoint is on another
+    /// node and therefore needs an FDB or neighbour entry.
     pub(crate) fn remote(&self) -> Option<&Holder<T>> {
         match self.winner.origin {
             Origin::Peer => Some(&self.winner),
@@ -104,8 +106,9 @@ impl<T> Holders<T> {
         Some(Conflict { network, subject, winner: self.winner.claimant(), losers })
     }
 
-    /// Selects the winning claim. A winner always exists: a claim can only be replaced by a later
-    /// claim, so the latest claim is always eligible.
+    /// Selects the endpoint that gets the traffic: the earliest allocation that has not been
+    /// superseded. Such an endpoint always exists, because only a later allocation can supersede
+    /// another, so the latest is never superseded.
     fn elect(&mut self) {
         let replaced: Vec<(Stamp, Stamp)> =
             self.claims().filter_map(|c| c.replaces.map(|old| (old, c.stamp))).collect();
@@ -141,8 +144,8 @@ mod tests {
         }
     }
 
-    /// Adds the claims in order, then removes them in order. Returns the Lamport time of the
-    /// winning claim after each step.
+    /// Adds conflicting endpoints one by one, then removes them in the same order. Returns the
+    /// Lamport time of the winning endpoint's allocation after each step.
     fn winners(claims: &[Holder<()>]) -> Vec<u64> {
         let mut map = BTreeMap::new();
         let mut seen = Vec::new();

@@ -117,8 +117,9 @@ impl Network {
         std::mem::replace(&mut self.mtu, mtu) != mtu
     }
 
-    /// Whether the network's namespace and devices should exist on this host: while an endpoint is
-    /// joined, the network is marked as kept, or the host forwards traffic into the network.
+    /// Whether the network's namespace and devices should exist on this host. They should while an
+    /// endpoint is joined, while they are kept for an endpoint that is about to join, or while the
+    /// host forwards traffic into the network.
     pub(crate) fn is_built(&self) -> bool {
         self.joined > 0 || self.kept || self.forwards
     }
@@ -376,7 +377,7 @@ impl Programmer<'_> {
         }
     }
 
-    /// The bridge ports that receive the announcement of `ip`: those of the segment's joined
+    /// The bridge ports that receive the announcement of `ip`: those of the VXLAN segment's joined
     /// endpoints. Endpoints that have `ip` themselves are skipped, because they would treat the
     /// announcement as an address conflict.
     fn recipient_ports(self, at: SegmentIndex, ip: IpAddr) -> Vec<String> {

@@ -17,7 +17,8 @@ use crate::record::PeerRecord;
 /// Whether an event describes a remote or a local endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EventSource {
-    /// A remote endpoint, as far as this node knows.
+    /// The event describes an endpoint on another node, or nothing indicates that the endpoint is
+    /// local.
     Peer,
     /// The record has this node's tunnel address (VTEP), so it describes a current or former local
     /// endpoint.

@@ -52,7 +52,7 @@ pub struct Bridge {
 /// created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Origin {
-    /// The host's namespace: unencrypted packets on the underlay.
+    /// The device sends from the host's namespace, so its packets cross the underlay unencrypted.
     #[default]
     Host,
     /// The namespace that holds only the WireGuard device.
@@ -73,7 +73,7 @@ pub struct Vxlan {
     pub local: IpAddr,
     /// In bytes.
     pub mtu: u32,
-    /// The bridge it is a port of.
+    /// The name of the bridge that the VXLAN device is attached to.
     pub bridge: String,
     /// The namespace from which the device sends tunnel packets.
     pub origin: Origin,
@@ -95,13 +95,13 @@ impl Vxlan {
     }
 }
 
-/// Which broadcast, multicast and unknown-unicast frames a segment floods to all hosts.
+/// Which broadcast, multicast and unknown-unicast frames a VXLAN segment floods to all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Flooded {
     /// No frames are flooded, because each host knows the location of every endpoint.
     #[default]
     Nothing,
-    /// ARP, neighbour discovery and unknown unicast.
+    /// Only ARP, neighbour discovery and unknown-unicast frames are flooded.
     Addresses,
     /// All broadcast, multicast and unknown-unicast frames, as on an Ethernet segment.
     Everything,
@@ -112,7 +112,7 @@ pub enum Flooded {
 pub struct EndpointLink {
     /// Name of the bridge end, in the network's namespace.
     pub port: String,
-    /// The bridge it is a port of.
+    /// The name of the bridge that the veth pair is attached to.
     pub bridge: String,
     /// The endpoint's namespace.
     pub sandbox: Place,
@@ -134,7 +134,7 @@ pub struct EndpointLink {
 pub struct HandedLink {
     /// Name of the bridge end, in the network's namespace.
     pub port: String,
-    /// The bridge it is a port of.
+    /// The name of the bridge that the veth pair is attached to.
     pub bridge: String,
     /// Name of the container end while it is in the host's namespace.
     pub host_link: String,
@@ -142,7 +142,8 @@ pub struct HandedLink {
     pub mac: Mac,
     /// In bytes.
     pub mtu: u32,
-    /// Whether the pair may be created.
+    /// Whether a missing veth pair is created, or is an error because the container engine already
+    /// uses the pair.
     pub hand_over: HandOver,
 }
 
@@ -150,10 +151,11 @@ pub struct HandedLink {
 /// is never recreated, because the engine would not move the new interface into the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandOver {
-    /// The engine is waiting for the container end. A missing pair is created.
+    /// The container engine has not moved the veth pair's container end into the container yet. A
+    /// missing pair is created.
     First,
-    /// The engine has already moved the container end into the container. A missing pair is an
-    /// error.
+    /// The container engine has already moved the container end into the container. A missing pair
+    /// is an error.
     Adopted,
 }
 
@@ -185,8 +187,8 @@ pub struct Limit {
 
 /// The minimum burst in bytes, somewhat more than the largest packet.
 const BURST_BYTES_MIN: u64 = 32 << 10;
-/// The default burst is the bytes of one second at the full rate, divided by this number: 20 ms of
-/// traffic.
+/// The rate in bytes per second is divided by this number to get the default burst size, which is
+/// therefore 20 ms of traffic.
 const BURST_SHARE: u64 = 50;
 
 impl Limit {
@@ -267,7 +269,7 @@ pub enum KernelOp {
     EnsureWireguard {
         /// Configuration, keys and peers.
         device: Box<Wireguard>,
-        /// Peers whose UDP endpoint must be reset.
+        /// The peers whose UDP endpoint must be reset to the address that they advertise.
         moved: BTreeSet<PublicKey>,
     },
     /// Remove the WireGuard device, its namespace, and the VXLAN devices that send through
@@ -390,9 +392,9 @@ pub enum KernelOp {
     Announce {
         /// The network's namespace.
         namespace: String,
-        /// The segment's bridge.
+        /// The VXLAN segment's bridge.
         bridge: String,
-        /// The ports of the receiving endpoints.
+        /// The bridge ports of the endpoints that receive the announcement.
         ports: Vec<String>,
         /// The address and its current MAC.
         entry: Neighbour,

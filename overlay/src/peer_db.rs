@@ -22,14 +22,15 @@ use crate::released_addresses::ReleasedAddresses;
 pub enum Subject {
     /// One address.
     Address(IpAddr),
-    /// One MAC in one segment.
+    /// One MAC in one VXLAN segment.
     Mac(Mac),
 }
 
 /// An endpoint in a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claimant {
-    /// The logical time and node of the endpoint's address allocation. The lowest stamp wins.
+    /// The logical time and node of the endpoint's address allocation. In a conflict, the lowest
+    /// value wins.
     pub stamp: Stamp,
     /// The endpoint.
     pub endpoint: EndpointId,
@@ -47,14 +48,14 @@ pub struct Conflict {
     /// The endpoint that receives the traffic for the address or MAC. Every node selects the same
     /// endpoint.
     pub winner: Claimant,
-    /// The other endpoints, lowest stamp first.
+    /// The other endpoints with the same address or MAC, earliest allocation first.
     pub losers: Vec<Claimant>,
 }
 
 /// An index into a network's list of segments. A segment is the bridge and VXLAN device of one VNI.
 pub(crate) type SegmentIndex = usize;
 
-/// A peer record that was validated against its network.
+/// An endpoint's addresses, MAC and host, after validation against the endpoint's network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) segment: SegmentIndex,
@@ -162,7 +163,7 @@ impl PeerDb {
         self.released = ReleasedAddresses::default();
     }
 
-    /// Compares a segment's neighbour entries from before an agent restart with the current
+    /// Compares a VXLAN segment's neighbour entries from before an agent restart with the current
     /// records, and announces changed MACs. An address without a record is remembered as released,
     /// so that it is announced if it is later assigned with a new MAC.
     pub(crate) fn recall<'a>(
@@ -182,7 +183,7 @@ impl PeerDb {
         }
     }
 
-    /// The FDB entries a segment must hold, by MAC.
+    /// The FDB entries that a segment's VXLAN device should have, sorted by MAC.
     pub(crate) fn fdb(&self, segment: SegmentIndex) -> impl Iterator<Item = FdbEntry> {
         let least = (segment, Mac::from_bytes([0; 6]));
         let most = (segment, Mac::from_bytes([0xff; 6]));
@@ -191,7 +192,7 @@ impl PeerDb {
         })
     }
 
-    /// The neighbours a segment must hold, by address.
+    /// The neighbour entries that a VXLAN segment should have, sorted by IP address.
     pub(crate) fn neighbours(&self, segment: SegmentIndex) -> impl Iterator<Item = Neighbour> {
         let least = (segment, IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let most = (segment, IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)));
@@ -264,9 +265,10 @@ impl PeerDb {
         }
     }
 
-    /// Returns an address's current MAC if it must be announced: if it differs from `before` or,
-    /// for a reused address, from the MAC at its release. Also records the MAC of an address that
-    /// has just been released.
+    /// Returns the MAC that an IP address has now, if that MAC changed and must be announced to
+    /// local endpoints. The old MAC is `before` or, for a reused address, the MAC that the address
+    /// had when it was released. If the address has just been released, remembers its last MAC
+    /// instead.
     fn changed(&mut self, key: (SegmentIndex, IpAddr), before: Option<Mac>) -> Option<Mac> {
         match (before, self.holder(key)) {
             (Some(released), None) => {

@@ -27,7 +27,7 @@ use crate::wireguard::{self, Encryption, PublicKey, Wireguard};
 pub struct Host {
     /// This node.
     pub node: NodeId,
-    /// Outer source address of its tunnels.
+    /// The outer source address of this host's VXLAN packets.
     pub vtep: IpAddr,
     /// UDP port of the tunnels, the same on every node.
     pub vxlan_port: u16,
@@ -41,15 +41,16 @@ pub use weft_api::driver::EventType as Event;
 /// Counts of the events that the planner rejected or ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Events that named an unknown network or another table.
+    /// Table events that were rejected because they are for an unknown network, or for a table
+    /// other than the peer table.
     pub misdirected: u64,
     /// Keys or values that do not decode.
     pub malformed: u64,
     /// Records with an address, MAC or host that is invalid for the network.
     pub out_of_place: u64,
-    /// Records refused because their network was full.
+    /// Remote endpoints rejected because their network already had the maximum number of them.
     pub overflow: u64,
-    /// Records with this node's own VTEP: current or former local endpoints.
+    /// Records ignored because they have this node's tunnel address, so describe local endpoints.
     pub own: u64,
 }
 
@@ -394,8 +395,9 @@ impl Planner {
         Ok(record)
     }
 
-    /// Takes an endpoint out of its sandbox; the last leave removes the network's namespace, unless
-    /// it is kept. The caller deletes the peer record.
+    /// Takes an endpoint out of its sandbox. When a network's last endpoint leaves, the network's
+    /// namespace is removed, unless [`Self::keep`] was called or the host forwards traffic into the
+    /// network. The caller deletes the endpoint's record from the peer table.
     ///
     /// # Errors
     /// The endpoint is unknown or not joined.
@@ -493,8 +495,8 @@ impl Planner {
         found.map(|e| &e.published).ok_or(PlanError::NoEndpoint(endpoint))
     }
 
-    /// Applies a change to the table of remote endpoints. A node failure causes no such change, so
-    /// the kernel entries that lead to the failed node stay.
+    /// Applies a change to the table of remote endpoints. When a node fails, its endpoints are not
+    /// removed from that table, so their FDB and neighbour entries stay.
     ///
     /// # Errors
     /// The event was rejected and counted. The caller logs it.

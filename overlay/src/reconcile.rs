@@ -39,7 +39,8 @@ pub enum Kind {
     Port,
     /// An endpoint's bandwidth limits.
     Limits,
-    /// A veth end for a container engine that is still in the host's namespace.
+    /// The container end of a veth pair, still in the host's namespace because the container engine
+    /// has not moved it.
     Handed,
     /// A network's egress.
     WayOut,
@@ -398,8 +399,9 @@ fn entries(
     (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
-    // Keep the entries only of unreachable hosts from which no endpoint record has arrived. A
-    // host's records arrive together, so one record means that this node has them all.
+    // An unreachable host's FDB and neighbour entries are kept only if none of that host's endpoint
+    // records has arrived. A host's records arrive together, so once one has arrived, this node has
+    // them all and can remove the entries that have no record.
     let mut unheard = unreachable.clone();
     if !unheard.is_empty() {
         network.peers.endpoint_hosts().for_each(|host| _ = unheard.remove(&host));

@@ -25,12 +25,13 @@ pub struct PeerRecord {
     pub mac: Mac,
     /// The tunnel address of the endpoint's host.
     pub vtep: IpAddr,
-    /// The logical time and node of the address allocation. If two endpoints claim the same
-    /// address, the lowest stamp wins.
+    /// The logical time of the address allocation, and the node that made it. If two endpoints have
+    /// the same address, the endpoint with the lower value (the earlier allocation) gets the
+    /// traffic.
     pub stamp: Stamp,
-    /// The stamp of an earlier record with the same address, if the node that owns the address
-    /// range released the address and allocated it again. The earlier record then loses the
-    /// conflict despite its lower stamp.
+    /// Set if this address was released and then allocated again: the `stamp` (logical time and
+    /// node) of the earlier allocation. If a record of the earlier allocation still exists, it
+    /// loses the address conflict, although the earlier allocation normally wins.
     pub replaces: Option<Stamp>,
 }
 

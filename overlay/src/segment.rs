@@ -60,7 +60,7 @@ impl Pool {
         Ok(())
     }
 
-    /// The address with the pool's prefix length.
+    /// Combines an IP address with this pool's prefix length.
     pub(crate) fn address(&self, ip: IpAddr) -> IpNetwork {
         IpNetwork::new(ip, self.net.prefix())
             .expect("an address that was placed in the pool is of its family")

@@ -67,7 +67,7 @@ impl fmt::Debug for PublicKey {
 /// This node's private key, port and peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encryption {
-    /// The private half of its key pair.
+    /// This node's WireGuard private key.
     pub private: Secret,
     /// The UDP port for encrypted packets.
     pub port: u16,
@@ -120,9 +120,10 @@ impl Wireguard {
 /// The observed WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Its configuration, with each peer's current UDP endpoint.
+    /// The device's configuration, with each peer's current UDP endpoint.
     pub device: Wireguard,
-    /// Peers without a handshake within the lifetime of session keys.
+    /// The peers that have no valid session, because they have not completed a handshake within the
+    /// lifetime of WireGuard's session keys.
     pub silent: BTreeSet<PublicKey>,
 }
 

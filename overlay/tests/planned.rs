@@ -204,7 +204,8 @@ fn definition(n: u8) -> Definition {
     }
 }
 
-/// Creates a network with an endpoint in the sandbox, a published port, and a peer in each segment.
+/// Creates a network with an endpoint in the sandbox, a published port, and a peer in each VXLAN
+/// segment.
 fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
     let (ifname, default_route) = (format!("eth{n}"), DefaultRoute::Elsewhere);
     join(planner, n, Sandbox { path, ifname, default_route, routes: Vec::new() });
@@ -219,8 +220,8 @@ fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
     planner.publish(nid(n), eid(n), &ports).unwrap();
 }
 
-/// Creates a network with a local endpoint, and a remote endpoint in each segment. `far` selects
-/// how the local endpoint's interface gets into its container.
+/// Creates a network with a local endpoint, and a remote endpoint in each VXLAN segment. `far`
+/// selects how the local endpoint's interface gets into its container.
 fn join(planner: &mut Planner, n: u8, far: impl Into<ContainerEnd>) {
     planner.create_network(&definition(n)).unwrap();
     let own = Addresses {

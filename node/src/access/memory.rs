@@ -39,12 +39,13 @@ impl BackendMemory {
         Self { inherited: stored.clone(), current: stored, alive_since: BTreeMap::new() }
     }
 
-    /// The peers' backends that the last call of [`desired`](super::desired()) used.
+    /// The service backends on other nodes, as of the last call of [`desired`](super::desired()).
     pub fn current(&self) -> &[PeerBackend] {
         &self.current
     }
 
-    /// Drops a peer's backends from before the restart once its current backends are known.
+    /// Drops the backends that were remembered for a peer from before this agent restarted, once
+    /// that peer's current backends are known.
     pub fn expire(&mut self, node: &Node, now: Instant) {
         let networks: BTreeSet<_> = self.inherited.iter().map(|one| one.network).collect();
         let entries = |id| node.db().walk_counting(id, HOSTNAMES_TABLE).into_iter();

@@ -16,7 +16,8 @@ pub enum FamilyPolicy {
     Given,
     /// The endpoint gets no address.
     LeftOut,
-    /// The endpoint gets any free address only if it has no other address.
+    /// The endpoint gets a free address of this family only if it would otherwise have no address
+    /// at all.
     LastResort,
 }
 
@@ -24,15 +25,16 @@ pub enum FamilyPolicy {
 /// subnets that share a VNI).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressPlan {
-    /// The subnets of each segment not yet tried, IPv4 first.
+    /// The subnets that remain to be tried, grouped by VNI. In each group the IPv4 subnet comes
+    /// first.
     segments: VecDeque<Vec<Subnet>>,
     v4: Option<IpAddr>,
     v6: Option<IpAddr>,
     /// Ranges for automatic assignment, which override the subnets' own ranges.
     ranges: Vec<IpNetwork>,
     unasked: FamilyPolicy,
-    /// The number of subnets of the first segment for which an address was granted or is not
-    /// needed.
+    /// Progress through the first group in `segments`: the number of its subnets that have already
+    /// granted an address or were skipped.
     subnets_done: usize,
     had: Vec<IpNetwork>,
 }
@@ -105,7 +107,8 @@ impl AddressPlan {
         Ok(wanted)
     }
 
-    /// Keeps only the segments that have a matching subnet.
+    /// Narrows the candidate subnets, which are grouped by VNI, to the groups that have a subnet
+    /// for which `fits` is true. Fails if no group is left.
     fn keep(
         &mut self,
         definition: &Definition,
@@ -163,8 +166,8 @@ impl AddressPlan {
         &self.had
     }
 
-    /// Moves on from a segment that has no free address. Returns the addresses already granted in
-    /// that segment, and whether another segment is left to try.
+    /// Gives up on the current VNI, because one of its subnets has no free address. Returns the
+    /// addresses already granted on that VNI, and whether another VNI is left to try.
     pub fn next_segment(&mut self) -> (Vec<IpNetwork>, bool) {
         self.segments.pop_front();
         self.subnets_done = 0;

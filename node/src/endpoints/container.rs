@@ -12,7 +12,7 @@ const ID_CHARS: usize = 12;
 /// The CNI container that an endpoint was created for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
-    /// The runtime's key for the attachment.
+    /// The key by which the CNI runtime identifies this container's attachment to the network.
     pub key: AttachmentKey,
     /// The CNI configuration that created the endpoint.
     #[serde(default)]

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::{EndpointId, Mac, NetworkId, Space, Write};
 
-/// The provider of egress for a network's endpoints.
+/// Which component connects a network's endpoints to destinations outside the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EgressProvider {
-    /// The engine, through its own bridge.
+    /// The container engine, through its own gateway bridge such as `docker_gwbridge`.
     #[default]
     Engine,
     /// Weft, through the network's gateway.
@@ -25,7 +25,8 @@ pub enum EgressProvider {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachedFor {
-    /// For as long as the engine has the network. The network cannot be deleted during that time.
+    /// For as long as the container engine has the network. The network cannot be deleted during
+    /// that time.
     #[default]
     TheNetwork,
     /// Only while the network has local endpoints. This is for Swarm networks: Swarm deletes a
@@ -37,17 +38,17 @@ pub enum AttachedFor {
 /// cluster network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// The engine's id of the network.
+    /// The container engine's id of the network.
     pub engine_network: String,
     /// The cluster's network.
     pub network: NetworkId,
     /// The provider of egress.
     pub way_out: EgressProvider,
-    /// How long this node is attached.
+    /// How long this node stays attached to the network on the container engine's behalf.
     #[serde(default)]
     pub attached_for: AttachedFor,
-    /// The options with which the engine created the network. They show whether a later create call
-    /// is a retry or a different request.
+    /// The options with which the container engine created the network. They show whether a later
+    /// create call is a retry or a different request.
     pub options: Value,
 }
 
@@ -55,9 +56,10 @@ pub struct Hold {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AllocatedBy {
-    /// This node, for a local endpoint. The address is released with the endpoint.
+    /// This node allocated the address for a local endpoint, and releases it with the endpoint.
     ThisNode,
-    /// A Swarm's leader, for a local task. Only the leader releases the address.
+    /// A Docker Swarm's leader allocated the address for a task on this host. Only the leader
+    /// releases the address.
     SwarmLeader,
 }
 
@@ -78,24 +80,24 @@ pub enum ReservationState {
     /// The endpoint has not been created yet.
     #[default]
     Waiting,
-    /// The engine released the address without creating an endpoint. An address that a Swarm's
-    /// leader allocated stays reserved briefly, because its last requester may still create an
-    /// endpoint.
+    /// The container engine released the address without creating an endpoint. If a Swarm's leader
+    /// allocated the address, it stays reserved briefly, because another caller may have requested
+    /// it in the meantime and may still create an endpoint with it.
     Lingering,
 }
 
-/// Whether an engine requested a specific address.
+/// Whether a container engine requested a specific address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Choice {
-    /// The engine requested any address.
+    /// The container engine requested any address.
     #[default]
     Any,
-    /// The engine requested this address.
+    /// The container engine requested this address.
     Named,
 }
 
-/// An address that an engine reserved before creating its endpoint.
+/// An address that a container engine reserved before creating its endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     /// The id of the future endpoint. Its IPv4 and IPv6 reservations have the same id.
@@ -118,17 +120,17 @@ pub struct Reservation {
     pub standing: ReservationState,
 }
 
-/// The additional data of an endpoint that an engine created.
+/// The additional data of an endpoint that a container engine created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineEndpoint {
-    /// The engine's id of the network.
+    /// The container engine's id of the network.
     pub engine_network: String,
-    /// The engine's id of the endpoint.
+    /// The container engine's id of the endpoint.
     pub engine_endpoint: String,
     /// Addresses that a Swarm's leader allocated.
     pub borrowed: Vec<IpAddr>,
-    /// The addresses from this node's allocator that the engine requested explicitly. Only release
-    /// 0.1.0 reads them, to keep them reserved after the endpoint is deleted.
+    /// The addresses from this node's allocator that the container engine requested explicitly.
+    /// Only release 0.1.0 reads them, to keep them reserved after the endpoint is deleted.
     #[serde(default)]
     pub named: Vec<IpAddr>,
     /// The ports published on this host, as resolved by the driver.
@@ -136,12 +138,12 @@ pub struct EngineEndpoint {
 }
 
 impl Hold {
-    /// Returns the write that stores the hold.
+    /// Returns the state file write that stores this record of a container engine's network.
     pub fn to_write(&self) -> Write {
         put(hold_key(&self.engine_network), self)
     }
 
-    /// Returns the write that removes the hold.
+    /// Returns the state file write that deletes the record of a container engine's network.
     pub fn removal(engine_network: &str) -> Write {
         Write { space: Space::Controller, key: hold_key(engine_network), value: None }
     }
@@ -153,7 +155,7 @@ impl Reservation {
         put(self.key(), self)
     }
 
-    /// Whether a key in the controller's store belongs to a reservation.
+    /// Whether a key in the node's state file is the key of an address reservation.
     pub fn is_key(key: &[u8]) -> bool {
         key.starts_with(RESERVATION)
     }

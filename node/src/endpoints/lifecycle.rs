@@ -18,7 +18,8 @@ use super::{AddressPlan, Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox}
 pub enum Stage {
     /// The endpoint has no resources, because it is new or deleted.
     Gone,
-    /// The endpoint has a name, in a network that is in use on this node.
+    /// The endpoint's name is registered and its network is set up on this node. The endpoint has
+    /// no addresses yet.
     Named,
     /// The endpoint has its addresses.
     Addressed,
@@ -48,7 +49,7 @@ pub struct Make {
     pub mac: Option<Mac>,
     /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// The engine's data, if an engine creates the endpoint.
+    /// The container engine's ids for the endpoint and related data, if an engine creates it.
     pub engine: Option<EngineEndpoint>,
     /// The CNI container that the endpoint is for.
     pub container: Option<Container>,
@@ -65,7 +66,7 @@ pub struct Place {
     pub ifname: String,
     /// Whether the interface name was requested explicitly.
     pub is_named: bool,
-    /// Whether the endpoint may carry the sandbox's default routes.
+    /// Whether the sandbox's default routes may go through this endpoint.
     pub default_route: bool,
     /// The sandbox's existing interfaces, by name and MAC.
     pub there: Vec<(String, Option<Mac>)>,
@@ -80,7 +81,8 @@ pub struct Place {
 /// A command for an endpoint. Commands run one at a time, in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EndpointCommand {
-    /// Create the endpoint. If its engine has already created it, return the existing one.
+    /// Create the endpoint. If its container engine has already created it, return the existing
+    /// one.
     Make(Box<Make>),
     /// Join a sandbox. If a container engine specifies a different sandbox than the current one,
     /// the endpoint leaves the current sandbox first.
@@ -98,7 +100,7 @@ pub enum EndpointCommand {
     Publish(Value),
     /// Unpublish all ports.
     Unpublish,
-    /// Set the names that the engine has for the container.
+    /// Set the names that the container engine has for the container.
     Rename(Vec<String>),
     /// Make the endpoint a backend of exactly these virtual IPs, until it leaves its sandbox.
     Serve(Vec<IpAddr>),
@@ -109,13 +111,14 @@ pub enum EndpointCommand {
 pub enum Leave {
     /// The current sandbox, if any.
     Any,
-    /// The current sandbox. Fails if there is none, or if it differs from the given id.
+    /// Leave the current sandbox. Fails if the endpoint is not in a sandbox, or if an id is given
+    /// and the sandbox has a different id.
     Its(Option<SandboxId>),
-    /// The current sandbox, in which the endpoint's interface no longer exists. The endpoint is
-    /// marked as stale.
+    /// Leave the current sandbox because the endpoint's interface has disappeared from it. The
+    /// endpoint is marked as stale.
     Lost,
-    /// The sandbox at this path, which no longer exists. The driver has already removed the
-    /// endpoint from it.
+    /// Record that the sandbox at this path no longer exists. The driver has already removed the
+    /// endpoint from that sandbox.
     Vanished(String),
 }
 
@@ -152,10 +155,11 @@ pub enum Refusal {
         network: NetworkId,
         /// The requested address, if any.
         asked: Option<IpAddr>,
-        /// The error from ipam.
+        /// The error from the address allocator.
         error: weft_ipam::Error,
     },
-    /// Another endpoint uses an address that a Swarm's leader allocated.
+    /// A Swarm's leader allocated an address to the new endpoint, but another endpoint already uses
+    /// that address.
     Borrowed {
         /// The endpoint's network.
         network: NetworkId,
@@ -164,7 +168,7 @@ pub enum Refusal {
         /// The node that uses the address.
         holder: String,
     },
-    /// Another endpoint of the segment has the MAC.
+    /// Another endpoint on the same VNI already uses the MAC.
     Mac {
         /// The endpoint's network.
         network: NetworkId,
@@ -233,7 +237,8 @@ pub(crate) struct Lifecycle {
 pub(crate) struct Transition {
     pub(crate) call: Option<Call>,
     pub(crate) goal: Stage,
-    /// The stage to roll back to if a step fails. An endpoint at an earlier stage stays there.
+    /// If a step fails, completed steps are undone until the endpoint is back at this stage. An
+    /// endpoint that has not reached this stage stays at its current stage.
     pub(crate) rollback_to: Stage,
     /// The reason for the rollback.
     pub(crate) refusal: Option<Refusal>,
@@ -249,11 +254,11 @@ pub(crate) struct Transition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Nothing,
-    /// The driver's creation of the network, or an address from ipam.
+    /// Waiting for the driver to create the network, or for the allocator to grant an address.
     NetworkOrAddress,
     /// A driver operation on the endpoint.
     Driver(Step),
-    /// The time to repeat a check.
+    /// Waiting until this time, and then checking again for a MAC or address conflict.
     Until(Instant),
 }
 

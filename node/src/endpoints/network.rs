@@ -1,4 +1,5 @@
-//! The networks that this node is attached to for its endpoints and engines.
+//! The state of each network that this node is attached to, because local endpoints or container
+//! engines use it.
 
 use std::time::Instant;
 

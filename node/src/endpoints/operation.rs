@@ -17,7 +17,8 @@ pub struct OperationId(pub u64);
 pub enum SetupMode {
     /// The operation runs for the first time.
     First,
-    /// A previous run performed the operation, so existing kernel objects are adopted.
+    /// The agent already performed the operation before it restarted, so the existing kernel
+    /// objects are reused.
     Again,
 }
 
@@ -64,11 +65,12 @@ pub enum Operation {
         definition: Box<Definition>,
         /// The endpoint.
         endpoint: Box<Endpoint>,
-        /// The sandbox, without the fields that the driver fills in.
+        /// The sandbox to join. The driver fills in the remaining fields and returns the completed
+        /// record.
         sandbox: Box<Sandbox>,
         /// Whether the interface's name was requested explicitly.
         is_named: bool,
-        /// Whether the endpoint was already in the sandbox.
+        /// Whether this is a first join, or repeats a join from before the agent restarted.
         taken: SetupMode,
     },
     /// Remove an endpoint from its sandbox.
@@ -106,7 +108,8 @@ pub enum Done {
     Allocated(Vec<IpNetwork>, Option<Mac>),
     /// The endpoint's MAC, as determined by the driver.
     Made(Option<Mac>),
-    /// The sandbox as completed by the driver, and the table entries to publish.
+    /// The endpoint joined its sandbox. Holds the sandbox record with the fields that the driver
+    /// filled in, and the entries to publish in the cluster's replicated tables.
     Joined(Box<Sandbox>, Vec<TableEntry>),
     /// The published ports, as resolved by the driver.
     Published(Value),

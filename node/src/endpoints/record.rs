@@ -39,13 +39,13 @@ pub struct Endpoint {
     pub sandbox: Option<Sandbox>,
     /// Whether the endpoint's sandbox has disappeared.
     pub stale: bool,
-    /// Set if an engine created the endpoint. The engine places the interface itself.
+    /// Set if a container engine created the endpoint. The engine places the interface itself.
     #[serde(default)]
     pub engine: Option<EngineEndpoint>,
     /// Set if the endpoint belongs to a CNI container.
     #[serde(default)]
     pub container: Option<Container>,
-    /// The engine's names for the container.
+    /// The container engine's names for the container.
     #[serde(default)]
     pub hostnames: Vec<String>,
 }
@@ -59,7 +59,7 @@ pub struct Sandbox {
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// Whether the endpoint carries the sandbox's default routes.
+    /// Whether the sandbox's default routes go through this endpoint.
     pub default_route: bool,
     /// IPv4 gateway.
     pub gateway: Option<IpAddr>,
@@ -69,7 +69,8 @@ pub struct Sandbox {
     pub mtu: Option<u32>,
     /// Routes other than the default routes.
     pub routes: Vec<StaticRoute>,
-    /// The table name and key of each replicated entry that exists while the endpoint is joined.
+    /// The entries that the endpoint has published in the cluster's replicated tables, as (table
+    /// name, key). They are deleted when the endpoint leaves the sandbox.
     pub entries: Vec<(String, String)>,
     /// The kernel's boot id at the time of the join, if it could be read.
     #[serde(default)]
@@ -104,7 +105,7 @@ impl Endpoint {
         Write { space: Space::Controller, key: key(self.id), value: Some(value) }
     }
 
-    /// Whether a key in the controller's store belongs to an endpoint.
+    /// Whether a key in the node's state file is the key of an endpoint record.
     pub fn is_key(key: &[u8]) -> bool {
         key.starts_with(ENDPOINT)
     }
@@ -125,8 +126,8 @@ impl Endpoint {
         self.address.into_iter().chain(self.address_ipv6)
     }
 
-    /// Returns the endpoint's DNS names: the engine's or runtime's names for the container, or the
-    /// endpoint's own name.
+    /// Returns the endpoint's DNS names: the container engine's or runtime's names for the
+    /// container, or the endpoint's own name.
     pub fn hostnames(&self) -> Vec<String> {
         if self.engine.is_some() {
             return self.hostnames.clone();

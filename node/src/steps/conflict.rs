@@ -46,8 +46,8 @@ impl Node {
         let again = (now < until).then_some(now + POLL_INTERVAL);
         let addresses: Vec<IpNetwork> = life.endpoint.addresses().collect();
         let network = definition.id;
-        // The address check needs the peers' tables. This node is already attached to the network,
-        // so wait briefly for the tables to arrive.
+        // Checking a Swarm-allocated address for conflicts needs the other nodes' endpoint records.
+        // If these are still being fetched, check again shortly.
         if !borrowed.is_empty() && self.db.is_fetching(network, now) && again.is_some() {
             return Ok(again);
         }

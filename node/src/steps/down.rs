@@ -24,8 +24,8 @@ impl Node {
                     .as_ref()
                     .is_some_and(|transition| transition.goal == Stage::Gone);
                 let keep = ends && life.endpoint.container.is_some();
-                // Withdraw the entries first, so that peers stop sending before the data path is
-                // removed.
+                // Delete the endpoint's replicated table entries first, so that peers stop sending
+                // to the endpoint before its interface is removed.
                 self.unpublish(network, sandbox.map(|s| s.entries).unwrap_or_default(), now);
                 self.exchange(now);
                 self.ask_driver(id, Step::Leave, Operation::Leave { network, endpoint: id, keep });
@@ -85,8 +85,8 @@ impl Node {
         }
     }
 
-    /// Returns the ipam address space (subnet) that contains `ip`. Returns `None` if the network
-    /// does not use the built-in IPAM driver.
+    /// Returns the subnet that contains `ip`, as the address allocator identifies it. Returns
+    /// `None` if the network does not use the built-in IPAM driver.
     pub(crate) fn space_of(&self, network: NetworkId, ip: std::net::IpAddr) -> Option<Space> {
         let definition = self.db.definition(network).filter(|known| known.ipam == IPAM)?;
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(ip))?;

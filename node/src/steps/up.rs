@@ -21,8 +21,9 @@ impl Node {
     pub(super) fn step_up(&mut self, id: EndpointId, now: Instant) -> Result<(), Refusal> {
         let Some(life) = self.endpoints.life(id) else { return Ok(()) };
         let (stage, network) = (life.stage, life.endpoint.network);
-        // Ensure that the driver has created the network. This is needed up to `Addressed`, because
-        // after a restart, endpoints start at that stage and the driver has no networks yet.
+        // Ensure that the driver has created the network. Check at every stage up to `Addressed`,
+        // not only the first: after an agent restart, restored endpoints start at `Addressed`,
+        // while the driver has no networks yet.
         if stage <= Stage::Addressed && !self.knows_network(network, User::Endpoint(id), now)? {
             self.wait(id, Wait::NetworkOrAddress);
             return Ok(());
@@ -131,7 +132,7 @@ impl Node {
         }
     }
 
-    /// Handles ipam's response to an endpoint's address request.
+    /// Handles the address allocator's response to an endpoint's address request.
     ///
     /// If the segment (the subnets that share a VNI) is full, the next segment is tried. An
     /// explicitly requested address fits only one segment, so there is no next segment to try.
@@ -222,7 +223,7 @@ impl Node {
         Ok(())
     }
 
-    /// Has the driver join the endpoint to its sandbox.
+    /// Asks the network driver to put the endpoint's interface into its sandbox.
     fn join_sandbox(&mut self, id: EndpointId, definition: Box<Definition>) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(transition) = &mut life.transition else { return };

@@ -38,11 +38,12 @@ use crate::op::{Egress, Neighbour, Route};
 pub const TABLE: u32 = 7950;
 /// The priority of the routing rules that look up `TABLE`. They precede the main table's rule.
 pub const RULE_PRIORITY: u32 = 7950;
-/// Routing table for forwarded packets that our nftables rules have not admitted.
+/// The routing table that discards packets forwarded to a network's pool, unless Weft's nftables
+/// rules have marked them as allowed.
 pub(crate) const DISCARD_TABLE: u32 = 7951;
 /// All of Weft's routing tables.
 pub(crate) const TABLES: [u32; 3] = [TABLE, DISCARD_TABLE, unreachable::TABLE];
-/// Priorities of the rules for pools.
+/// The priorities of the host's policy routing rules for the networks' address pools.
 pub(crate) const POOL_PRIORITIES: RangeInclusive<u32> =
     policy::MARK_PRIORITY..=policy::DISCARD_PRIORITY;
 /// All of Weft's rule priorities.
@@ -73,7 +74,8 @@ const NETWORK_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x02]);
 /// The IPv4 next hop of the routes in `DISCARD_TABLE`. No interface has this address, so packets
 /// are dropped.
 const DISCARD_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 252);
-/// The IPv6 next hop of the routes in `DISCARD_TABLE`. No interface has this address.
+/// The IPv6 next hop of the routes in `DISCARD_TABLE`. No interface has this address, so packets
+/// are dropped.
 const DISCARD_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 3);
 /// The MAC address of the next hops in `DISCARD_TABLE`. No interface has this address.
 const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);
@@ -84,7 +86,7 @@ pub(crate) struct Side<'a> {
     pub(crate) namespace: &'a Namespace,
 }
 
-/// One end of the egress link: its own addresses and its peer's.
+/// The addresses of one end of the egress veth pair, and those of the opposite end.
 struct Transit {
     v4: (Ipv4Addr, Ipv4Addr),
     v6: (Ipv6Addr, Ipv6Addr),
@@ -397,7 +399,7 @@ pub(crate) async fn remove(
     // went first, the pools' routes could override the host's own routes.
     link::remove(host, host_link).await?;
     let outcome = policy::remove(host, &pools, &kept).await;
-    // Remove the nftables rules last. If the removal is interrupted, their comments are the only
-    // remaining record of the pools.
+    // Remove the nftables rules last. Their comments name the network's pools, so if this removal
+    // is interrupted, the next attempt can still find out which pools to clean up.
     outcome.and(firewall.remove(host_link).await)
 }

@@ -92,7 +92,8 @@ pub async fn ensure_handed(
         (Some(port), HandOver::First | HandOver::Adopted) => {
             port.expect_kind("veth")?;
             if !mtu::update_peer(network, host_namespace, &port.name, mtu).await {
-                // The container end kept its MTU, so the port keeps its MTU too. A veth silently
+                // The MTU of the veth pair's container end could not be changed, so leave the
+                // bridge end's MTU unchanged too. The ends must match, because a veth silently
                 // drops packets that exceed the receiving end's MTU.
                 mtu = port.mtu;
             }
@@ -125,7 +126,7 @@ pub async fn ensure_handed(
     completed
 }
 
-/// Whether a host link is a container end that an engine has not moved yet.
+/// Whether a host link is a container end that a container engine has not moved yet.
 pub(crate) fn is_handed(link: &Link) -> bool {
     link.kind == "veth" && link.group == HANDED_GROUP && names::is_handed(&link.name)
 }

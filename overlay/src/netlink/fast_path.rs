@@ -41,7 +41,7 @@ pub const GROUP: u32 = 0x7773;
 /// This host's tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalVtep {
-    /// The outer source address of its tunnels.
+    /// The outer source address of this host's VXLAN packets.
     pub address: IpAddr,
     /// UDP port of the tunnels.
     pub port: u16,
@@ -97,7 +97,7 @@ pub(crate) struct FastPath {
     uplink: Option<u32>,
     /// The uplink was replaced by another link, which has no eBPF program yet.
     uplink_changed: bool,
-    /// The receiving program is attached to the uplink.
+    /// Whether the eBPF program for incoming tunnel packets is attached to the uplink.
     attached: bool,
     /// Why packets from other hosts may not reach the program on the uplink.
     receive_restriction: Option<&'static str>,
@@ -122,7 +122,8 @@ pub(crate) struct FastPath {
     /// The namespace and name of each port with bandwidth limits. These ports do not use the fast
     /// path.
     limited: BTreeSet<(String, String)>,
-    /// The most recently assigned segment number.
+    /// The number most recently assigned to a VXLAN segment. The eBPF maps identify segments by
+    /// these numbers.
     last: u16,
     repairs: u64,
 }
@@ -146,7 +147,7 @@ fn inner_name(vni: u32) -> String {
 }
 
 impl FastPath {
-    /// Loads the programs. No packet takes the fast path until a segment is added.
+    /// Loads the programs. No packet takes the fast path until a VXLAN segment is added.
     pub(crate) async fn start(
         own: LocalVtep,
         host: &mut Side<'_>,
@@ -179,15 +180,16 @@ impl FastPath {
         Ok(fast_path)
     }
 
-    /// Disables the fast path, so that all packets use the bridge and the VXLAN device. The next
-    /// agent may be a release without the fast path, which would delete objects that the eBPF
+    /// Disables the fast path, so that all packets use the bridge and the VXLAN device. This makes
+    /// a downgrade safe: a release without the fast path would delete objects that the eBPF
     /// programs need.
     pub(crate) fn disable(&mut self) -> Result<(), NetlinkError> {
         let (own, port) = (self.own.address, self.own.port);
         self.maps.set_host(&Settings { own, uplink: 0, port, used: Use::Nothing, has_rules: false })
     }
 
-    /// Adds a segment, with the peers that are already in its device's FDB.
+    /// Adds a VXLAN segment to the fast path, including the remote endpoints that are already in
+    /// its VXLAN device's FDB.
     pub(crate) async fn ensure_segment(
         &mut self,
         host: &mut Side<'_>,
@@ -208,8 +210,9 @@ impl FastPath {
         let transit = match self.ensure_transit_veth(host, network, (number, vxlan)).await {
             Ok(transit) => transit,
             Err(error) => {
-                // Clear the segment's link indexes, so that its packets use the bridge and the
-                // VXLAN device until the transit veth can be created.
+                // The veth pair that carries fast path packets to the host's namespace could not be
+                // set up. Clear its link indexes in the eBPF map, so that the segment's packets use
+                // the bridge and the VXLAN device in the meantime.
                 let (vni, none) = (vxlan.vni.into(), 0);
                 let closed = maps::Segment { vni, inner: none, outer: none, mtu: none };
                 self.maps.set_segment(number, &closed)?;
@@ -299,7 +302,7 @@ impl FastPath {
         self.mirror(number, &BTreeSet::new())
     }
 
-    /// Removes a segment and its endpoints before its namespace is deleted.
+    /// Removes a VXLAN segment and its endpoints before its namespace is deleted.
     pub(crate) async fn remove_segment(
         &mut self,
         host: &mut Connection,
@@ -315,7 +318,7 @@ impl FastPath {
         link::remove(host, &outer_name(segment.transit.vni)).await
     }
 
-    /// The VXLAN devices of a namespace that have a fast path segment.
+    /// The names of the VXLAN devices in a namespace that are registered with the fast path.
     pub(crate) fn devices_in(&self, namespace: &str) -> Vec<String> {
         let inside = self.segments.iter().filter(|(_, segment)| segment.namespace == namespace);
         inside.map(|(device, _)| device.clone()).collect()
@@ -354,12 +357,13 @@ impl FastPath {
         }
     }
 
-    /// Stops redirecting packets to a port.
+    /// Removes an endpoint's bridge port from the fast path, so that the eBPF programs stop
+    /// redirecting packets to it.
     pub(crate) fn remove_port(&mut self, namespace: &str, name: &str) -> Result<(), NetlinkError> {
         self.limited.remove(&(namespace.to_owned(), name.to_owned()));
         let inside = self.segments.values_mut().filter(|s| s.namespace == namespace);
         let found = inside.filter_map(|s| Some((s.number, s.ports.remove(name)?, &s.ports))).next();
-        // Keep the map entry if another port of the segment already uses the same MAC.
+        // Keep the map entry if another port of the VXLAN segment already uses the same MAC.
         let found = found.filter(|(_, mac, others)| !others.values().any(|other| other == mac));
         let Some((number, mac, _)) = found else { return Ok(()) };
         self.remove_local((number, mac))
@@ -372,7 +376,8 @@ impl FastPath {
         self.copy(station)
     }
 
-    /// Writes an endpoint's location to the map.
+    /// Writes an endpoint's location (its local bridge port or its remote host) to the eBPF map.
+    /// Removes the entry if the fast path cannot reach the endpoint.
     fn copy(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
         let port = self.local_ports.get(&station).map(|port| Place::Port(*port));
         let host = self.remotes.host_of(station).filter(|host| self.verified.contains(host));
@@ -475,7 +480,7 @@ impl FastPath {
         !self.unverified.is_empty()
     }
 
-    /// All segments: the namespace and the VXLAN device of each.
+    /// The namespace and name of each VXLAN device that is registered with the fast path.
     pub(crate) fn devices(&self) -> Vec<(String, String)> {
         self.segments.iter().map(|(device, s)| (s.namespace.clone(), device.clone())).collect()
     }
@@ -498,7 +503,7 @@ impl FastPath {
         outcome
     }
 
-    /// Repairs a segment and its ports.
+    /// Repairs the fast path of one VXLAN segment and of its endpoints' bridge ports.
     pub(crate) async fn repair_segment(
         &mut self,
         host: &mut Side<'_>,

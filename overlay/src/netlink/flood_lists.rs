@@ -14,8 +14,8 @@ use super::peer_hosts::{HostChange, RemoteEndpoints};
 use super::{fdb, link};
 use crate::op::{FdbEntry, Vxlan};
 
-/// The segment number in the keys of a device's peers. It is constant, because each device carries
-/// only one segment.
+/// `RemoteEndpoints` keys its entries by segment number and MAC. Each VXLAN device here has its own
+/// `RemoteEndpoints` and only one segment, so the number is a constant.
 const SEGMENT: u16 = 0;
 
 /// The devices that flood, by namespace and name.
@@ -56,14 +56,14 @@ impl Floods {
         Ok(())
     }
 
-    /// Whether a bridge belongs to a segment that floods.
+    /// Whether a bridge belongs to a VXLAN segment that floods.
     pub(crate) fn has_bridge(&self, namespace: &str, bridge: &str) -> bool {
         self.devices
             .iter()
             .any(|((place, _), device)| place == namespace && device.bridge == bridge)
     }
 
-    /// The bridges of a namespace whose segments flood.
+    /// The bridges in a namespace whose VXLAN device floods frames to other hosts.
     pub(crate) fn bridges(&self, namespace: &str) -> BTreeSet<String> {
         let here = self.devices.iter().filter(|((place, _), _)| place == namespace);
         here.map(|(_, device)| device.bridge.clone()).collect()

@@ -27,7 +27,7 @@ pub struct Link {
     pub name: String,
     /// Kind, for example `bridge`; empty for a physical device.
     pub kind: String,
-    /// MAC; `None` for a link without one of six octets.
+    /// The link's MAC address; `None` if the link has no 6-byte hardware address.
     pub mac: Option<Mac>,
     /// In bytes.
     pub mtu: u32,
@@ -35,7 +35,7 @@ pub struct Link {
     pub up: bool,
     /// The link has a carrier. For a veth, both ends are up.
     pub carrier: bool,
-    /// Index of the bridge it is a port of.
+    /// The index of the bridge that the link is attached to, if any.
     pub master: Option<u32>,
     /// Index of the lower link, or of a veth's peer, which may be in another namespace.
     pub peer: Option<u32>,
@@ -169,7 +169,8 @@ pub async fn remove_soon(
     let request = (RouteNetlinkMessage::DelLink(message), 0);
     let mut remover = Connection::open(namespace).await?;
     let (runtime, own) = (tokio::runtime::Handle::current(), name.to_owned());
-    // Use a blocking thread, because the kernel deletes the link inside the send call.
+    // Use a blocking thread, because the netlink send call does not return until the kernel has
+    // finished deleting the link.
     let mut removal = tokio::task::spawn_blocking(move || {
         let removed = runtime.block_on(remover.change(|| format!("remove link `{own}`"), request));
         removed.tolerate(&[Errno::ENODEV])
@@ -275,7 +276,8 @@ pub(crate) async fn change_kind(
     connection.change(|| format!("change link `{name}`"), request).await
 }
 
-/// The id of another namespace, as seen from the connection's: `ip netns list-id`.
+/// Returns the id (nsid) by which the connection's namespace refers to `namespace`:
+/// `ip netns list-id`.
 pub(crate) async fn number_of(
     connection: &mut Connection,
     namespace: &Namespace,

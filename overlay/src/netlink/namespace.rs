@@ -78,7 +78,7 @@ impl Namespace {
         Ok(Self { file, path: self.path.clone(), inode: self.inode })
     }
 
-    /// The path it was opened from.
+    /// The path that the namespace was opened from.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -111,7 +111,7 @@ pub async fn list(connection: &mut Connection, index: u32) -> Result<Vec<Neighbo
 pub struct CachedNeighbour {
     /// The address.
     pub ip: IpAddr,
-    /// Its MAC; `None` if it is unresolved.
+    /// The neighbour's MAC; `None` if the neighbour is unresolved.
     pub mac: Option<Mac>,
 }
 

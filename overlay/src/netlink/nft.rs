@@ -185,7 +185,7 @@ pub struct Obstacle {
 /// Whether Weft adds accept rules for a third-party chain that drops forwarded packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Handled {
-    /// Weft keeps accept rules there while any network has egress.
+    /// Weft adds its own accept rules to the chain, and keeps them while any network has egress.
     ByUs,
     /// Weft does not know this chain and adds no rules.
     ByNobody,
@@ -280,8 +280,8 @@ impl Firewall {
                 changes.extend(gone.iter().map(rule::delete_rule));
             }
         }
-        // Also search chains with an accept policy. Their policy may have been drop when Weft added
-        // its rules.
+        // Look for Weft's accept rules even in chains whose policy is accept, because the policy
+        // may have been drop when Weft added the rules.
         let accept_chains = chains.into_iter().map(|chain| chain.id).filter(is_accept_chain);
         let comments = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
         for target in accept_chains {
@@ -411,7 +411,8 @@ pub(crate) struct InstalledRules {
     /// The shared chains are complete.
     shared: bool,
     masquerades: BTreeSet<String>,
-    /// The rule comments of each chain that needs Weft's accept rules.
+    /// For each third-party chain that needs Weft's accept rules, the comments of the rules in that
+    /// chain. Weft recognises its rules by their comments.
     accept_chains: Vec<BTreeSet<String>>,
 }
 

@@ -26,7 +26,8 @@ use crate::op::{Bridge, Rates};
 pub(crate) struct ObservedHost {
     /// Host ends of egress links.
     links: Vec<Link>,
-    /// Names of the container ends that an engine has not moved yet.
+    /// The names of the veth ends that are still in the host's namespace, waiting for a container
+    /// engine to move them into a container.
     pub(crate) handed: BTreeSet<String>,
     /// The egress link name and the pool of each masquerade rule. The link may no longer exist.
     masqueraded: BTreeSet<(String, IpNetwork)>,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 
-/// Identifies an endpoint by its segment's number and its MAC. Segment numbers are local to this
-/// host.
+/// Identifies an endpoint by its VXLAN segment's number and its MAC. Segment numbers are local to
+/// this host.
 pub(crate) type EndpointKey = (u16, Mac);
 
 /// The remote endpoints, and their number per host.
@@ -50,7 +50,7 @@ impl RemoteEndpoints {
         self.places.get(&station).copied()
     }
 
-    /// The endpoints of a segment, with their hosts.
+    /// The endpoints of a VXLAN segment, with their hosts.
     pub(crate) fn of_segment(&self, segment: u16) -> impl Iterator<Item = (Mac, IpAddr)> {
         let first = (segment, Mac::from_bytes([0; 6]));
         let last = (segment, Mac::from_bytes([u8::MAX; 6]));

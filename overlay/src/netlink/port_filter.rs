@@ -61,8 +61,8 @@ enum State {
     /// The port is ready for this agent's filter, which is not attached yet.
     Pending,
     Filtered,
-    /// The port stays unfiltered. An earlier release created it without a qdisc, and adding a qdisc
-    /// would drop packets.
+    /// The port stays unfiltered. An earlier release created it without a qdisc, which the filter
+    /// needs, and adding a qdisc to a port in use would drop packets.
     Unfiltered,
 }
 

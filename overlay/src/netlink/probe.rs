@@ -12,8 +12,8 @@ use super::link;
 use super::namespace::{Namespace, make_anonymous};
 use super::sysctl;
 
-/// The VNI of probes. The kernel accepts it, and no network can use it: [`weft_api::Vni`] starts at
-/// 1, and Docker's VNIs at 4096.
+/// The VNI of the packets that test whether tunnels between hosts work. The kernel accepts VNI 0,
+/// and no network can use it: [`weft_api::Vni`] starts at 1, and Docker's VNIs at 4096.
 pub const VNI: u32 = 0;
 
 /// The device's name. It is created in the host's namespace, where no network's link has this name.

@@ -36,8 +36,8 @@ const BURST: u16 = 6;
 const ETHERNET: u8 = 1;
 /// The byte offset of the sustained rate in `tc_tbf_qopt`. The peak rate comes later.
 const RATE_AT: usize = 8;
-/// The queue holds the burst plus the bytes of one second at the full rate divided by this number:
-/// 25 ms of traffic.
+/// The rate in bytes per second is divided by this number to get the queue size beyond the burst,
+/// which is therefore 25 ms of traffic.
 const QUEUED_SHARE: u64 = 40;
 
 /// Sets or updates a port's limits in one or both directions.

@@ -43,12 +43,12 @@ pub struct ReplyRoutes {
     pub addresses: Vec<(IpAddr, IpAddr)>,
     /// The container's published UDP ports.
     pub udp_ports: BTreeSet<u16>,
-    /// The hosts that expose the network.
+    /// The addresses of the hosts whose own programs can connect to the network's containers.
     pub hosts: BTreeSet<IpAddr>,
 }
 
-/// Sets the rules and routes of the interface with this MAC address. Returns `false` if the engine
-/// has not set up the interface yet.
+/// Sets the rules and routes of the interface with this MAC address. Returns `false` if the
+/// container engine has not set up the interface yet.
 ///
 /// # Errors
 /// When the kernel refuses.

@@ -63,9 +63,10 @@ impl ReturnPath {
         Ok(Self { program, networks: BTreeMap::new(), unknown_flows: 0, evicted_flows: 0 })
     }
 
-    /// Updates the eviction count. TCP segments that matched no flow since the last call count as
-    /// evictions only if the flow table is full. With a table that is not full, such segments come
-    /// from port scans, or from connections that are older than the filters.
+    /// Updates the estimate of flows that were evicted from the eBPF flow table. TCP segments that
+    /// matched no flow since the last call count as evictions, but only if the table is full.
+    /// Otherwise such segments come from port scans, or from connections that are older than the
+    /// filters.
     pub(crate) fn count_evictions(&mut self) {
         let [unknown, _] = self.program.counters();
         let new = unknown - std::mem::replace(&mut self.unknown_flows, unknown);
@@ -74,7 +75,8 @@ impl ReturnPath {
         }
     }
 
-    /// Flows that were evicted from a full table, and SYNs dropped for a client port conflict.
+    /// Returns two counts: flows that were evicted from the full flow table, and SYNs that were
+    /// dropped because a connection through another host already uses the same addresses and ports.
     pub(crate) fn counters(&self) -> [u64; 2] {
         [self.evicted_flows, self.program.counters()[1]]
     }
@@ -211,7 +213,8 @@ impl Filters<'_> {
     }
 }
 
-/// The id of a program that an earlier agent attached in a network's namespace.
+/// Returns the id of a return path eBPF program that an earlier run of the agent attached in a
+/// network's namespace, if there is one.
 pub(crate) async fn previous_program(
     connection: &mut Connection,
 ) -> Result<Option<u32>, NetlinkError> {

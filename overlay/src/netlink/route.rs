@@ -41,7 +41,7 @@ pub struct Entry {
 /// The route's `onlink` flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Onlink {
-    /// The next hop has to be reachable by a prefix of the link.
+    /// The next hop must be inside one of the link's subnets.
     No,
     /// The next hop is assumed to be on the link.
     Yes,

@@ -28,7 +28,8 @@ pub struct Rule {
     pub priority: u32,
 }
 
-/// A rule with an optional mark and prefix suppression.
+/// A policy routing rule that looks up a table, optionally with `fwmark` and
+/// `suppress_prefixlength`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lookup {
     /// The destination prefix. A length of 0 matches the whole address family.
@@ -198,7 +199,8 @@ fn decode(message: &RouteNetlinkMessage) -> Option<Policy> {
             RuleAttribute::Table(number) => table = *number,
             RuleAttribute::Priority(number) => priority = *number,
             RuleAttribute::FwMark(bits) if *bits > 0 => mark = Some(*bits),
-            // A value with all bits set means no suppression.
+            // The kernel reports an unset `suppress_prefixlength` as all bits set, which does not
+            // fit a `u8` and so becomes `None`.
             RuleAttribute::SuppressPrefixLen(length) => suppress = u8::try_from(*length).ok(),
             RuleAttribute::SuppressIfGroup(group) if *group != u32::MAX => {
                 suppress_group = Some(*group)

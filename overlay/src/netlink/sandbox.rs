@@ -25,9 +25,9 @@ const NEIGHBOUR_RETRIES: [(&str, &str); 2] = [("retrans_time_ms", "20"), ("mcast
 pub struct Interface {
     /// Its name in the sandbox.
     pub ifname: String,
-    /// Its MAC; `None` keeps the current one.
+    /// The interface's MAC; `None` keeps the current MAC.
     pub mac: Option<Mac>,
-    /// In bytes; `None` keeps the current MTU.
+    /// The interface's MTU in bytes; `None` keeps the current MTU.
     pub mtu: Option<u32>,
     /// Addresses with prefix lengths.
     pub addresses: Vec<IpNetwork>,

@@ -126,7 +126,7 @@ pub async fn obstacles(host: &Namespace) -> Result<BTreeSet<Obstacle>, NetlinkEr
 pub struct Feature {
     /// The feature's name, for example "VXLAN over IPv6".
     pub name: &'static str,
-    /// Why it does not work; `Ok` when it does.
+    /// `Ok` if the kernel feature works, or else the error from testing it.
     pub outcome: Result<(), NetlinkError>,
 }
 

@@ -14,9 +14,9 @@ use super::namespace::Namespace;
 /// One end of a pair to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End {
-    /// Its name in its final namespace.
+    /// The interface's name in the namespace where it is placed.
     pub name: String,
-    /// Its MAC; `None` leaves the choice to the kernel.
+    /// The interface's MAC; `None` leaves the choice to the kernel.
     pub mac: Option<Mac>,
     /// The link group (`ip link set group`), which identifies Weft's links; 0 is the default.
     pub group: u32,

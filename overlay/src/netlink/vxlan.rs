@@ -14,7 +14,8 @@ use super::link::{self, Link};
 use super::namespace::Namespace;
 use crate::op::{Flooded, Origin, Vxlan};
 
-/// Link group of devices that flood ARP and NDP but no other broadcast ("wa" in ASCII).
+/// The link group that marks VXLAN devices that flood ARP and NDP but no other broadcast. The value
+/// is "wa" in ASCII.
 pub(crate) const ADDRESS_FLOOD_GROUP: u32 = 0x7761;
 
 /// Creates or repairs a VXLAN device, attaches it to its bridge and sets it up. A device with
@@ -108,7 +109,7 @@ pub(crate) async fn origin_number(
     wireguard: Option<&Namespace>,
 ) -> Result<Option<i32>, NetlinkError> {
     let Some(namespace) = wireguard else { return Ok(None) };
-    // The id is negative while no link refers to the namespace.
+    // The kernel reports a negative namespace id until some link refers to that namespace.
     Ok(link::number_of(network, namespace).await?.filter(|number| *number >= 0))
 }
 

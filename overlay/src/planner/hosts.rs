@@ -93,8 +93,9 @@ fn set_hosts(network: &mut Network, hosts: BTreeMap<NodeId, IpAddr>) -> Vec<Kern
     ops
 }
 
-/// Derives a synthetic endpoint id for a host's peer entry. Node ids are random, like endpoint ids,
-/// so the result does not collide with a real endpoint's id.
+/// A host that sends traffic into a network is stored like a remote endpoint, so it needs an
+/// endpoint id. This derives one from the node id. Both kinds of id are random, so the result does
+/// not collide with a real endpoint's id.
 fn peer_id(node: NodeId, segment: SegmentIndex) -> EndpointId {
     let id = u128::from_be_bytes(*node.as_bytes()) ^ segment as u128;
     EndpointId::from_bytes(id.to_be_bytes())

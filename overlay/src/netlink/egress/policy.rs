@@ -22,7 +22,8 @@ use crate::netlink::rule::{self, Lookup, Policy};
 pub(super) const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
 const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
 /// The priority of the rule for `DISCARD_TABLE`. The rule comes after the rules that earlier
-/// releases create, so that it does not discard their packets after a rollback.
+/// releases create. After a downgrade, the older release's rules therefore match first, and this
+/// leftover rule does not discard their packets.
 pub(super) const DISCARD_PRIORITY: u32 = RULE_PRIORITY + 1;
 
 /// The rule `from all lookup TABLE` in a pool's address family.
@@ -66,7 +67,8 @@ fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
     applies && is_ours(rule) && !rules(pool).contains(rule)
 }
 
-/// Whether a pool has its rules, and no outdated ones.
+/// Whether all routing rules that an address pool needs are `present`, and none that an earlier
+/// release created for the pool is left.
 pub(crate) fn is_complete(present: &BTreeSet<Policy>, pool: IpNetwork) -> bool {
     rules(pool).iter().all(|rule| present.contains(rule))
         && !present.iter().any(|rule| is_outdated(rule, pool))
@@ -85,10 +87,10 @@ pub(super) async fn remove_outdated(
     host: &mut Connection,
     pools: &[IpNetwork],
 ) -> Result<(), NetlinkError> {
-    // The kernel deletes the first rule that has at least the requested attributes. After a
-    // rollback, the current rule can precede the outdated rule and be deleted in its place. The
-    // first pass then re-adds the current rule behind the outdated rule, so the second pass deletes
-    // the right one.
+    // Two passes may be needed, because the kernel deletes the first rule that has at least the
+    // requested attributes. After a downgrade and upgrade, that can be the current rule instead of
+    // the outdated one. The first pass then adds the current rule again, behind the outdated rule,
+    // so the second pass deletes the right one.
     for _ in 0..2 {
         let mut outdated = rule::policies(host).await?;
         outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));

@@ -12,7 +12,7 @@ use crate::netlink::link::{self, Link};
 use crate::netlink::namespace::Namespace;
 
 /// How many times the MTU change is tried. An attempt can fail while a container starts, because
-/// the engine moves the interface and then renames it.
+/// the container engine moves the interface and then renames it.
 const ATTEMPTS: usize = 3;
 
 /// Returns the MTU for a container's interface, normally the network's MTU. If the interface and
@@ -76,7 +76,7 @@ async fn peer_namespace(
             return Ok(namespace);
         }
     }
-    Err(failed(std::io::Error::other("the agent does not see it in /run/docker/netns")))
+    Err(failed(std::io::Error::other("the agent sees no matching mount in /run/docker/netns")))
 }
 
 /// Opens the network namespace that a line of `mountinfo` describes, if any.

@@ -30,7 +30,8 @@ impl Executor {
         self.report_unguarded(namespace, guarded);
     }
 
-    /// Applies neighbour operations to the anti-spoofing rules, except those that `failed`.
+    /// Updates the anti-spoofing rules with the address owners that these neighbour operations set
+    /// or removed. Operations whose index is in `failed` are ignored.
     pub(super) async fn guard_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for (namespace, holders) in self.moved_holders(ops, failed) {
             let followed = match self.connections.network(&namespace).await {

@@ -49,7 +49,7 @@ impl Executor {
         if let Some(target) = self.standing_guard.or_else(in_use)
             && let Err(error) = self.ensure_bridge_guard(target).await
         {
-            tracing::warn!(%error, "containers on bridges can reach the VXLAN port");
+            tracing::warn!(%error, "cannot block bridged containers from the VXLAN port");
         }
     }
 

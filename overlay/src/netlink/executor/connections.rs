@@ -31,7 +31,7 @@ pub(super) struct Connections {
     ipsec_monitor: Option<Monitor>,
 }
 
-/// A network's namespace and the socket in it.
+/// A network's namespace, and an open netlink socket inside it.
 #[derive(Debug)]
 pub(super) struct Network {
     pub(super) namespace: Namespace,
@@ -148,7 +148,8 @@ impl Connections {
         Ok(self.wireguard.as_mut())
     }
 
-    /// The host's socket and the WireGuard namespace.
+    /// Returns the host's netlink socket, and the WireGuard namespace with its socket if that
+    /// namespace exists.
     pub(super) async fn host_and_wireguard(
         &mut self,
     ) -> Result<(&mut Connection, Option<&mut Place>), NetlinkError> {
@@ -158,7 +159,8 @@ impl Connections {
         Ok((host, self.wireguard.as_mut()))
     }
 
-    /// The sockets of the host and of a network together.
+    /// Returns the netlink sockets of the host's namespace and of one network's namespace, so that
+    /// both can be used at once.
     pub(super) async fn both(&mut self, name: &str) -> Result<HostAndNetwork<'_>, NetlinkError> {
         self.outside().await?;
         self.network(name).await?;

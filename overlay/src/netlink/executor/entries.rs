@@ -143,7 +143,8 @@ async fn send(
                 }
             }
         }
-        // It is unknown which operations were executed, so all fail with the same cause.
+        // The batch failed as a whole, and it is unknown which operations the kernel executed. So
+        // report the same error for each operation.
         Err(error) => {
             let doing = error.to_string();
             failures.extend(

@@ -12,7 +12,8 @@ use crate::observed::Observed;
 use crate::op::{KernelOp, Vxlan};
 
 impl Executor {
-    /// Updates flooding after a successful operation.
+    /// After a successful kernel operation, updates which hosts and bridge ports receive flooded
+    /// (broadcast and unknown-unicast) frames.
     pub(super) async fn flood(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         let (namespace, port, bridge) = match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
@@ -41,7 +42,8 @@ impl Executor {
         bridge::set_open_port(network, port, index).await
     }
 
-    /// Updates the flood lists after FDB operations, except those that `failed`.
+    /// After FDB operations, updates each VXLAN device's list of hosts that receive broadcasts.
+    /// Operations whose index is in `failed` are ignored.
     pub(super) async fn flood_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for ((namespace, device), hosts) in self.moved_floods(ops, failed) {
             let flooded = match self.connections.network(&namespace).await {
@@ -54,7 +56,8 @@ impl Executor {
         }
     }
 
-    /// Computes the flood list changes that FDB operations cause.
+    /// Computes which hosts the FDB operations add to or remove from each VXLAN device's list of
+    /// broadcast recipients.
     fn moved_floods(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) -> Moved {
         let mut moved = Moved::new();
         if self.floods.is_empty() {
@@ -93,7 +96,7 @@ impl Executor {
     }
 }
 
-/// Flood list changes, by namespace and device.
+/// The changes to each VXLAN device's list of broadcast recipients, by namespace and device name.
 type Moved = BTreeMap<(String, String), Vec<HostChange>>;
 
 /// The devices that flood, with their namespaces.

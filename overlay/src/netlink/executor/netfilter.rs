@@ -65,8 +65,8 @@ impl Executor {
     }
 
     async fn restore_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
-        // Recheck only an exemption that is in effect. The host may have gained firewall rules that
-        // need conntrack, and then the exemption is removed.
+        // If the VXLAN port is exempt from conntrack, check again that this is safe. The host may
+        // have gained firewall rules that need conntrack, in which case the exemption is removed.
         if self.untracked == Some(port) { self.ensure_notrack(port).await } else { Ok(()) }
     }
 

@@ -16,7 +16,7 @@ pub(super) struct Counts {
     present: BTreeMap<IpAddr, Traffic>,
     /// The totals of nftables counters that have since been replaced, by peer.
     earlier: BTreeMap<IpAddr, Traffic>,
-    /// Counting failed, and the error was logged.
+    /// Whether the nftables counters failed and that error was already logged.
     is_refused: bool,
 }
 
@@ -60,7 +60,7 @@ impl Executor {
     ) -> BTreeMap<IpAddr, Traffic> {
         let refusal = self.count(hosts, port).await.err();
         if let Some(error) = refusal.as_ref().filter(|_| !self.counts.is_refused) {
-            tracing::warn!(%error, "per-peer counters include only eBPF fast path traffic");
+            tracing::warn!(%error, "cannot count per-peer traffic outside the eBPF fast path");
         }
         self.counts.is_refused = refusal.is_some();
         self.counts.earlier.retain(|host, _| hosts.contains(host));
@@ -75,7 +75,8 @@ impl Executor {
     }
 
     async fn count(&mut self, hosts: &BTreeSet<IpAddr>, port: u16) -> Result<(), NetlinkError> {
-        // Install no counters on a host without networks, which must have no Weft rules.
+        // A host without Weft networks must have no Weft nftables rules, so install no counters
+        // there.
         if !self.has_networks()? {
             return Ok(());
         }

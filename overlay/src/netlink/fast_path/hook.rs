@@ -9,10 +9,10 @@ use crate::netlink::tc::{self, Program, Qdisc, Slot};
 /// Whether a link carries traffic. Adding a qdisc pauses the link briefly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LinkUsage {
-    /// The link is new or already broken, so a pause is harmless.
+    /// The link is new or already broken, so the brief pause from adding a qdisc is harmless.
     Nothing,
-    /// The link is in use and must not be paused. So a program is attached only if the link already
-    /// has a `clsact` qdisc.
+    /// The link carries traffic, which adding a qdisc would briefly interrupt. So an eBPF program
+    /// is attached only if the link already has a `clsact` qdisc.
     Packets,
 }
 

@@ -63,7 +63,8 @@ impl HostState {
     }
 }
 
-/// Which packets can take the fast path despite an obstacle.
+/// Returns which packets can still take the fast path, given the reason (if any) why packets to
+/// other hosts cannot.
 pub(super) const fn used(obstacle: Option<Obstacle>) -> Use {
     match obstacle {
         None => Use::All,

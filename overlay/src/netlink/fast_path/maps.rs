@@ -27,7 +27,8 @@ type Release = (u32, u32);
 
 /// The oldest kernel that supports the programs.
 const OLDEST: Release = (5, 10);
-/// The oldest tested kernel that lets the programs add outer headers. 5.10 does not.
+/// The oldest tested kernel that lets the eBPF programs add VXLAN outer headers to a packet. Linux
+/// 5.10 does not allow that.
 const SENDS_TO_HOSTS: Release = (6, 1);
 
 type StationKey = [u8; 8];
@@ -39,17 +40,18 @@ type Counted = [[u64; 3]; 2];
 /// Where an endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
-    /// On a local port, by link index.
+    /// The endpoint is on this host, behind the bridge port with this link index.
     Port(u32),
     /// On another host.
     Host(IpAddr),
 }
 
 /// The exclusive upper limit of segment numbers. Numbers start at 1, so the fast path supports one
-/// segment fewer than this.
+/// VXLAN segment fewer than this.
 pub(super) const SEGMENTS: u16 = 4096;
 
-/// A segment's transit veth and MTU.
+/// A VXLAN segment's entry in the eBPF map: its MTU, and the veth pair (transit veth) that carries
+/// its fast path packets to and from the host's namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) vni: u32,
@@ -178,7 +180,8 @@ impl Maps {
         set.map_err(|error| failed("update a VXLAN network in the eBPF fast path", error))
     }
 
-    /// Registers the host end of a segment's transit veth. Deleting the link removes the entry.
+    /// Stores in an eBPF map the host end of the veth pair that carries a VXLAN segment's fast path
+    /// packets. The kernel removes the map entry when the link is deleted.
     pub(super) fn set_transit_veth(
         &mut self,
         number: u16,
@@ -189,7 +192,7 @@ impl Maps {
             return Ok(());
         }
         let set = run_in(host, || self.passages.set(number.into(), link, None, 0))?;
-        set.map_err(|error| failed("add a transit veth to the fast path", error))
+        set.map_err(|error| failed("add a network's veth pair to the eBPF fast path", error))
     }
 
     pub(super) fn remove_segment(&mut self, vni: u32) -> Result<(), NetlinkError> {

@@ -29,7 +29,8 @@ pub(crate) async fn detach_from_network(network: &mut Connection) -> Result<(), 
     Ok(())
 }
 
-/// Removes the transit veths of an earlier run, once they are unused.
+/// Removes the fast path's veth pairs that an earlier run of the agent created. Call it once they
+/// are unused.
 pub(crate) async fn remove_transit_veths(host: &mut Connection) -> Result<(), NetlinkError> {
     for veth in transit_veths(host).await? {
         link::remove(host, &veth.name).await?;

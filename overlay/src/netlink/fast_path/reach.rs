@@ -24,8 +24,9 @@ const IP_PROTOCOL: u16 = 27;
 const DESTINATION_PORT: u16 = 29;
 const UDP: u8 = 17;
 
-/// The link of `ip route get PEER from OWN ipproto udp dport PORT`. `None` if there is no route, or
-/// if the route encapsulates packets or has an MTU below `size`.
+/// Returns the index of the link through which the host routes tunnel packets to a peer:
+/// `ip route get PEER from OWN ipproto udp dport PORT`. `None` if there is no route, or if the
+/// route encapsulates packets or has an MTU below `size`.
 pub(super) async fn link_to(
     host: &mut Connection,
     (own, peer): (LocalVtep, IpAddr),

@@ -1,4 +1,5 @@
-//! Fast path traffic between hosts per segment, from the receive counters of its transit veth.
+//! Measures each VXLAN segment's fast path traffic to and from other hosts. That traffic crosses
+//! one veth pair per segment, so the receive counters of the pair's two ends give the totals.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,7 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::traffic::{self, Flow, Traffic};
 
-/// Reads a segment's fast path traffic to and from other hosts. `own` is this host's tunnel
+/// Reads a VXLAN segment's fast path traffic to and from other hosts. `own` is this host's tunnel
 /// address.
 pub(crate) async fn traffic(
     host: &mut Connection,

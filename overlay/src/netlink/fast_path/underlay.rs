@@ -17,7 +17,8 @@ use crate::netlink::tc::{self, Program, Slot};
 const SLOTS: [Slot; 2] = [tc::FAST_PATH, tc::UPLINK];
 
 impl FastPath {
-    /// Rechecks the uplink, the obstacles and the routes to other hosts.
+    /// Checks again which link is the uplink, whether anything on the host prevents use of the fast
+    /// path, and how other hosts are routed.
     pub(crate) async fn follow_host(
         &mut self,
         host: &mut Side<'_>,
@@ -126,7 +127,8 @@ impl FastPath {
         Ok(found)
     }
 
-    /// Checks the routes to unchecked hosts, and enables the fast path for those that qualify.
+    /// Looks up the route to each remote host that has not been checked yet, and enables the fast
+    /// path to the hosts that are reachable through the uplink.
     pub(crate) async fn verify_routes(&mut self, host: &mut Side<'_>) -> Result<(), NetlinkError> {
         let unverified = std::mem::take(&mut self.unverified);
         let found = self.routed_via_uplink(host, unverified).await?;

@@ -85,8 +85,9 @@ impl ValidFlows {
             && (self.from.is_empty() || self.from.iter().any(|prefix| prefix.contains(client)))
     }
 
-    /// Whether all flows that were valid under `before` are still valid. False if `before` had no
-    /// backends, because its flows then bypassed DNAT.
+    /// Whether all flows that the previous rules (`before`) allowed are still valid under these
+    /// rules. False if there were no backends before: flows that started then were not translated
+    /// to any backend.
     pub(super) fn includes(&self, before: &Self) -> bool {
         !before.backends.is_empty()
             && before.backends.is_subset(&self.backends)
@@ -129,7 +130,7 @@ struct Table {
     host: IpAddr,
     changes: Vec<Change>,
     rules: usize,
-    /// The id of the last map in the transaction.
+    /// The most recent id given to an nftables map in this transaction.
     last_map: u32,
 }
 
@@ -265,9 +266,10 @@ impl Table {
                 self.add(PUBLISHED, &comment, from.jump(&chain));
             }
         }
-        // SNAT connections from containers. Otherwise the backend would reply directly to a Weft
-        // container, bypassing the DNAT, and addresses on Docker's bridges are not unique across
-        // hosts.
+        // Apply SNAT to connections that local containers make to the published port. A backend
+        // would otherwise reply directly to a Weft container, so the reply would not be translated
+        // back. Containers on Docker's bridges need SNAT because their addresses are not unique
+        // across hosts.
         let from_weft = Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
         for from in [from_weft, Expressions::default().link_prefix(Meta::InName, "docker")] {
             let hairpin = from.link(Meta::OutName, link).redirected().transport(protocol);

@@ -129,8 +129,9 @@ impl Claims {
         changes: BTreeMap<IpAddr, Option<Mac>>,
     ) -> Result<(), NetlinkError> {
         let left = self.generation;
-        // Check first whether another program changed the ruleset, so that this update does not
-        // hide that change from the next reconciliation.
+        // Check whether another program changed the ruleset before making this update. The update
+        // records a new ruleset generation, which would otherwise hide that program's change from
+        // the next reconciliation.
         let is_unchanged = left.is_some() && left == self.current().await?;
         let (mut gone, mut new) = (BTreeMap::new(), BTreeMap::new());
         for (ip, mac) in changes {
@@ -153,10 +154,10 @@ impl Claims {
     }
 
     async fn transact(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
-        // Clear the generation first, so that after a failure the next reconciliation recreates the
-        // table.
+        // Clear the stored ruleset generation first. If the transaction fails, the next
+        // reconciliation then finds no generation and recreates the table.
         self.generation = None;
-        self.firewall.transact(|| "update the address ownership rules".to_owned(), changes).await?;
+        self.firewall.transact(|| "update the anti-spoofing rules".to_owned(), changes).await?;
         self.generation = self.current().await?;
         Ok(())
     }
@@ -185,7 +186,8 @@ fn members<'a>(
         };
         keys[at].push(key.clone());
         key.extend(mac.octets());
-        // Each part of the key is padded to whole registers.
+        // Pad the 6-byte MAC to 8 bytes, because nftables aligns each part of a concatenated key to
+        // 4-byte registers.
         key.extend([0; 2]);
         keys[at + 1].push(key);
     }
@@ -204,8 +206,9 @@ fn claims() -> Vec<Expressions> {
         (Expressions::default().ether_type(ARP), discovery(ADVERTISEMENT), discovery(SOLICITATION));
     for (about, of_holder, fields, sets) in [
         (arps.clone(), arps, arp, V4),
-        // Accept a message only if its first option is the link-layer address. Otherwise a
-        // different first option could pass the check while a forged address follows it.
+        // Accept a neighbour discovery message only if its first option is the link-layer address,
+        // because the rule checks the MAC at a fixed offset. Otherwise a sender could put the
+        // expected MAC in another kind of option, and a forged MAC after it.
         (advertises.clone(), advertises.field(OPTION, &OF_TARGET), advertised, V6),
         (solicits.clone(), solicits.field(OPTION, &OF_SENDER), solicited, V6),
     ] {

@@ -34,7 +34,7 @@ const SOURCE: [u16; 3] = [1, 3, 2];
 /// The attribute types of a conntrack tuple's destination: IPv4 address, IPv6 address and port.
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
-/// The conntrack entries of a firewall's namespace.
+/// Access to the conntrack table of one network namespace, through its netfilter socket.
 pub(super) struct Connections<'f>(&'f mut Firewall);
 
 /// A conntrack entry. Ports are 0 in protocols that have none.
@@ -146,8 +146,8 @@ impl Firewall {
         }
     }
 
-    /// Deletes the conntrack entries of flows that left these pools while the pools' masquerade
-    /// rules were missing.
+    /// Deletes the conntrack entries of outbound flows that started from these address pools while
+    /// the pools' masquerade rules were missing. Such flows would otherwise never be masqueraded.
     pub(crate) async fn forget_unmasqueraded(
         &mut self,
         host: &mut Connection,

@@ -47,14 +47,16 @@ const TABLE: &str = "weft-names-";
 /// The name of the set that contains the DNS server's address while the resolver is running. It is
 /// used on kernels that cannot tie a table to a socket.
 const ALIVE: &str = "alive";
-/// How long the address stays in the `ALIVE` set without renewal.
+/// How long the DNS redirect stays active unless it is renewed: the timeout of the DNS server's
+/// address in the `ALIVE` set.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
-/// The hook that rewrites queries. It runs before conntrack and before the engine's own rules.
+/// The hook that rewrites queries. It runs before conntrack and before the container engine's own
+/// rules.
 const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
 /// The hook that rewrites responses. It runs after the sandbox's output filters and source NAT.
 const REWRITE_ANSWERS: Hook = Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 350 };
-/// The hook that applies DNAT to queries. It runs before the engine's DNAT, which has priority
-/// -100.
+/// The hook that applies DNAT to queries. It runs before the container engine's DNAT, which has
+/// priority -100.
 const DNAT_QUERIES: Hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: -120 };
 /// The DNS port (RFC 1035).
 const DNS: u16 = 53;
@@ -66,9 +68,9 @@ const UDP: u8 = 17;
 pub struct Resolver {
     /// The address that the sandbox's own queries go to.
     pub server: Ipv4Addr,
-    /// The resolver's UDP port at that address.
+    /// The UDP port on which Weft's resolver listens at the address `server`.
     pub udp: u16,
-    /// The resolver's TCP port at that address.
+    /// The TCP port on which Weft's resolver listens at the address `server`.
     pub tcp: u16,
 }
 
@@ -114,7 +116,8 @@ impl DnsRedirect {
         Ok(lookups)
     }
 
-    /// Redirects queries with a table that needs periodic renewal.
+    /// Redirects DNS queries with nftables rules that stop matching unless they are renewed
+    /// periodically. This is for kernels that cannot delete a table when its socket closes.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -175,7 +178,8 @@ impl DnsRedirect {
         for (protocol, port, name) in [(UDP, self.to.udp, "udp"), (TCP, self.to.tcp, "tcp")] {
             let query = match self.expiry {
                 Expiry::OnSocketClose => Expressions::default(),
-                // Look up the packet's destination address in the set.
+                // Match only while the DNS server's address is in the `ALIVE` set, from which it
+                // expires if the resolver stops renewing it.
                 Expiry::OnTimeout => {
                     let to_server = Expressions::default();
                     to_server.own_address(Side::Destination, Is::Equal, server).among(ALIVE)

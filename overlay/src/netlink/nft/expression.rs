@@ -198,7 +198,7 @@ impl Expressions {
         self.load_field(field, REGISTER).compare(Is::Equal, value)
     }
 
-    /// The field differs from the value.
+    /// Matches if a packet field differs from `value`.
     pub(crate) fn other_field(self, field: Field, value: &[u8]) -> Self {
         self.load_field(field, REGISTER).compare(Is::Other, value)
     }
@@ -378,11 +378,12 @@ fn port_field(before: Attributes, side: Side) -> Attributes {
         Side::Source => 0,
         Side::Destination => 2,
     };
-    // Attribute 2 is the payload base, and base 2 is the transport header.
+    // The attributes are 2 (payload base, where the value 2 selects the transport header), 3
+    // (offset) and 4 (length, 2 bytes).
     before.number(2, 2).number(3, offset).number(4, 2)
 }
 
-/// Family numbers as `meta nfproto` has them.
+/// The address family numbers that `meta nfproto` matches.
 mod libc_family {
     pub(super) const IPV4: u8 = 2;
     pub(super) const IPV6: u8 = 10;

@@ -7,8 +7,8 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
 
 const TABLE: &str = "firewalld";
-/// The prefix of per-zone inbound chains before 1.0. Later versions use one chain for both
-/// directions.
+/// The name prefix of the per-zone inbound chains that firewalld creates before version 1.0. Later
+/// versions use one chain for both directions.
 const INTO_ZONE: &str = "filter_FWDI_";
 /// A chain that exists only while firewalld's `trusted` zone, which accepts everything, has a
 /// source or an interface.

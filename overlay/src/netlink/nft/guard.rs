@@ -39,9 +39,9 @@ struct Chain {
     rules: Vec<(String, Expressions)>,
 }
 
-/// Whether an interface is exempt from the block, although it is named like a container engine's
-/// bridge. The uplink and the operator's own `br-` bridges are exempt, because they may carry other
-/// nodes' traffic.
+/// Whether an interface is exempt from the rules for container engines' bridges, although its name
+/// looks like such a bridge. The uplink and the operator's own `br-` bridges are exempt, because
+/// they may carry other nodes' traffic.
 fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
     let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
     let is_operators = name.strip_prefix("br-").is_some_and(|id| !is_network_id(id));
@@ -89,7 +89,8 @@ impl Firewall {
         self.ensure_guard(vec![Chain { name: "sources", hook: Some(FORWARD_HOOK), rules }]).await
     }
 
-    /// In a network's namespace: sets the exceptions to [`Self::guard_sources`].
+    /// In a network's namespace: lets packets from these addresses leave for the host, although
+    /// they are outside the pools that [`Self::guard_sources`] allows.
     pub(crate) async fn allow_sources(
         &mut self,
         sources: &BTreeSet<IpAddr>,

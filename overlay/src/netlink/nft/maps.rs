@@ -30,7 +30,7 @@ const ELEMENTS_MAX: usize = 512;
 /// An element of a list (NFTA_LIST_ELEM).
 const ELEMENT: u16 = 1;
 
-/// The definition of a set without data.
+/// The definition of an nftables set that has only keys, unlike a map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SetDefinition {
     pub(super) set: &'static str,

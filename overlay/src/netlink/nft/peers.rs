@@ -34,7 +34,8 @@ const ETHERNET: u32 = 14;
 /// Both run after DNAT and before SNAT.
 const PRIORITIES: [i32; 2] = [-99, 99];
 
-/// A direction, and the names of its sets and chains before and after the firewall.
+/// One traffic direction (sent or received), with the names of the nftables sets and chains that
+/// count its packets before and after the host's firewall.
 struct Direction {
     hook: u32,
     peer: Side,
@@ -100,8 +101,9 @@ impl Firewall {
     }
 
     async fn passed(&mut self, of: &Direction) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
-        // Read the counter before the firewall first, so that a packet that passes between the two
-        // reads is not counted as dropped.
+        // Drops are the packets counted before the firewall minus those counted after it. Read the
+        // counters in that order, so that a packet that passes between the two reads is not counted
+        // as dropped.
         let before = self.counters(of.names[0]).await?;
         let mut behind = self.counters(of.names[1]).await?;
         for (host, flow) in &mut behind {

@@ -154,9 +154,9 @@ impl Firewall {
         Ok(())
     }
 
-    /// Creates the `published` chain. Incomplete base chains indicate that the existing port rules
-    /// may be from an earlier release, which set a different mark or none. In that case the port
-    /// rules are recreated.
+    /// Creates the `published` chain, which holds the DNAT rule of each published port. If the base
+    /// chains are incomplete, the existing DNAT rules may be from an earlier release that set a
+    /// different mark or none, so those rules are recreated.
     async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
         let mut changes =
             vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
@@ -212,7 +212,8 @@ impl Firewall {
         Ok(())
     }
 
-    /// Reads the published ports by endpoint. All sets are empty if the base chains are incomplete.
+    /// Reads the published ports of each endpoint from the nftables rules. If the base chains are
+    /// incomplete, no port works, so every endpoint is reported with no ports.
     pub(crate) async fn published(
         &mut self,
     ) -> Result<BTreeMap<EndpointId, BTreeSet<PublishedPort>>, NetlinkError> {

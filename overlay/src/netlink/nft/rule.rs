@@ -14,7 +14,7 @@ use crate::netlink::connection::{Channel, message_of};
 use crate::netlink::error::{NetlinkError, Refusal};
 use crate::netlink::namespace::Namespace;
 
-/// The text of a rule's comment among its user data (NFTNL_UDATA_RULE_COMMENT).
+/// The type number of the comment among a rule's user data records (NFTNL_UDATA_RULE_COMMENT).
 const COMMENT: u8 = 0;
 
 /// A netfilter hook and priority (enum nf_inet_hooks, nf_ip_hook_priorities).
@@ -212,9 +212,9 @@ impl Firewall {
         messages.push((message_of(NftMessage::end(), 0), ReplyExpectation::NotExpected));
         let mut answers =
             self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
-        // The kernel reports a failed commit as an error for the begin message, which expects no
-        // response. That error arrives before the acknowledgements of the changes, so it is already
-        // queued.
+        // If the commit fails, the kernel sends an error for the transaction's begin message,
+        // although that message requested no response. The error arrives before the
+        // acknowledgements that were just read, so it is already queued.
         answers.extend(self.0.unexpected_responses());
         let refusal = answers.iter().find_map(|answer| match &answer.payload {
             NetlinkPayload::Error(error) => Refusal::decode(error),

@@ -47,7 +47,7 @@ pub const BEHIND_MAX: usize = 4096;
 /// The backends of each virtual address.
 pub type ServiceBackends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
-/// The virtual addresses of one sandbox.
+/// The nftables rules that load-balance one container's connections to virtual IPs.
 #[derive(Debug)]
 pub struct Services {
     firewall: Firewall,
@@ -83,7 +83,7 @@ impl Services {
         Ok(stands)
     }
 
-    /// Whether the rules that this instance wrote have been deleted.
+    /// Whether another program has deleted the load balancing rules that this value installed.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -136,8 +136,8 @@ impl Services {
                 // Recreate the whole table, because a process in the container may have deleted it.
                 self.firewall.transact(doing, replace(family, &of)).await?;
             }
-            // If an earlier process wrote the rules, its backends are unknown, so every virtual
-            // address counts as changed.
+            // If the rules were written before the agent restarted, their backends are unknown, so
+            // every virtual address counts as changed.
             let before = before.unwrap_or_default();
             let addresses: BTreeSet<IpAddr> = before.keys().chain(of.keys()).copied().collect();
             let is_moved = |address: &IpAddr| match (before.get(address), of.get(address)) {

@@ -96,9 +96,9 @@ impl Firewall {
 
     /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        // Count a DNAT rule only if it is directly in an output base chain, where a rule that
-        // redirects tunnel packets would be. Container engines keep their DNAT rules in regular
-        // chains, so those rules do not count.
+        // A rule matches if it mentions the port, or if it may redirect tunnel packets with DNAT.
+        // Only DNAT rules directly in an output base chain count. This excludes the DNAT rules of
+        // container engines, which are in regular chains.
         let predicate = |chain: &Chain, rule: &[u8]| {
             mentions_port(rule, port)
                 || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))

@@ -6,17 +6,17 @@ use super::Source;
 use super::program::{ALLOCATED, Program};
 use crate::netlink::error::NetlinkError;
 
-/// The reason why an address counts as allocated. While an endpoint moves between hosts, its
-/// address has several owners.
+/// The source from which the port filter knows that an address is allocated. An address can have
+/// several such owners at once, for example while its endpoint moves between hosts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     /// A local endpoint, by the index of its port.
     Port(u32),
     /// The gateway, by bridge.
     Gateway(String),
-    /// The FDB entries of a device.
+    /// The address is in the FDB of the VXLAN device with this name.
     Fdb(String),
-    /// The permanent neighbours of a device.
+    /// The address is in a permanent neighbour entry of the device with this name.
     Neighbours(String),
 }
 
@@ -76,7 +76,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Replaces all addresses of an owner.
+    /// Replaces the addresses that are marked as allocated for one owner: a local port, the
+    /// gateway, or a device's FDB or neighbour entries.
     pub(super) fn set(
         &mut self,
         program: &mut Program,

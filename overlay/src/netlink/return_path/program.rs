@@ -74,8 +74,9 @@ impl Program {
     pub(super) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
         let inherited = previous.and_then(|id| {
             let warn = |error: &NetlinkError| {
-                tracing::warn!(%error, "cannot reuse the previous agent's flow tables; \
-                     connections through other hosts resume when the client next sends");
+                tracing::warn!(%error, "cannot reuse the eBPF flow tables from before the agent \
+                     restarted; each connection that another host forwards to a local container \
+                     pauses until its client sends the next packet");
             };
             load_with_flows_of(id, scratch).inspect_err(warn).ok()
         });
@@ -103,7 +104,7 @@ impl Program {
         let numbers = [egress.to_ne_bytes(), flags.to_ne_bytes()];
         let value = joined(&[numbers.as_flattened(), &gateway.octets(), &own.octets()]);
         let inserted = self.networks.insert(u32::from(network), value, 0);
-        inserted.map_err(|error| failed("add a network to the return path", error))
+        inserted.map_err(|error| failed("add a network to the reply routing map", error))
     }
 
     pub(super) fn set_host(
@@ -116,7 +117,9 @@ impl Program {
         if !is_present {
             return bpf::tolerate_absence(self.hosts.remove(&key));
         }
-        self.hosts.insert(key, 0, 0).map_err(|error| failed("add a host to the return path", error))
+        self.hosts
+            .insert(key, 0, 0)
+            .map_err(|error| failed("add a host to the reply routing map", error))
     }
 
     pub(super) fn set_prefix(
@@ -136,7 +139,7 @@ impl Program {
         };
         let value = joined(&[&flags.to_ne_bytes(), &node.map_or([0; 6], |mac| mac.octets())]);
         let inserted = self.addresses.insert(&key, value, 0);
-        inserted.map_err(|error| failed("add an address to the return path", error))
+        inserted.map_err(|error| failed("add an address to the reply routing map", error))
     }
 
     /// Whether the connection table is full enough to evict entries. Eviction starts shortly before
@@ -146,8 +149,9 @@ impl Program {
         self.connections.keys().nth(NEARLY_FULL).is_some()
     }
 
-    /// Reads the counts of TCP segments without a flow and of client port conflicts, in the order
-    /// of `enum counter` in `return_path.c`.
+    /// Reads two eBPF counters: TCP segments that matched no known flow, and SYNs dropped because a
+    /// connection through another host uses the same addresses and ports. The order is that of
+    /// `enum counter` in `return_path.c`.
     pub(super) fn counters(&self) -> [u64; 2] {
         [0, 1].map(|index| self.counters.get(&index, 0).unwrap_or_default())
     }
@@ -158,13 +162,14 @@ fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
 }
 
 fn load(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, NetlinkError> {
-    loader.load(OBJECT).map_err(|error| failed("load the return path's eBPF programs", error))
+    loader.load(OBJECT).map_err(|error| failed("load the reply routing eBPF programs", error))
 }
 
-/// Loads the programs with an earlier program's flow tables. The loader can share a map only
-/// through a BPF file system, so this function mounts one temporarily.
+/// Loads the eBPF programs so that they reuse the flow tables (eBPF maps) of an already loaded
+/// `program`. The loader can reuse a map only through a BPF file system, so this function mounts
+/// one temporarily.
 fn load_with_flows_of(program: u32, directory: &Path) -> Result<Ebpf, NetlinkError> {
-    const DOING: &str = "take over the previous agent's flow tables";
+    const DOING: &str = "reuse the eBPF flow tables from before the agent restarted";
     let mut programs = aya::programs::loaded_programs().flatten();
     let maps = programs.find(|info| info.id() == program).and_then(|info| info.map_ids().ok()?);
     fs::create_dir_all(directory).map_err(|error| NetlinkError::io(DOING, error))?;

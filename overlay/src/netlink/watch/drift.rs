@@ -127,7 +127,8 @@ impl Monitor {
             (Scope::Host, libc::RTM_NEWNETCONF) => {
                 value(4, NETCONFA_IFINDEX)? == ALL_INTERFACES && value(4, NETCONFA_FORWARDING)? == 0
             }
-            // Only default routes matter. Byte 1 is the prefix length.
+            // Report a deleted route only if it is a default route. Byte 1 of `struct rtmsg` is the
+            // prefix length.
             (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
             // Report only removed IPv4 addresses. The kernel also removes IPv6 addresses when a
             // link goes down, and that event has its own notification.

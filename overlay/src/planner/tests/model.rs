@@ -226,7 +226,7 @@ impl Model {
     }
 
     /// Checks that all cached MACs are current. Then fills each local endpoint's neighbour cache
-    /// with all other addresses of its segment.
+    /// with all other addresses of its VXLAN segment.
     fn check_neighbour_caches(&self, kernel: &mut FakeKernel) {
         for network in [1, 2] {
             let namespace = names::namespace(nid(network));

@@ -33,9 +33,9 @@ const CLOSE_WAIT: u8 = 5;
 
 /// A conntrack timeout that outlasts two of TCP's longest retransmission intervals (120 s each).
 const RETRANSMITTING_SECONDS: u32 = 300;
-/// The timeout for a half-closed conntrack entry whose socket and backend are both gone. The
-/// timeout spans several calls of `renew`, so that a later call can still rescue the entry: /proc
-/// can omit a live socket while other sockets are being closed.
+/// The timeout for a half-closed conntrack entry whose socket and backend are both gone. A socket
+/// may only seem gone, because /proc can omit a live socket while others are being closed. So the
+/// timeout spans several calls of `renew`, and a later call can still extend the entry.
 const ORPHAN_SECONDS: u32 = 15;
 /// The interval between calls of `renew` while connections to a removed backend remain.
 const DRAINING_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,8 +72,9 @@ pub(super) async fn renew(
     backends: &ServiceBackends,
     idle_seconds: u32,
 ) -> Result<Duration, NetlinkError> {
-    // Renew after a third of the idle timeout or of the retransmission timeout, whichever is
-    // shorter. Conntrack applies the retransmission timeout while a receive window is zero.
+    // Schedule the next call after a third of conntrack's idle timeout or retransmission timeout,
+    // whichever is shorter. The retransmission timeout matters even for an idle connection, because
+    // conntrack also applies it while a receive window is zero.
     let mut interval = Duration::from_secs((idle_seconds.min(RETRANSMITTING_SECONDS) / 3).into());
     let list = NftMessage::of_connections(Tracked::Get, Family::Any, Attributes::default());
     let listed = firewall.0.dump(|| "list conntrack entries".to_owned(), list).await?;
@@ -90,7 +91,9 @@ pub(super) async fn renew(
             interval = DRAINING_INTERVAL;
         }
         let seconds = if sockets.contains(&(entry.client, entry.service)) {
-            // Extend the entry only briefly, because the socket may close without sending a packet.
+            // The socket still exists, so keep its conntrack entry alive. Use a short timeout,
+            // because the socket may close without sending a packet, and the entry should then
+            // expire soon.
             entry.seconds_left.max(RETRANSMITTING_SECONDS)
         } else if is_draining && entry.state != ESTABLISHED {
             entry.seconds_left.min(ORPHAN_SECONDS)
