@@ -55,7 +55,7 @@ impl Kind {
 }
 
 impl Allocation {
-    /// The kind of the allocation, unless it is released or dropped.
+    /// The purpose of the allocation, or `None` if the address was released or its network deleted.
     pub(crate) fn held(&self) -> Option<&Kind> {
         match self {
             Self::Live { released: false, kind, .. } => Some(kind),

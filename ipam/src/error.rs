@@ -28,10 +28,13 @@ impl Shortage {
             text += &format!("; owners of other ranges are unreachable: {}", list(&self.away));
         }
         if !self.silent.is_empty() {
-            text += &format!("; owners that did not answer: {}", list(&self.silent));
+            text += &format!("; range owners that did not answer: {}", list(&self.silent));
         }
         if self.resting > 0 {
-            text += &format!("; {} on this node are in their reuse delay", self.resting);
+            text += &format!(
+                "; {} addresses or pools on this node are in their reuse delay",
+                self.resting
+            );
         }
         text
     }
@@ -89,7 +92,7 @@ pub enum Error {
         owner: NodeId,
     },
     /// Unavailable: this node does not know which node owns the requested address.
-    #[error("the owner of {0} is not known yet")]
+    #[error("this node does not know yet which node owns {0}")]
     OwnerUnknown(String),
     /// Invalid parameter: the name of an auxiliary address is longer than 128 bytes.
     #[error("the name of an auxiliary address has {0} bytes; the limit is 128")]

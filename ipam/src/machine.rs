@@ -75,7 +75,7 @@ impl Config {
     }
 }
 
-/// One line of `weft ipam ls`: one node's share of one space.
+/// One line of `weft ipam ls`: the part of one address space that one node owns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holding {
     /// The address space.
@@ -84,13 +84,14 @@ pub struct Holding {
     pub owner: NodeId,
     /// The number of addresses, VNIs or default pools that the node owns.
     pub owned: u128,
-    /// The number of separate intervals that the node's share consists of.
+    /// The number of separate intervals that the node's part of the space consists of.
     pub intervals: usize,
-    /// The usage of this node's share. `None` for peers, whose usage is not replicated.
+    /// How the addresses that this node owns are used. `None` for peers, whose usage is not
+    /// replicated.
     pub local: Option<Local>,
 }
 
-/// The usage of this node's share of a space.
+/// How the part of an address space that this node owns is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Local {
     /// The number of allocated values.
@@ -104,7 +105,7 @@ pub struct Local {
 /// Error counters, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Messages and facts that could not be decoded.
+    /// Messages and replicated records that could not be decoded.
     pub malformed: u64,
     /// Requests refused because too many were waiting.
     pub busy: u64,
@@ -243,7 +244,7 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Each owner's share of each space, for display.
+    /// The part of each address space that each node owns, for display.
     pub fn holdings(&self) -> Vec<Holding> {
         let mut holdings = Vec::new();
         for pool in self.pools.values() {

@@ -18,9 +18,10 @@ pub(crate) struct TransferId {
 pub(crate) enum Message {
     /// Requests ranges from the node that owns them.
     Ask { id: TransferId, subject: Vec<u8>, want: AskWant },
-    /// Grants a range request: transfers the ranges in `delta`. The receiver may use them without a
-    /// reuse delay, except for a single address that was requested explicitly or because no node
-    /// had a free address.
+    /// The response to a range request: transfers the ranges in `delta` to the requester, which may
+    /// use them at once. The exception is a single address that was requested explicitly, or
+    /// because no node had a free one: that address may have been released recently, so it starts a
+    /// reuse delay.
     Grant { id: TransferId, subject: Vec<u8>, delta: Vec<u8> },
     /// Refuses a request. If the sender does not own the requested value, `delta` identifies the
     /// owner. If the sender forwarded the request, `passed` is the peer that received it and will
@@ -43,9 +44,10 @@ pub(crate) enum Message {
     /// `after` is the latest generation (allocation count) that the sender knows to be released, so
     /// a delayed duplicate of this message allocates nothing.
     Hold { id: TransferId, subject: Vec<u8>, at: u128, kind: Kind, terms: Terms, after: u64 },
-    /// The response to `Hold`: the address's allocation record, with a generation later than the
-    /// request's `after`. The address is either allocated as requested, or released, in which case
-    /// the requester sends a new `Hold`.
+    /// The response to `Hold`, a request to allocate an address without an endpoint. It carries the
+    /// address's allocation record, whose generation (allocation count) is above the request's
+    /// `after`. The record shows either the requested allocation, or that the address was released
+    /// again. In the second case, the requester sends a new `Hold`.
     Held { id: TransferId, subject: Vec<u8>, state: Vec<u8> },
     /// Asks the receiver to stop transferring ranges to the departing sender. With `last`, the
     /// sender has handed over all its known ranges and requests `Farewell`.
@@ -68,15 +70,16 @@ pub(crate) enum AskWant {
         ranges: Vec<(u128, u128)>,
         /// The number of local requests that are waiting for this grant on the requesting node.
         need: u64,
-        /// Half the size of the grant that the requester wants. Weft 0.2.0 sends the size of the
-        /// last grant that it received, initially zero. `u128::MAX` means that no node has a free
-        /// address, so a recently released address is acceptable.
+        /// Half the size of the range that the requester wants. Weft 0.2.0 instead sends the size
+        /// of the last range that it received, initially zero. The special value `u128::MAX` means
+        /// that no node has a free address, so the requester accepts a recently released one.
         last: u128,
         urgency: Urgency,
     },
 }
 
-/// The type of a `Hold` request.
+/// Whether a request to allocate an address without an endpoint (`Hold`) is new, or repeats an
+/// earlier allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Terms {
     /// A new allocation.

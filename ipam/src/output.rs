@@ -26,11 +26,11 @@ pub enum Output {
     /// A change to merge into a fact (a record replicated to all nodes), in the same transaction as
     /// the `Persist` writes.
     Fact {
-        /// The fact's kind, numbered as in networkdb.
+        /// The kind of the replicated record, numbered as in networkdb.
         kind: FactKind,
         /// The fact's key.
         subject: Vec<u8>,
-        /// A partial state to merge into the fact's current state.
+        /// A partial value to merge into the replicated record's current value.
         delta: Vec<u8>,
     },
     /// A message to send on a best-effort basis.
@@ -63,7 +63,8 @@ pub enum Alarm {
     /// Two ownership records for the same range have the same version but different owners. This
     /// happens only if two nodes share a node id.
     #[error(
-        "the range of {space:?} at {first} has two owners in version {version}: {one} and {other}"
+        "the range of {space:?} starting at {first} has two owners, nodes {one} and \
+         {other}, with the same ownership version {version}"
     )]
     TwoOwners {
         /// The affected space.
@@ -83,8 +84,8 @@ pub enum Alarm {
     /// during the removal and could not report that. This node's endpoints keep their addresses in
     /// the range.
     #[error(
-        "the range of {space:?} at {first} was taken over by {heir}, which inherited the ranges \
-         of a node removed with `weft forget`"
+        "the range of {space:?} starting at {first} was taken over by {heir}, which \
+         inherited the ranges of a node removed with `weft forget`"
     )]
     TakenOver {
         /// The affected space.
@@ -98,8 +99,8 @@ pub enum Alarm {
     /// disk was rolled back or cloned. This node has stopped allocating addresses and granting
     /// ranges.
     #[error(
-        "this node transferred the range of {space:?} at {first} to a peer, but its disk has no \
-         record of the transfer"
+        "this node transferred the range of {space:?} starting at {first} to a peer, but \
+         its disk has no record of the transfer"
     )]
     RolledBack {
         /// The affected space.

@@ -47,19 +47,21 @@ pub(crate) struct Pool {
     by_endpoint: BTreeMap<EndpointId, u128>,
     allocations: BTreeMap<u128, Allocation>,
     rest: IntervalMap<ReuseDelay>,
-    /// The values that can be allocated now: those that this node owns, that are usable and in
-    /// `settled`, and that are not in use.
+    /// The values that can be allocated now: those that this node owns, that are allocatable and
+    /// not in use, and whose reuse delay has passed (`settled`).
     free: IntervalSet,
     /// The last allocated address, after which sequential allocation continues.
     cursor: Option<Cursor>,
-    /// Whether this node, since it started, has made an enlarged grant (a reserve against its own
-    /// failure) to a peer while it owned at most half of the space. It does so only once.
+    /// Whether this node has already given a peer a reserve (an extra large range, so that the peer
+    /// can keep allocating if this node fails) while owning at most half of the space. A node that
+    /// owns so little gives a reserve only once per process start.
     pub(crate) has_split: bool,
     /// The earliest time at which this node may again request values from a peer in advance.
     pub(crate) top_up_after: Option<Instant>,
 }
 
-/// Selects one of the two sets that are stored on disk: `Pool::settled` or `Pool::spent`.
+/// Selects one of the two sets that are stored on disk: the values whose reuse delay has passed
+/// (`Pool::settled`), or the allocated VNIs or default pools (`Pool::spent`).
 #[derive(Debug, Clone, Copy)]
 enum Set {
     Settled,
@@ -288,7 +290,8 @@ impl Pool {
     // ---- ranges
 
     /// Merges ownership records from this node or a peer. Ranges that this node loses are removed
-    /// from `settled`. For gained ranges, the caller must call `settle` or start their reuse delay.
+    /// from `settled`, the set of values whose reuse delay has passed. For gained ranges, the
+    /// caller must either make them available with `settle`, or start their reuse delay.
     pub(crate) fn join(
         &mut self,
         delta: &IntervalMap<Mark>,
@@ -371,9 +374,9 @@ impl Pool {
         }
     }
 
-    /// Ends the reuse delay of received ranges that the previous owner reports as not recently
-    /// used. Applies only where the transfer itself caused the delay, and where the owner and
-    /// version still equal those in `delta`.
+    /// Makes received ranges available at once, because their previous owner reports that they were
+    /// not recently used. This ends only reuse delays that the transfer itself started, and only
+    /// where the range's owner and version still equal those in `delta`.
     pub(crate) fn trust(
         &mut self,
         low: u128,
@@ -430,8 +433,9 @@ impl Pool {
 
     /// Applies a new state of an address that is allocated without an endpoint. Returns `false` if
     /// the state is not newer than the known one. A Swarm allocation also advances the position for
-    /// sequential allocation, using `stamp`. Gateways and auxiliary addresses do not, because their
-    /// addresses were requested explicitly.
+    /// sequential allocation, where `stamp` is the allocation's place in this node's order of
+    /// allocations. Gateways and auxiliary addresses do not, because their addresses were requested
+    /// explicitly.
     pub(crate) fn set_allocation(
         &mut self,
         at: u128,
@@ -462,14 +466,14 @@ impl Pool {
         self.refresh(low, high);
     }
 
-    /// Replaces the set of values that active networks use.
+    /// Replaces the set of VNIs or default pools that active networks use.
     pub(crate) fn block(&mut self, blocked: IntervalSet) {
         self.blocked = blocked;
         let (low, high) = self.space.bounds();
         self.refresh(low, high);
     }
 
-    /// Adds to the set of values that active networks use.
+    /// Adds to the set of VNIs or default pools that active networks use.
     pub(crate) fn block_more(&mut self, low: u128, high: u128) {
         self.blocked.set(low, high, ());
         self.refresh(low, high);

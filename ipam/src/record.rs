@@ -46,8 +46,9 @@ pub(crate) struct Bound {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
     pub(crate) at: u128,
-    /// From the same counter as the stamp in [`Bound`]. After a restart, the record with the
-    /// highest stamp identifies the last allocated address.
+    /// The allocation's position in this node's order of allocations, from the same counter as the
+    /// `stamp` of [`Bound`]. After a restart, the record with the highest `stamp` identifies the
+    /// last allocated address.
     pub(crate) stamp: u64,
 }
 

@@ -92,10 +92,10 @@ pub enum ReturnReason {
     Unused,
     /// The network's creation was refused after it had been proposed to peers.
     ///
-    /// A pool is free immediately, but a VNI is never reused, because an unreachable peer may still
-    /// hold the proposal and activate the network if this node is removed with `weft forget`. If
-    /// the pool was reused by then, the two networks conflict and one is frozen (it accepts no new
-    /// endpoints).
+    /// An unreachable peer may still store the proposal, and would create the network if this node
+    /// is removed with `weft forget`. The VNI is therefore never reused. The pool is free
+    /// immediately: if both networks come to exist with that pool, one of them accepts no new
+    /// endpoints.
     Refused,
     /// The network was deleted. A pool is free after the reuse delay, but a VNI is never reused.
     Deleted,

@@ -45,14 +45,14 @@ pub(crate) use view::{RotationStatus, Standing, View};
 /// Durations of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Timing {
-    /// An unfinished claim is withdrawn after this time. Default 5 s.
+    /// A proposal that has not been accepted is withdrawn after this time. Default 5 s.
     pub(crate) timeout: Duration,
     /// Delay before the first retransmission; later ones wait twice as long. Default 200 ms.
     pub(crate) retransmit: Duration,
-    /// Minimum backoff before a refused claim is retried. Default 10 ms.
+    /// Minimum backoff before a refused proposal is retried. Default 10 ms.
     pub(crate) pause: Duration,
-    /// Delay before a node that accepted a peer's claim first asks that peer for the outcome. The
-    /// delay doubles with each request, up to 32 times this value. Default 1 s.
+    /// Delay before a node that accepted a peer's proposal first asks that peer for the outcome.
+    /// The delay doubles with each request, up to 32 times this value. Default 1 s.
     pub(crate) inquire: Duration,
 }
 
@@ -67,7 +67,7 @@ impl Default for Timing {
     }
 }
 
-/// An action that the claim protocol requests.
+/// An action that the protocol for agreeing on cluster-wide changes asks its caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Output {
@@ -76,11 +76,11 @@ pub(crate) enum Output {
     /// Sends a message, best effort. An unknown recipient is skipped.
     Send { to: NodeId, message: Message },
     /// Sends this node's address ownership records (ranges and allocations) to a peer that proposed
-    /// to remove dead nodes with a `Forget` claim. Emitted after this node has accepted the claim.
+    /// to remove dead nodes. Emitted after this node has accepted that proposal.
     Cede { to: NodeId, claim: ClaimId, answer: u64 },
-    /// Stores a fact. Its write is committed with the same batch of outputs.
+    /// Stores a cluster-wide record. Its disk write is committed with the same batch of outputs.
     PutFact { kind: FactKind, subject: Vec<u8>, value: Vec<u8> },
-    /// Reports the outcome to the caller that submitted the claim.
+    /// Reports the outcome of a proposed cluster-wide change to the caller that submitted it.
     Decided { id: ClaimId, outcome: Outcome, asked: bool },
     /// Starts accepting this key for decryption.
     KeepKey(Fingerprint),
@@ -89,20 +89,21 @@ pub(crate) enum Output {
     ReleaseKey(Fingerprint),
 }
 
-/// The reason for the claim protocol's next deadline.
+/// The reason for the next deadline of the protocol that agrees on cluster-wide changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
     /// A claim times out.
     Deadline,
     /// A proposal is due for retransmission.
     Retransmit,
-    /// A refused claim is due for a retry.
+    /// A proposal that a peer refused is due for a retry.
     Retry,
-    /// An acceptor is due to request a claim's outcome.
+    /// This node is due to ask a peer for the outcome of that peer's pending proposal.
     Inquire,
 }
 
-/// Claims made and accepted by this node.
+/// The state of the protocol by which nodes agree on cluster-wide changes: this node's own
+/// proposals (claims), and those of its peers that it has accepted.
 #[derive(Debug)]
 pub(crate) struct Claims {
     node: NodeId,
@@ -111,8 +112,8 @@ pub(crate) struct Claims {
     meta: Meta,
     leaving: bool,
     own: BTreeMap<u64, Own>,
-    /// This node's claims that have taken effect, but whose resulting facts the database has not
-    /// reported through `View` yet.
+    /// This node's proposals that have succeeded, but whose resulting cluster-wide records are not
+    /// visible through `View` yet.
     finished: BTreeMap<ClaimId, ClaimBody>,
     held: HeldClaims,
     outputs: VecDeque<Output>,
@@ -121,9 +122,9 @@ pub(crate) struct Claims {
 impl Claims {
     /// Restores the state from the keys and values of `Space::Claims`.
     ///
-    /// Peers' claims that this node accepted remain accepted. This node's own claims from before
-    /// the restart are withdrawn, because their callers no longer wait. Peers that accepted those
-    /// claims learn of the withdrawal when they request the outcome.
+    /// Peers' proposals that this node accepted remain accepted. This node's own proposals from
+    /// before the restart are withdrawn, because their callers no longer wait. Peers that accepted
+    /// those proposals learn of the withdrawal when they request the outcome.
     ///
     /// # Errors
     /// [`RestoreError`] when a record is damaged.
@@ -188,7 +189,7 @@ impl Claims {
                 self.on_ceded(from, claim, (answer, part, parts), view, now);
             }
             Message::Pending { claims } => self.on_pending(claims, view, now),
-            // Ignore misdirected messages. Only the node that made a claim may propose it, report
+            // Ignore misdirected messages. Only the node that made a proposal may send it, report
             // its outcome, or receive replies about it.
             Message::Propose { .. }
             | Message::Settled { .. }
@@ -213,16 +214,16 @@ impl Claims {
             }
             MemberChange::Left => self.release_of(node),
             MemberChange::Forgotten => self.complete_of(node, view),
-            // The failed node may have completed its claims before it failed, so they keep blocking
-            // conflicting claims.
+            // The failed node may have completed its proposals before it failed, so keep them. They
+            // continue to block conflicting proposals.
             MemberChange::Failed => {}
         }
         self.release_forgotten(view);
         self.on_view_changed(view, now);
     }
 
-    /// Handles a change of a network's `Definition` or `Deleted` fact, which `view` already
-    /// reflects.
+    /// Handles a change of the cluster-wide record that defines or deletes a network. `view`
+    /// already reflects the change.
     pub(crate) fn on_fact(&mut self, network: NetworkId, view: &dyn View, now: Instant) {
         self.finished.retain(|_, body| !acceptor::is_done(&body.subject(), view));
         self.release_done(network, view);
@@ -253,8 +254,8 @@ impl Claims {
         self.outputs.pop_front()
     }
 
-    /// Returns whether a claim to delete `network` is pending, from this node or from a peer. Such
-    /// a claim blocks attachments and allocations in the network.
+    /// Returns whether a proposal to delete `network` is pending, from this node or from a peer.
+    /// Such a proposal blocks attachments and allocations in the network.
     pub(crate) fn is_barred(&self, network: NetworkId) -> bool {
         let held = self.held.values().map(|held| &held.record.body);
         self.open_claims()
@@ -271,7 +272,8 @@ impl Claims {
         self.outputs.extend(self.key_alone(body).map(Output::ReleaseKey));
     }
 
-    /// Returns the new key of a rotation claim, unless another pending claim needs that key.
+    /// Returns the new key of a proposed key rotation, unless another pending proposal needs that
+    /// key.
     fn key_alone(&self, body: &ClaimBody) -> Option<Fingerprint> {
         let ClaimBody::Rotate { key, .. } = body else { return None };
         (!self.needs_key(*key)).then_some(*key)

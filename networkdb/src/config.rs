@@ -30,7 +30,8 @@ pub struct Config {
     /// Seeds all random choices, so behaviour is deterministic. It must be fresh entropy at each
     /// start, because nonces are derived from it.
     pub seed: [u8; 32],
-    /// Merge functions for other crates' facts. Definitions, deletions and removals are built in.
+    /// Merge functions for the kinds of cluster-wide records that other crates define. Those for
+    /// network definitions, network deletions and node removals are built in.
     pub joins: BTreeMap<FactKind, Box<dyn Join>>,
     /// Limits of queues, tables and packets.
     pub limits: Limits,
@@ -104,7 +105,8 @@ pub struct Timing {
     pub stream_idle: Duration,
     /// How long a departing node waits for its peers' acknowledgements; 3 s.
     pub leave_patience: Duration,
-    /// Time after which a claim that is not accepted is withdrawn; 5 s.
+    /// Time after which a proposed cluster-wide change is withdrawn if the peers have not accepted
+    /// it; 5 s.
     pub claim_timeout: Duration,
     /// Minimum time between key rotations; 2 s. It must exceed the longest time for which a message
     /// encrypted with the previous key can be in flight.

@@ -1,4 +1,5 @@
-//! The database: a state machine that combines membership, transport, tables, facts and claims.
+//! The database: a state machine that combines membership, transport, tables, cluster-wide records
+//! (facts) and the agreement on proposed changes (claims).
 
 mod admission;
 mod counting;
@@ -51,7 +52,8 @@ pub struct NetworkDb {
     fence: Fence,
     /// Whether a join was requested since this process started.
     asked_to_join: bool,
-    /// The peer that reported this node as forgotten or rolled back.
+    /// The address of the peer that reported that this node was removed with `weft forget`, or that
+    /// this node's disk was rolled back.
     told_by: Option<SocketAddr>,
     streams: Streams,
     channels: BTreeMap<NodeId, Channel>,
@@ -337,7 +339,7 @@ impl NetworkDb {
         self.membership.roster().get(node)
     }
 
-    /// Returns all nodes that ever left or were forgotten, sorted by id.
+    /// Returns all nodes that ever left or were removed with `weft forget`, sorted by id.
     pub fn gone(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         self.membership.roster().all_gone().map(|(node, gone)| (node, gone.into()))
     }
@@ -349,7 +351,8 @@ impl NetworkDb {
         gone.or_else(|| roster.get(node).map(|member| member.state))
     }
 
-    /// Returns whether facts have been synchronised with every live peer since startup.
+    /// Returns whether the cluster-wide records have been synchronised with every live peer since
+    /// startup.
     pub fn is_ready(&self) -> bool {
         self.ready == Readiness::Ready
     }
@@ -380,7 +383,7 @@ impl NetworkDb {
         self.sync.write_spread()
     }
 
-    /// Returns the counters of tables and facts.
+    /// Returns the counters for the replication of tables and cluster-wide records.
     pub fn sync_counters(&self) -> &sync::Counters {
         self.sync.counters()
     }
@@ -406,7 +409,7 @@ fn own_identity(config: &Config) -> Identity {
     Identity { node: config.node, boot: config.boot, renewal: 0, addr: config.advertise, name }
 }
 
-/// Returns the caller's merge functions plus those for this crate's facts.
+/// Returns the caller's merge functions plus those for this crate's kinds of cluster-wide records.
 fn joins(config: &mut Config) -> BTreeMap<FactKind, Box<dyn Join>> {
     let mut joins = std::mem::take(&mut config.joins);
     joins.insert(FactKind::DEFINITION, Box::new(DefinitionJoin));

@@ -56,7 +56,7 @@ pub(crate) enum Output {
     Persist(Write),
     /// A member changed.
     Changed(Change),
-    /// A peer knows a run of this node that this disk lacks: the disk was rolled back or cloned.
+    /// A peer knows a start of this node that this disk lacks: the disk was rolled back or cloned.
     RolledBack(Boot),
     /// A limit was reached.
     Overflow(Bound),
@@ -72,8 +72,8 @@ pub(crate) struct Membership {
     health: Health,
     probing: Probing,
     confirmations: Confirmations,
-    /// This node's renewal and incarnation numbers when a peer last suspected it of failure. They
-    /// identify that suspicion, so that it worsens the health score only once.
+    /// This node's SWIM counters (`renewal`, incarnation) when a peer last suspected it of failure.
+    /// They identify that suspicion, so that it worsens the local health score only once.
     suspected: Option<(u32, u16)>,
     buddy_at: Option<Instant>,
     /// Counts the notifications sent to nodes that peers suspect but this node does not. The count
@@ -147,8 +147,8 @@ impl Membership {
             .collect()
     }
 
-    /// Returns the nodes known only from this node's or a peer's disk, and not seen since startup.
-    /// The member list omits them.
+    /// Returns the nodes that are known only from this node's or a peer's stored member list, and
+    /// have not been heard from since startup. The member list sent to peers omits them.
     pub(crate) fn silent(&self) -> Vec<Identity> {
         let seen: BTreeSet<NodeId> =
             self.foca.iter_membership_state().map(|member| member.id().node).collect();
@@ -172,7 +172,7 @@ impl Membership {
         }
     }
 
-    /// Returns the forgotten nodes with their last addresses.
+    /// Returns the nodes that were removed with `weft forget`, with their last addresses.
     pub(crate) fn former(&self) -> Vec<Identity> {
         let is_former = |member: &&Member| {
             member.state == MemberState::Forgotten && !member.addr.ip().is_unspecified()
@@ -180,7 +180,7 @@ impl Membership {
         self.roster.iter().filter(is_former).map(identity_of).collect()
     }
 
-    /// Records the last addresses of forgotten nodes, whose facts may not have arrived yet.
+    /// Stores the last addresses of removed nodes, even before their removal is confirmed.
     pub(crate) fn note_former(&mut self, former: Vec<Identity>) {
         for identity in former {
             for change in self.roster.note_former(identity) {
@@ -196,7 +196,7 @@ impl Membership {
         Some(Record { identity: identity_of(member), incarnation: 0, standing: Standing::Alive })
     }
 
-    /// Returns foca's record of a node.
+    /// Returns the record that foca (the SWIM library) has of a node.
     pub(crate) fn record(&self, node: NodeId) -> Option<Record> {
         self.foca.iter_membership_state().find(|m| m.id().node == node).map(Record::from)
     }
@@ -240,10 +240,10 @@ impl Membership {
         let known = Known::new(self.foca.iter_membership_state());
         let mut useful = Vec::new();
         for record in admitted.into_iter().filter(|record| known.is_update(record)) {
-            // A record about this node never matches here, because foca does not list this node.
+            // This is never true for a record about this node, which foca's member list omits.
             if known.is_false_death(&record) {
-                // The record marks a live peer as down. `Down` cannot be undone, so forward the
-                // record to that peer instead of applying it. The peer then renews its identity.
+                // The record marks a live peer as down. SWIM cannot undo `Down`, so forward the
+                // record to that peer instead of applying it. The peer then takes a new identity.
                 let to = record.identity.node;
                 let message = JoinMessage::Members(vec![record]);
                 self.outputs.push_back(Output::Send { to, message });
@@ -259,13 +259,13 @@ impl Membership {
         }
     }
 
-    /// Returns this node's record, which refutes a suspicion.
+    /// Returns this node's member record, which refutes a suspicion that this node has failed.
     pub(crate) fn own_record(&self) -> Record {
-        // foca adds its current incarnation to each packet; only the identity matters here.
+        // Zero is fine: foca (the SWIM library) adds the real incarnation number to each packet.
         Record { identity: self.identity().clone(), incarnation: 0, standing: Standing::Alive }
     }
 
-    /// Sends foca's `Announce` to a peer.
+    /// Sends a peer the `Announce` message of foca (the SWIM library).
     pub(crate) fn announce(&mut self, node: NodeId, now: Instant) {
         if let Some(record) = self.record(node) {
             let _ = self.foca.announce(record.identity, &mut self.outbox);
@@ -273,12 +273,12 @@ impl Membership {
         }
     }
 
-    /// Marks a peer known only from disk as unreachable.
+    /// Marks as unreachable a peer that was loaded from disk and not heard from since startup.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
         self.roster.set_unreachable(node)
     }
 
-    /// Permanently removes a node that left or was forgotten.
+    /// Permanently removes a node that left or was removed with `weft forget`.
     pub(crate) fn on_gone(&mut self, node: NodeId, gone: Gone, now: Instant) {
         if node == self.identity().node {
             return;
@@ -309,7 +309,9 @@ impl Membership {
         for (at, timer) in self.timers.due(now) {
             if now.saturating_duration_since(at) > grace {
                 late = true;
-                // The timer is late, so the process stalled. Wait for replies still in the socket.
+                // The timer fired late, so this process was stalled and peers' replies may be
+                // unread in the socket. Postpone the timers that would treat a peer as failed, to
+                // read those replies first.
                 let waits = matches!(
                     timer,
                     Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }
@@ -370,8 +372,9 @@ impl Membership {
         &self.probing
     }
 
-    /// Declares a suspect down if foca has not. foca ignores timers that it did not set, or that it
-    /// set before this node last renewed its identity, so the suspicion would never end.
+    /// Declares a suspected node down if the SWIM library has not. The library ignores timers that
+    /// it did not set, or that predate this node's current identity, so the suspicion would never
+    /// end.
     fn declare_down(&mut self, suspect: Identity, incarnation: u16) {
         if self.is_suspect(&suspect, incarnation) {
             let down = foca::Member::new(suspect, incarnation, foca::State::Down);
@@ -419,7 +422,7 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// Returns whether to pass a record to foca, and handles records about this node.
+    /// Returns whether to pass a member record to the SWIM library. Handles those about this node.
     fn admit(&mut self, record: &Record) -> bool {
         let id = &record.identity;
         let own = self.foca.identity();
@@ -458,9 +461,9 @@ impl Membership {
                 | OwnedNotification::Active
                 | OwnedNotification::Idle => self.refresh(),
                 OwnedNotification::Rejoin(_) => {
-                    // After this node renews its identity, foca stops probing until it receives a
-                    // member update. The known peers still exist, so pass an empty update to
-                    // resume.
+                    // After this node takes a new SWIM identity, foca stops probing until it
+                    // receives a member update. The known peers still exist, so pass an empty
+                    // update to resume.
                     let none = std::iter::empty();
                     let _ = self.foca.apply_many(none, false, &mut self.outbox);
                     self.refresh();
@@ -540,7 +543,7 @@ impl Membership {
         self.adapt();
     }
 
-    /// Synchronises the table with foca's state.
+    /// Synchronises the member table with the state of foca (the SWIM library).
     fn refresh(&mut self) {
         let own = self.foca.identity().clone();
         let mut changes = self.roster.set_own(&own);

@@ -124,13 +124,13 @@ pub enum JoinRefusal {
     /// This NodeId left the cluster: it must join as a new node.
     #[error("node {0} has left this cluster and cannot return under its old id")]
     Left(NodeId),
-    /// This NodeId was forgotten: it must join as a new node.
-    #[error("node {0} was forgotten by this cluster and cannot return under its old id")]
+    /// This node id was removed with `weft forget`, so the host must join as a new node.
+    #[error("node {0} was removed with `weft forget` and cannot return under its old id")]
     Forgotten(NodeId),
-    /// The seed belongs to another cluster.
+    /// The node at the join address belongs to another cluster.
     #[error("the node at the join address belongs to another cluster")]
     ForeignCluster,
-    /// The seed uses another protocol version.
+    /// The node at the join address uses another protocol version.
     #[error(
         "the node at the join address uses protocol version {theirs}, but this node uses version \
          {ours}"
@@ -149,7 +149,7 @@ pub enum JoinRefusal {
     #[error("peers have already seen start number {} of this node: its disk was rolled back or \
          cloned", .0.counter)]
     RolledBack(Boot),
-    /// The seed accepts none of the joining node's keys.
+    /// The node at the join address accepts none of the joining node's keys.
     #[error("the cluster does not accept this key: it was rotated out, or the token is wrong")]
     WrongKey,
 }
@@ -164,14 +164,14 @@ pub enum Outdated {
     Other(NodeId),
 }
 
-/// How this node detected that it must stop using its NodeId.
+/// How this node detected that it must stop using its node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RolledBackBy {
     /// A peer knows a process start of this `NodeId` that is not recorded on this disk.
     Boot(Boot),
     /// A peer has a record that this NodeId wrote, but that is missing from this disk.
     Record,
-    /// The cluster forgot this NodeId; the disk is intact.
+    /// This node id was removed with `weft forget`; the disk is intact.
     Forgotten,
 }
 
@@ -182,9 +182,9 @@ pub enum Reason {
     Start,
     /// A probe, a suspicion or another timer of the membership protocol.
     Membership,
-    /// A seed or a failed peer is due for a retry.
+    /// A connection attempt to a join address or a failed peer is due.
     Join,
-    /// A leave is due for retransmission, or has timed out.
+    /// This node's announcement that it is leaving is due for retransmission, or has timed out.
     Leave,
     /// A stream is due to be closed, because it is idle or its handshake has timed out.
     Streams,
@@ -218,7 +218,7 @@ pub enum Bound {
     StreamQueue,
     /// [`Limits::frame_bytes`](crate::Limits::frame_bytes).
     Frame,
-    /// A limit of tables and facts.
+    /// A limit on table entries or cluster-wide records.
     Sync(sync::Bound),
 }
 
@@ -275,7 +275,7 @@ pub enum Output {
         /// The change.
         event: TableEvent,
     },
-    /// A fact changed on this node.
+    /// A cluster-wide record (fact) changed on this node.
     Fact {
         /// Its kind.
         kind: FactKind,
@@ -284,20 +284,20 @@ pub enum Output {
         /// The whole state.
         value: Vec<u8>,
     },
-    /// A claim of this node ended.
+    /// A cluster-wide change that this node proposed has succeeded or failed.
     Claim {
         /// The id that `define`, `undefine`, `forget` or `rotate_key` returned.
         id: ClaimId,
         /// The outcome.
         outcome: Outcome,
-        /// Whether the claim was proposed to any peer.
+        /// Whether the proposal was sent to any peer.
         ///
-        /// If so, the claim's VNIs must never be reused, even after a refusal. A peer that missed
-        /// the withdrawal keeps the claim until the peer reaches this node again, and completes the
-        /// claim if this node is forgotten before that.
+        /// If so, the proposed network's VNIs must never be reused, even after a refusal. A peer
+        /// that missed the withdrawal keeps the proposal until the peer reaches this node again,
+        /// and creates the network if this node is removed with `weft forget` before that.
         asked: bool,
     },
-    /// This node has learned of a new network, through its own claim or by replication.
+    /// This node has learned of a new network, through its own proposal or by replication.
     Defined(Definition),
     /// This node has learned that a network is permanently deleted.
     Deleted(NetworkId),
@@ -310,13 +310,14 @@ pub enum Output {
         /// The cause.
         reason: JoinRefusal,
     },
-    /// This node is no longer a member: the reachable peers were notified of its leave, or it left
-    /// in an earlier boot.
+    /// This node is no longer a member: it has notified the reachable peers that it left the
+    /// cluster, or it left before the last restart.
     LeftCluster,
-    /// Facts are synchronised with every live peer, so addresses may be allocated and transferred.
+    /// The cluster-wide records are synchronised with every live peer, so addresses may be
+    /// allocated and transferred.
     Ready,
-    /// The disk was rolled back or cloned, or the cluster forgot this node. The node must stop and
-    /// take a new NodeId.
+    /// The disk was rolled back or cloned, or this node was removed with `weft forget`. The node
+    /// must stop and take a new node id.
     RolledBack {
         /// How this was detected.
         reason: RolledBackBy,
@@ -369,8 +370,8 @@ pub struct Counters {
     pub joins_refused: u64,
     /// Streams that could not be opened.
     pub streams_failed: u64,
-    /// Messages ignored because a pending claim would forget their sender, or an eviction excludes
-    /// their sender.
+    /// Messages ignored because their sender is being removed with `weft forget`, or is excluded by
+    /// an eviction.
     pub from_named: u64,
 }
 
@@ -383,10 +384,10 @@ pub enum RestoreError {
         /// Which kind of record.
         what: &'static str,
     },
-    /// A stored log or fact does not decode.
+    /// A table log or cluster-wide record that is stored on disk cannot be decoded.
     #[error(transparent)]
     Sync(#[from] sync::RestoreError),
-    /// A stored claim does not decode.
+    /// A pending proposal that is stored on disk cannot be decoded.
     #[error("{0}")]
     Claims(String),
 }

@@ -158,7 +158,8 @@ impl Sync {
                 }
                 let peer = self.peers.add(node);
                 peer.is_up = false;
-                // The peer may learn new facts while it is unreachable.
+                // The peer may receive new cluster-wide records while it is unreachable, so
+                // synchronise again when it returns.
                 peer.facts_synced = false;
                 self.peers.hide_later(node, now + self.timing.hide_after);
                 self.exchanges.retain(|_, (with, _)| *with != node);
@@ -291,7 +292,7 @@ impl Sync {
     }
 
     /// Stops writing under this `NodeId`, because the disk was rolled back or cloned, or the node
-    /// was forgotten.
+    /// was removed with `weft forget`.
     pub fn halt(&mut self) {
         self.rolled_back = true;
     }

@@ -13,7 +13,7 @@ use weft_api::{NetworkId, NodeId};
 /// A table entry, as reads return it. If several nodes wrote the key, this is the winning record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The network whose table holds it.
+    /// The network whose table holds the entry.
     pub network: NetworkId,
     /// The table's name.
     pub table: Arc<str>,
@@ -23,7 +23,7 @@ pub struct Entry {
     pub value: Arc<[u8]>,
     /// The node that wrote it.
     pub owner: NodeId,
-    /// Its sequence number in the owner's log.
+    /// The entry's sequence number in the log of the node that wrote it.
     pub seq: u64,
     /// Lamport time of the write. If several nodes wrote the key, the greatest (`stamp`, `owner`)
     /// wins.
@@ -33,21 +33,21 @@ pub struct Entry {
 /// The kind of change to a key.
 pub use weft_api::driver::EventType as Change;
 
-/// Why a key changed.
+/// Why a key of a table changed.
 ///
-/// [`Cause::Hidden`] and [`Cause::Returned`] only report that the entry's owner failed or returned.
-/// All other events of `Output::Table` are exactly the changes of a key's winning record. The data
-/// path follows only those changes. It therefore keeps forwarding when an owner's agent fails, and
-/// changes when the owner leaves, is forgotten or is superseded.
+/// [`Cause::Hidden`] and [`Cause::Returned`] only report that the node that wrote the entry failed
+/// or returned; the stored value is unchanged. The data path ignores these two causes, so it keeps
+/// forwarding to a host whose agent has failed. It acts on all other causes, such as the writer
+/// leaving, being removed or being overwritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// The owner wrote or deleted it.
+    /// The node that owns the entry wrote or deleted it.
     Written,
     /// The owner failed, so reads hide the key. The entry is still stored.
     Hidden,
     /// The failed owner returned, so the key is visible again.
     Returned,
-    /// The owner left the cluster or was forgotten.
+    /// The node that wrote the entry left the cluster or was removed with `weft forget`.
     Left,
     /// Another owner's record now wins.
     Superseded,
@@ -68,7 +68,8 @@ pub struct TableEvent {
     pub change: Change,
     /// The cause of the change.
     pub cause: Cause,
-    /// The owner of the winning record; for a delete, of the deleted record.
+    /// The node that wrote the key's current value; for a delete, the node that wrote the deleted
+    /// value.
     pub owner: NodeId,
     /// The new value; for a delete, the deleted value.
     pub value: Arc<[u8]>,
@@ -111,7 +112,7 @@ pub enum TableError {
         table: String,
         /// The key.
         key: String,
-        /// The owner, which alone may delete it.
+        /// The node that wrote the entry, which alone may delete it.
         owner: NodeId,
     },
     /// A limit in `Limits` would be exceeded.
@@ -131,6 +132,6 @@ pub enum TableError {
     #[error("network id {0} is reserved")]
     Reserved(NetworkId),
     /// This node's disk was rolled back or cloned, so it no longer writes under its NodeId.
-    #[error("node {0} was rolled back and can no longer write under this id")]
+    #[error("the disk of node {0} was rolled back, so it can no longer write under this id")]
     RolledBack(NodeId),
 }

@@ -44,7 +44,8 @@ pub(super) enum Span {
     },
 }
 
-/// Which addresses are acceptable in a request to a peer for any range from a set of intervals.
+/// Whether a request to a peer for a range accepts only free addresses, or also recently released
+/// ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Free,
@@ -373,7 +374,7 @@ impl Ipam {
         }
     }
 
-    /// Fails all requests that wait for `target`.
+    /// Fails all local requests that wait for a peer to grant the addresses in `target`.
     fn conclude(&mut self, target: &Target, error: &Error) {
         self.fail_waiting(|waiting| waiting.waits_for(target), error);
     }

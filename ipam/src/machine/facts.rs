@@ -55,9 +55,9 @@ impl Ipam {
         Some(())
     }
 
-    /// Merges a peer's information about who owns which ranges. Ranges that this node gains start a
-    /// reuse delay. If this node loses a range that it has no record of transferring, and the cause
-    /// is not a takeover after `weft forget`, its disk was rolled back.
+    /// Merges a peer's information about which node owns which address ranges. Ranges that this
+    /// node gains start a reuse delay. Losing a range that this node never transferred shows that
+    /// its disk was rolled back, unless another node took the range over after `weft forget`.
     pub(super) fn merge_remote_marks(
         &mut self,
         space: Space,

@@ -42,7 +42,7 @@ pub(super) struct Hold {
 
 /// The node that decides on the allocation of a specific address.
 enum Decider {
-    /// This node decides. Contains the decision.
+    /// This node decides whether the address may be allocated. Contains the decision.
     Here(Result<(), Error>),
     /// A peer decides: the address's live owner, or an owner that is not known yet. The request
     /// waits.
@@ -65,8 +65,9 @@ impl Ipam {
         let refused = |error| Attempt::Done(Err(error));
         let Some(at) = space.offset(address) else { return refused(Error::IpOutOfRange) };
         let Some(pool) = self.pools.get(&space) else { return refused(Error::BadPool) };
-        // When a Swarm leader repeats an allocation whose release is still pending, treat the
-        // address as released. It is then allocated again, so the pending release cannot free it.
+        // A new Swarm leader may request an address again while this node's release of that address
+        // is still pending. Treat the address as already released, so that it gets a new
+        // allocation, which the pending release cannot free.
         let ends = terms == Terms::Replay && self.releases.contains_key(&(space, at));
         let held = pool.held(at).filter(|_| !ends);
         if held != Some(&kind) {
@@ -128,8 +129,8 @@ impl Ipam {
         self.hold_after(space, at, kind, 0);
     }
 
-    /// Like `hold`, but advances the address's allocation counter (its generation) by an extra
-    /// `leap`.
+    /// Allocates an address without an endpoint, like `hold`, but advances the address's allocation
+    /// counter (its generation) by an extra `leap`.
     fn hold_after(&mut self, space: Space, at: u128, kind: Kind, leap: u64) {
         let known = self.pools.get(&space).map_or(0, |pool| pool.generation(at));
         let generation = known.saturating_add(leap).saturating_add(1);
@@ -218,9 +219,9 @@ impl Ipam {
         if pool.endpoint(at).is_some() {
             return Err(Refusal::InUse);
         }
-        // Refuse an address that is neither allocated nor available. An address that is allocated
-        // may be allocated again here, because the requester knows that this allocation was
-        // released.
+        // Refuse an address that has no allocation but is not available either. An address that is
+        // still recorded as allocated passes this check, because the requester knows that this
+        // allocation was released.
         if held.is_none() && !pool.is_open(at) {
             return Err(Refusal::InUse);
         }

@@ -133,10 +133,10 @@ impl Ipam {
         }
     }
 
-    /// The parts of a subnet that have no known owner, if other parts have one and this node
-    /// inherits from the network's creator. Any other owner would have reported these parts, so
-    /// they belonged to the creator, which failed before it replicated its initial ownership
-    /// record.
+    /// The parts of a subnet that have no known owner, but must have belonged to the network's
+    /// removed creator: any other owner would have reported them. The creator failed before it
+    /// replicated its ownership. Empty unless this node inherits the creator's ranges and other
+    /// parts of the subnet have an owner.
     fn unowned_ranges(&self, space: Space) -> Vec<(u128, u128)> {
         let Space::Subnet { network, .. } = space else { return Vec::new() };
         let creator = self.definitions.get(&network).map(|definition| definition.stamp.node);

@@ -101,8 +101,9 @@ impl Ipam {
         }
     }
 
-    /// Takes initial ownership of the subnets that have no known owner, in the networks created by
-    /// this node or by a removed member whose ranges this node inherits.
+    /// Makes this node the first owner of each subnet whose addresses have no known owner. Only
+    /// networks that this node created are considered, and those created by a removed member whose
+    /// address ranges this node inherits.
     pub(super) fn init_pending_networks(&mut self, now: Instant) {
         let mine: Vec<Definition> =
             self.definitions.values().filter(|d| self.acts_for(d.stamp.node)).cloned().collect();
@@ -119,8 +120,9 @@ impl Ipam {
             let space = Space::Subnet { network: definition.id, pool: subnet.pool };
             let (low, high) = space.bounds();
             let is_creator = definition.stamp.node == self.node;
-            // If this node acts for a removed creator, use a much higher ownership version. It must
-            // override any ownership records that the creator wrote and that arrive later.
+            // If this node takes over from the network's removed creator, use a much higher
+            // ownership version, so that this node's ownership overrides any records from the
+            // creator that arrive later.
             let version = if is_creator { 1 } else { 1 + LEAP };
             if !self.found(space, (low, high), version) {
                 // The subnet already has owners, because a network's ownership records can arrive

@@ -24,7 +24,8 @@ pub(super) struct Release {
 }
 
 impl Ipam {
-    /// Requests the release of an allocation without an endpoint. The request is persisted first.
+    /// Asks the owner of an address that has no endpoint, such as a gateway, to release the
+    /// address. The request is stored on disk first.
     pub(super) fn release_held(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
         let release = Release { generation, next: now, tries: 0 };
         self.releases.insert((space, at), release);

@@ -317,9 +317,9 @@ impl Ipam {
         }
     }
 
-    /// Whether a requested VNI is in its reuse delay only because this node learned of the transfer
-    /// through replication before the granting peer's response arrived. That response will end the
-    /// delay.
+    /// Whether a request for a VNI should wait instead of failing because of the VNI's reuse delay.
+    /// That is so if this node asked a peer for the VNI, and learned that it owns the VNI through
+    /// replication, before the peer's response arrived. The response will end the delay.
     pub(super) fn expects(&self, target: &Target, rest: ReuseDelay) -> bool {
         rest.cause == Cause::Gained && self.asks.contains_key(target)
     }

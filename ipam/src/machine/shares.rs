@@ -15,12 +15,13 @@ use crate::interval::width;
 use crate::message::Urgency;
 use crate::space::Space;
 
-/// The minimum number of addresses in a peer's first grant, which is normally 1/32 of the pool.
+/// The minimum size of the first address range that a peer receives on request. The size is
+/// normally 1/32 of the pool.
 const FIRST_GRANT_MIN: u128 = 4;
-/// The maximum number of addresses in a peer's first grant.
+/// The maximum size of the first address range that a peer receives on request.
 const FIRST_GRANT_MAX: u128 = 16;
-/// The size at which successive grants to a peer stop doubling. An ordinary grant is larger only if
-/// more requests than this are waiting on the peer.
+/// The ranges that a peer receives on request double in size, up to this many values. An ordinary
+/// range is larger only if more requests than this are waiting on the peer.
 const GRANT_MAX: u128 = 1024;
 /// The minimum number of addresses in a reserve, the share that lets a peer keep allocating if the
 /// pool's main owner fails. For small pools, the minimum is a quarter of the pool instead.
@@ -36,11 +37,11 @@ const SMALL_POOL_MAX: u128 = 256;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shares {
     space: Space,
-    /// The number of usable values that have a known owner.
+    /// The number of allocatable addresses, VNIs or default pools that have a known owner.
     total: u128,
-    /// The number of values that this node owns.
+    /// The number of addresses, VNIs or default pools that this node owns.
     own: u128,
-    /// The largest number of values that any one live peer owns.
+    /// The largest number of addresses, VNIs or default pools that any one live peer owns.
     largest_peer: u128,
 }
 
@@ -52,15 +53,17 @@ impl Shares {
         }
     }
 
-    /// The value for the `last` field of this node's range request. Peers of every Weft version
-    /// grant twice this value, which doubles the number of values that this node owns. The value is
-    /// never zero, because version 0.2.0 responds to zero by granting a large part of the pool.
+    /// Half the size of the range to request from a peer, for the request's `last` field. Peers of
+    /// every Weft version grant twice this value, so each request doubles what this node owns. The
+    /// value is never zero, because version 0.2.0 responds to zero by granting a large part of the
+    /// pool.
     pub(super) fn half_of_next_grant(&self) -> u128 {
         self.own.clamp(self.first_grant(), GRANT_MAX).div_ceil(2)
     }
 
-    /// The number of values to grant for a range request: twice the request's `last` field, within
-    /// the size limits.
+    /// The number of addresses (or VNIs, or default pools) to give a peer that requests a range.
+    /// The request's `last` field holds half of the wanted size, so the result is twice `last`,
+    /// within the size limits.
     pub(super) fn grant(&self, last: u128) -> u128 {
         last.saturating_mul(2).clamp(self.first_grant(), GRANT_MAX)
     }
@@ -70,8 +73,9 @@ impl Shares {
     pub(super) fn reserve(&self) -> u128 {
         let sixteenth = self.total / 16;
         match self.space {
-            // Subtract one so that the first reserve, which is taken from the top of an IPv4 pool,
-            // starts at an address ending in .1 rather than .0.
+            // Subtract one so that the first reserve (the range given to a peer in case this node
+            // fails) starts at an address ending in .1 rather than .0. That range is taken from the
+            // top of an IPv4 pool.
             Space::Subnet { .. } => sixteenth
                 .saturating_sub(1)
                 .max(RESERVE_MIN.min(self.total / 4))
@@ -80,10 +84,12 @@ impl Shares {
         }
     }
 
-    /// The number of values to grant so that a peer can keep allocating if this node fails (a
-    /// reserve), or zero if a live peer already owns enough. A node that owns at most half of the
-    /// pool grants a reserve only once, which `has_split` records. If the peer with that reserve
-    /// has since failed, this node has proved more stable and should keep its remaining values.
+    /// The size of the reserve to give a peer, so that the peer can keep allocating if this node
+    /// fails. Zero if a live peer already owns enough.
+    ///
+    /// A node that owns at most half of the pool gives a reserve only once (`has_split`). If that
+    /// reserve's owner has failed since, this node has proved more stable and should keep what it
+    /// has.
     pub(super) fn missing_reserve(&self, has_split: bool) -> u128 {
         let size = self.reserve().min(self.own / 2);
         match (self.largest_peer >= size / 2, self.is_majority()) {
@@ -93,10 +99,10 @@ impl Shares {
         }
     }
 
-    /// The most values to grant for a request made in advance (a top-up). Every new node requests
-    /// default pools in advance, but few nodes create networks. A node that owns most of the
-    /// default pools therefore keeps three quarters of all pools for peers that need one
-    /// immediately.
+    /// The most values to grant when a peer requests them before it needs them (a top-up). Only
+    /// default pools are limited: every new node requests some in advance, but few nodes create
+    /// networks. A node that owns most default pools therefore keeps three quarters of all of them
+    /// for peers that need one immediately.
     pub(super) fn top_up_max(&self) -> u128 {
         match self.space {
             Space::Blocks(_) if self.is_majority() => self.own.saturating_sub(self.total / 4 * 3),

@@ -1,5 +1,5 @@
-//! The acceptor's side of the claim protocol: how this node answers peers' claims, and holds
-//! (stores) them until their outcome is known.
+//! The accepting side of the protocol: how this node answers the cluster-wide changes (claims) that
+//! peers propose, and stores them until their outcome is known.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,23 +11,23 @@ use super::record::{self, HeldRecord, Promise};
 use super::view::{Standing, View};
 use super::{Claims, Output, conflict, forget, rotate};
 
-/// Maximum number of peers' claims held at once. Further claims are refused.
+/// Maximum number of peers' pending proposals that this node stores. Further proposals are refused.
 pub(super) const MAX_HELD: usize = 1024;
 
-/// Bytes of claims per message to a joining node; well below the frame limit.
+/// Maximum bytes of pending proposals per message to a joining node; well below the frame limit.
 const MAX_PENDING: usize = 256 * 1024;
 
-/// A peer's pending claim, which blocks conflicting claims. This node either accepted the claim, or
-/// received it while joining the cluster.
+/// A peer's pending proposal, which blocks conflicting proposals. This node either accepted the
+/// proposal, or received it while joining the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
     pub(super) record: HeldRecord,
-    /// When to request the outcome if the claimant has not reported it.
+    /// When to ask the proposing node for the outcome, if that node has not reported it.
     pub(super) inquire_at: Instant,
     pub(super) backoff: Duration,
 }
 
-/// The peers' pending claims that this node stores, by claimant and attempt number.
+/// The peers' pending proposals that this node stores, by proposing node and attempt number.
 pub(super) type HeldClaims = BTreeMap<ClaimId, Held>;
 
 impl Claims {
@@ -39,17 +39,17 @@ impl Claims {
         view: &dyn View,
         now: Instant,
     ) {
-        // Ignore a proposal that the claimant's newer claim has replaced, or a key rotation that
-        // cannot be evaluated yet. By the next retransmission, the missing data may have arrived,
-        // or the claim may have ended.
+        // Ignore a proposal that a newer one from the same node has replaced, or a key rotation
+        // that cannot be evaluated yet. By the next retransmission, the missing data may have
+        // arrived, or the proposal may have ended.
         if self.is_overtaken(claim, &body) || rotate::is_early(&body, view, now) {
             return;
         }
         let refusal = if self.has_accepted(claim) {
-            // Check an accepted claim again, because a node attached to the network to delete may
-            // have failed since, and then cannot refuse the deletion itself. Even if this node
-            // refuses here, its earlier acceptance stays stored until the claimant reports the
-            // outcome, because the claimant may already have counted that acceptance.
+            // This node has already accepted the proposal, but checks it again: a node attached to
+            // the network being deleted may have failed since, and cannot refuse the deletion
+            // itself. Even if this node refuses here, it keeps its earlier acceptance until the
+            // outcome is reported, because the proposing node may have counted that acceptance.
             self.fact_against(&body, view)
         } else {
             self.objection(claim, &body, view)
@@ -65,8 +65,9 @@ impl Claims {
         self.send(claim.node, Message::Accepted { claim, round, subject, members });
     }
 
-    /// Stores the pending claims that this node receives when it joins. They block conflicting
-    /// claims, but this node accepts each one only when its claimant proposes it.
+    /// Stores the cluster's pending proposals, which this node receives when it joins. They block
+    /// conflicting proposals, but this node accepts each one only when the proposing node sends it
+    /// directly.
     pub(super) fn on_pending(
         &mut self,
         claims: Vec<(ClaimId, ClaimBody)>,
@@ -94,8 +95,8 @@ impl Claims {
         }
     }
 
-    /// Drops the peers' pending claims to define or delete `network` whose result is already stored
-    /// as a fact.
+    /// Drops the peers' pending proposals to create or delete `network` whose result is already
+    /// stored as a cluster-wide record.
     pub(super) fn release_done(&mut self, network: NetworkId, view: &dyn View) {
         self.release_where(|_, held| {
             let subject = held.record.body.subject();
@@ -103,13 +104,13 @@ impl Claims {
         });
     }
 
-    /// Drops the pending claims of a node that left the cluster, and so can never finish them.
+    /// Drops the pending proposals of a node that left the cluster, and so can never finish them.
     pub(super) fn release_of(&mut self, claimant: NodeId) {
         self.release_where(|claim, _| claim.node == claimant);
     }
 
-    /// Asks a peer for the outcome of all its pending claims that this node stores, when the peer
-    /// has returned or is about to leave. Returns whether there are any such claims.
+    /// Asks a peer for the outcome of all its pending proposals that this node stores, when the
+    /// peer has returned or is about to leave. Returns whether there are any such proposals.
     pub(crate) fn inquire_of(&mut self, claimant: NodeId, now: Instant) -> bool {
         let mut asked = Vec::new();
         for (claim, held) in self.held.iter_mut().filter(|(claim, _)| claim.node == claimant) {
@@ -140,11 +141,12 @@ impl Claims {
         }
     }
 
-    /// Returns the messages that send all pending claims, this node's and its peers', to a joining
-    /// node.
+    /// Returns the messages that send all pending proposals, this node's and its peers', to a
+    /// joining node.
     pub(crate) fn pending_for_joiner(&self) -> Vec<Message> {
         let own = self.open_claims().map(|(claim, body)| (claim, body.clone()));
-        // Claims that just completed are omitted, because the joining node receives their facts.
+        // Proposals that have just completed are omitted, because the joining node receives the
+        // cluster-wide records that they created.
         let held = self.held.iter().map(|(claim, held)| (*claim, held.record.body.clone()));
         let mut messages = Vec::new();
         let mut claims = Vec::new();
@@ -163,7 +165,7 @@ impl Claims {
         messages
     }
 
-    /// Returns the reason to refuse `claim`, if any.
+    /// Returns the reason to refuse a peer's proposal, if any.
     pub(super) fn objection(
         &self,
         claim: ClaimId,
@@ -180,7 +182,8 @@ impl Claims {
         })
     }
 
-    /// Returns a reason to refuse `body` other than a conflicting claim.
+    /// Returns a reason to refuse the proposal `body`, ignoring conflicts with other pending
+    /// proposals.
     pub(super) fn fact_against(&self, body: &ClaimBody, view: &dyn View) -> Option<Refusal> {
         if conflict::violated_rule(body).is_some() {
             return Some(Refusal::Invalid);
@@ -198,14 +201,14 @@ impl Claims {
     /// Returns the reason to refuse a network's deletion.
     ///
     /// Of the nodes that use the network, the refusal lists only this node and nodes that are not
-    /// live. A live peer answers the claim itself, and this node's copy of that peer's attachments
-    /// may be stale.
+    /// live. A live peer answers the proposal itself, and this node's copy of that peer's
+    /// attachments may be stale.
     fn objection_to_delete(&self, network: NetworkId, view: &dyn View) -> Option<Refusal> {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
         }
         // Attached nodes do not block the deletion of a Docker Swarm network, because Swarm removes
-        // it on all nodes. The claimant decides which nodes to wait for.
+        // it on all nodes. The proposing node decides which nodes to wait for.
         let definition = view.definitions().find(|definition| definition.id == network);
         if definition.is_some_and(|one| one.options.contains_key(crate::SWARM_NETWORK_OPTION)) {
             return None;
@@ -222,16 +225,16 @@ impl Claims {
         let own = self.open_claims().chain(self.finished.iter().map(|(id, body)| (*id, body)));
         let held = self.held.iter().map(|(other, held)| (*other, &held.record.body));
         own.chain(held.filter(|(other, _)| !replaces(claim, *other)))
-            // Ignore claims made by the nodes that `body` would forget. Those nodes are dead and
-            // never finish their claims, which would block `body` forever.
+            // Ignore proposals made by the nodes that `body` would remove. Those nodes are dead and
+            // never finish their proposals, which would block `body` forever.
             .filter(|(other, _)| *other != claim && !forget::names(body, other.node))
             .find(|(_, other)| conflict::rivals(body, other))
             .map(|(claim, body)| Refusal::Pending { claim, body: body.clone() })
     }
 
-    /// Returns whether this node stores a newer, conflicting claim from the same claimant. A
-    /// claimant has one claim per subject at a time, so the proposal of `claim` is then a delayed
-    /// message.
+    /// Returns whether this node stores a newer, conflicting proposal from the same node. A node
+    /// has only one proposal per object at a time, so the message that carries `claim` is then a
+    /// delayed one.
     fn is_overtaken(&self, claim: ClaimId, body: &ClaimBody) -> bool {
         self.held.iter().any(|(other, held)| {
             replaces(*other, claim) && conflict::rivals(body, &held.record.body)
@@ -275,7 +278,7 @@ impl Claims {
     }
 }
 
-/// Returns whether the fact that a claim would create is already known.
+/// Returns whether the cluster-wide record that a proposal would create already exists here.
 pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
     match subject {
         Subject::Definition(network) => view.is_defined(*network) || view.is_deleted(*network),
@@ -285,15 +288,15 @@ pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
     }
 }
 
-/// Returns whether `newer` is a later claim by the same claimant. A claimant starts a claim on a
-/// subject only after its previous claim on that subject has ended.
+/// Returns whether `newer` is a later proposal from the same node. A node makes a new proposal for
+/// an object only after its previous proposal for that object has ended.
 fn replaces(newer: ClaimId, older: ClaimId) -> bool {
     newer.node == older.node && newer.number > older.number
 }
 
 fn objection_to_definition(definition: &Definition, view: &dyn View) -> Option<Refusal> {
-    // Refuse the VNI of a deleted network. The claimant may have copied it from a recently deleted
-    // network of the same name.
+    // Refuse the VNI of a deleted network. The proposing node may have copied it from a recently
+    // deleted network of the same name.
     let is_spent = definition.subnets.iter().any(|subnet| view.was_deleted_with(subnet.vni));
     if view.is_deleted(definition.id) || is_spent {
         return Some(Refusal::Deleted);

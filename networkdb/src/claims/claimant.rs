@@ -1,4 +1,4 @@
-//! The claimant's side of the protocol: this node's own claims.
+//! The proposing side of the protocol: the cluster-wide changes (claims) that this node proposes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,16 +16,16 @@ use super::rotate;
 use super::view::{Standing, View};
 use super::{Claims, Output};
 
-/// Maximum number of this node's claims in progress. Further claims are refused.
+/// Maximum number of this node's proposals in progress. Further proposals are refused.
 const MAX_OWN: usize = 64;
 
-/// An undecided claim of this node.
+/// A cluster-wide change that this node has proposed, and whose outcome is not known yet.
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) body: ClaimBody,
     pub(super) deadline: Instant,
     refused: u32,
-    /// Whether any attempt was proposed to a peer.
+    /// Whether any attempt of this proposal was sent to a peer.
     asked: bool,
     pub(super) phase: Phase,
 }
@@ -34,12 +34,12 @@ pub(super) struct Own {
 pub(super) enum Phase {
     /// Proposed to all peers, and waiting for their replies.
     Proposed(Proposed),
-    /// Withdrawn because of a conflicting claim, and waiting for a retry. A key rotation also waits
-    /// in this phase until it may be proposed.
+    /// The proposal was withdrawn because of a conflicting one, and waits for a retry. A key
+    /// rotation also waits in this phase until it may be proposed.
     Backoff { until: Instant, node: NodeId, what: String },
 }
 
-/// The state of one attempt to get a claim accepted. Each retry is a new attempt.
+/// The state of one attempt to get a proposal accepted. Each retry is a new attempt.
 #[derive(Debug)]
 pub(super) struct Proposed {
     number: u64,
@@ -50,17 +50,17 @@ pub(super) struct Proposed {
     /// For each peer that accepted: the retransmission round that the peer answered, and the nodes
     /// that the peer considered alive.
     accepted: BTreeMap<NodeId, (u32, Vec<NodeId>)>,
-    /// For a `Forget` claim: which parts of each accepting peer's address ownership records have
-    /// arrived.
+    /// For a proposal to remove nodes: which parts of each accepting peer's address ownership
+    /// records have arrived.
     ceded: BTreeMap<NodeId, Ceded>,
 }
 
 impl Proposed {
-    /// Returns the nodes that must accept the claim: those that this node or an accepting peer
+    /// Returns the nodes that must accept a proposal: those that this node or an accepting peer
     /// considers live.
     ///
     /// A node that this node has declared failed is required only if a live accepting peer lists it
-    /// as alive, or if the claim needs all nodes.
+    /// as alive, or if the proposal needs all nodes.
     fn required(&self, node: NodeId, body: &ClaimBody, view: &dyn View) -> BTreeSet<NodeId> {
         let mut required: BTreeSet<NodeId> = forget::asked(body, view).into_iter().collect();
         for (acceptor, (_, members)) in &self.accepted {
@@ -91,8 +91,9 @@ impl Proposed {
         }
     }
 
-    /// Returns the accepting peers that listed a node as alive although this node has declared that
-    /// node failed. The claim is proposed to these peers again, to get their current lists.
+    /// Returns the peers that accepted a proposal while listing as alive a node that this node has
+    /// declared failed. The proposal is sent to these peers again, to get their current lists of
+    /// live nodes.
     fn outdated(&self, missing: &BTreeSet<NodeId>, view: &dyn View) -> Vec<NodeId> {
         let failed = |member: &NodeId| {
             missing.contains(member) && view.standing(*member) == Standing::Failed
@@ -103,7 +104,8 @@ impl Proposed {
 }
 
 impl Claims {
-    /// Starts a claim. [`Output::Decided`] reports its outcome, immediately or later.
+    /// Proposes a cluster-wide change. [`Output::Decided`] reports its outcome, immediately or
+    /// later.
     pub(crate) fn submit(&mut self, body: ClaimBody, view: &dyn View, now: Instant) -> ClaimId {
         let id = ClaimId { node: self.node, number: self.meta.next };
         self.meta.next += 1;
@@ -140,8 +142,8 @@ impl Claims {
         }
     }
 
-    /// Gives a definition a Lamport timestamp later than all known ones, and sorts the targets of a
-    /// `Forget` claim.
+    /// Prepares a proposal: gives a network definition a Lamport timestamp later than all known
+    /// ones, and sorts the nodes that a `Forget` proposal removes.
     fn stamped(&mut self, mut body: ClaimBody, view: &dyn View) -> ClaimBody {
         match &mut body {
             ClaimBody::Define { definition, .. } => {
@@ -165,8 +167,9 @@ impl Claims {
         body
     }
 
-    /// Starts an attempt. Each attempt has its own number, so that a delayed reply to an earlier
-    /// attempt is not mistaken for a reply to the current attempt.
+    /// Starts an attempt to get a proposal accepted by the peers. Each attempt has its own number,
+    /// so that a delayed reply to an earlier attempt is not mistaken for a reply to the current
+    /// attempt.
     fn propose(&mut self, ticket: u64, number: u64, view: &dyn View, now: Instant) {
         let Some(own) = self.own.get(&ticket) else { return };
         let body = own.body.clone();
@@ -192,7 +195,8 @@ impl Claims {
         self.advance(ticket, view, now);
     }
 
-    /// Proposes to required nodes not asked yet, or completes the claim once all have accepted.
+    /// Sends a proposal to the required nodes that have not received it yet, or completes the
+    /// proposal once all of them have accepted.
     fn advance(&mut self, ticket: u64, view: &dyn View, now: Instant) {
         let node = self.node;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
@@ -247,7 +251,7 @@ impl Claims {
     }
 
     /// Records that one part of an accepting peer's address ownership records has arrived for a
-    /// `Forget` claim. The caller has already merged those records.
+    /// proposal to remove nodes. The caller has already merged those records.
     pub(super) fn on_ceded(
         &mut self,
         from: NodeId,
@@ -281,7 +285,7 @@ impl Claims {
         }
     }
 
-    /// Sends an acceptor the outcome of a claim that is no longer open.
+    /// Sends a peer the outcome of one of this node's proposals that has ended.
     pub(super) fn settle(&mut self, to: NodeId, claim: ClaimId, subject: Subject, view: &dyn View) {
         if self.ticket(claim).is_some() {
             return;
@@ -291,8 +295,8 @@ impl Claims {
         self.send(to, Message::Settled { claim, verdict });
     }
 
-    /// Withdraws a refused claim. Depending on the refusal, the claim then returns the existing
-    /// network of the same name, fails, or is retried later.
+    /// Withdraws a proposal that a peer refused. Depending on the refusal, the proposal then
+    /// returns the existing network of the same name, fails, or is retried later.
     fn refused(&mut self, ticket: u64, refusal: Refusal, view: &dyn View, now: Instant) {
         self.withdraw(ticket);
         let Some(own) = self.own.get(&ticket) else { return };
@@ -345,8 +349,8 @@ impl Claims {
         self.decide(ticket, outcome, asked);
     }
 
-    /// Stores the existing network, or the deletion, that a peer reported in its refusal of a
-    /// claim. Replication may not have delivered that fact to this node yet.
+    /// Stores the existing network, or the deletion, that a peer reported when it refused a
+    /// proposal. Replication may not have delivered that cluster-wide record to this node yet.
     fn adopt(&mut self, outcome: &Outcome, view: &dyn View) {
         match outcome {
             Outcome::Joined(definition) if !view.is_defined(definition.id) => {
@@ -362,8 +366,9 @@ impl Claims {
         }
     }
 
-    /// Schedules a retry after a random delay, so that conflicting claims do not collide again.
-    /// `factor` scales the delay: of two definitions, the one with the lower stamp waits less.
+    /// Schedules the retry of a refused proposal after a random delay, so that two conflicting
+    /// proposals do not collide again. `factor` scales the delay: of two network definitions, the
+    /// one with the earlier Lamport time waits less.
     fn back_off(&mut self, ticket: u64, (node, what): (NodeId, String), factor: u32, now: Instant) {
         let random = self.rng.next_u64();
         let Some(own) = self.own.get_mut(&ticket) else { return };
@@ -374,7 +379,8 @@ impl Claims {
         own.phase = Phase::Backoff { until, node, what };
     }
 
-    /// Withdraws the current attempt: first on disk, then at all nodes that were asked.
+    /// Withdraws the current attempt of a proposal: first on disk, then at all nodes that it was
+    /// sent to.
     fn withdraw(&mut self, ticket: u64) {
         let node = self.node;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
@@ -390,7 +396,8 @@ impl Claims {
         self.send_all(asked, &message);
     }
 
-    /// Re-evaluates this node's claims after a change of facts or membership.
+    /// Re-evaluates this node's pending proposals after a cluster-wide record or the membership
+    /// changed.
     pub(super) fn on_view_changed(&mut self, view: &dyn View, now: Instant) {
         for ticket in self.tickets() {
             let Some(own) = self.own.get(&ticket) else { continue };
@@ -453,7 +460,8 @@ impl Claims {
         self.decide(ticket, Outcome::Refused(error), own.asked);
     }
 
-    /// Withdraws this node's claims and refuses new ones, because it is leaving the cluster.
+    /// Withdraws this node's proposals and refuses new ones, because this node is leaving the
+    /// cluster.
     pub(crate) fn leave(&mut self) {
         self.leaving = true;
         for ticket in self.tickets() {
@@ -463,8 +471,8 @@ impl Claims {
         }
     }
 
-    /// Returns this node's currently proposed claims. Like the peers' pending claims, they block
-    /// conflicting claims.
+    /// Returns this node's proposals that are waiting for the peers' replies. Like the peers'
+    /// pending proposals, they block conflicting ones.
     pub(super) fn open_claims(&self) -> impl Iterator<Item = (ClaimId, &ClaimBody)> {
         self.own.values().filter_map(|own| match &own.phase {
             Phase::Proposed(proposed) => Some((self.claim(proposed.number), &own.body)),
@@ -472,7 +480,7 @@ impl Claims {
         })
     }
 
-    /// Returns the nodes that have not replied to this node's proposed claim on `subject`.
+    /// Returns the nodes that have not replied to this node's proposal for `subject`.
     pub(super) fn unanswered(&self, subject: &Subject, view: &dyn View) -> Vec<NodeId> {
         let own = self.own.values().find(|own| own.body.subject() == *subject);
         own.map_or_else(Vec::new, |own| match &own.phase {
@@ -539,7 +547,7 @@ fn against(mine: &Definition, origins: &[Origin], other: Definition) -> Outcome 
 }
 
 fn in_use(body: &ClaimBody, mut nodes: Vec<NodeId>, view: &dyn View) -> ClaimError {
-    // Only a `Delete` claim is refused with `InUse`, unless the peer is faulty.
+    // A peer refuses with `InUse` only a proposal to delete a network, unless the peer is faulty.
     let network = body.subject().network().unwrap_or(NetworkId::from_bytes([0; 16]));
     nodes.extend(view.attached(network));
     nodes.sort_unstable();
@@ -551,8 +559,8 @@ fn invalid(definition: &Definition, what: &'static str) -> ClaimError {
     ClaimError::Invalid { name: definition.name.clone(), what }
 }
 
-/// Returns whether this node's claim retries sooner than the conflicting claim. The order is
-/// arbitrary, but both claimants must compute the same order.
+/// Returns whether this node's proposal retries sooner than the conflicting proposal. The order is
+/// arbitrary, but both proposing nodes must compute the same order.
 fn outranks((mine, ticket): (&ClaimBody, u64), (other, number): (&ClaimBody, u64)) -> bool {
     match (mine, other) {
         (

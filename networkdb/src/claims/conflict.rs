@@ -11,7 +11,7 @@ use crate::wire::codec;
 const GLOBAL_IPAM: &str = "weft";
 
 const MAX_NAME: usize = 128;
-/// Maximum number of nodes that one claim forgets.
+/// Maximum number of nodes that one proposal may remove.
 pub(super) const MAX_VICTIMS: usize = 256;
 const MAX_SUBNETS: usize = 64;
 const MAX_ENCODED: usize = 16 * 1024;
@@ -26,7 +26,7 @@ pub(super) enum Clash {
         other: IpNetwork,
     },
     /// Both networks use this VNI, so their packets would mix. VNIs are allocated uniquely, but a
-    /// disk rollback, or a refused claim that takes effect late, can duplicate a VNI.
+    /// disk rollback, or a refused proposal that takes effect late, can duplicate a VNI.
     Vni(Vni),
 }
 
@@ -49,7 +49,7 @@ pub(super) fn clash(mine: &Definition, other: &Definition) -> Option<Clash> {
     by_pool.or(by_vni)
 }
 
-/// Returns whether two claims conflict, so that at most one of them may succeed.
+/// Returns whether two proposals conflict, so that at most one of them may succeed.
 pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
     match (a, b) {
         (ClaimBody::Define { definition: a, .. }, ClaimBody::Define { definition: b, .. }) => {
@@ -97,39 +97,39 @@ pub(super) fn same_shape(mine: &Definition, origins: &[Origin], other: &Definiti
         && fits(true)
 }
 
-/// Returns the validation rule that a claim violates, if any.
+/// Returns the validation rule that a proposal violates, if any.
 pub(super) fn violated_rule(body: &ClaimBody) -> Option<&'static str> {
     match body {
         ClaimBody::Define { definition, origins } if origins.len() <= definition.subnets.len() => {
             broken_by(definition)
         }
-        ClaimBody::Define { .. } => Some("it lists more origins than subnets"),
+        ClaimBody::Define { .. } => Some("`origins` has more items than there are subnets"),
         ClaimBody::Delete(_) | ClaimBody::Rotate { .. } => None,
         ClaimBody::Forget { victims, .. } if !(1..=MAX_VICTIMS).contains(&victims.len()) => {
-            Some("it must name 1 to 256 nodes")
+            Some("a removal must name 1 to 256 nodes")
         }
         ClaimBody::Forget { victims, .. } => victims
             .windows(2)
             .any(|pair| pair[0] >= pair[1])
-            .then_some("its nodes must be unique and sorted"),
+            .then_some("the nodes to remove must be unique and sorted"),
     }
 }
 
 fn broken_by(definition: &Definition) -> Option<&'static str> {
     if definition.name.is_empty() || definition.name.len() > MAX_NAME {
-        return Some("its name must have 1 to 128 bytes");
+        return Some("the name must have 1 to 128 bytes");
     }
     if definition.subnets.is_empty() || definition.subnets.len() > MAX_SUBNETS {
-        return Some("it must have 1 to 64 subnets");
+        return Some("a network must have 1 to 64 subnets");
     }
     if definition.subnets.iter().any(|subnet| subnet.pool.network() != subnet.pool.ip()) {
-        return Some("its pools must have no host bits set");
+        return Some("subnets must have no host bits set");
     }
     if overlap_within(&definition.subnets) {
-        return Some("its pools must not overlap each other");
+        return Some("a network's subnets must not overlap each other");
     }
     if codec::encode(definition).map_or(true, |bytes| bytes.len() > MAX_ENCODED) {
-        return Some("it must not exceed 16 KiB");
+        return Some("the encoded definition must not exceed 16 KiB");
     }
     None
 }

@@ -1,4 +1,5 @@
-//! Network definitions and tombstones as facts: merge rules, and conflicts after a partition.
+//! The cluster-wide records that define and delete networks: their merge rules, and conflicts after
+//! a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +8,9 @@ use weft_api::{Definition, NetworkId, Vni};
 use super::{conflict, record};
 use crate::facts::{FactKind, Join, JoinError, Joined};
 
-/// The first byte of a fact that marks a deletion.
+/// The first byte of a cluster-wide record that marks a deletion.
 ///
-/// In a deleted network's fact, the network's VNIs follow this byte in ascending order, as four
+/// In a deleted network's record, the network's VNIs follow this byte in ascending order, as four
 /// big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
@@ -27,8 +28,8 @@ fn vnis_of(tombstone: &[u8]) -> Result<BTreeSet<Vni>, JoinError> {
 }
 
 /// Merges two definitions with the same network id. Definitions never change, so a difference is a
-/// fault. Every node then keeps the definition with the lower (stamp, bytes), so that all nodes
-/// converge.
+/// fault. Every node then keeps the definition with the earlier Lamport time (or, on a tie, the
+/// lower bytes), so that all nodes converge.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DefinitionJoin;
 
@@ -53,7 +54,8 @@ impl Join for DefinitionJoin {
     }
 }
 
-/// Merges two tombstones of a network into the union of their VNIs.
+/// Merges two deletion records (tombstones) of one network. Each lists the network's VNIs, and the
+/// result lists the VNIs of both.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeletedJoin;
 
@@ -67,7 +69,8 @@ impl Join for DeletedJoin {
     }
 }
 
-/// Merges the facts that mark a node as left or forgotten. They are set once and carry no data.
+/// Merges the cluster-wide records that mark a node as departed or removed with `weft forget`.
+/// These records are written once and carry no data.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GoneJoin;
 
@@ -88,7 +91,7 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
     record::decode(bytes).ok_or_else(|| JoinError("not a definition".to_owned()))
 }
 
-/// The networks of the cluster, read from the facts.
+/// The networks of the cluster, read from the cluster-wide records.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
     defined: BTreeMap<NetworkId, Definition>,
@@ -98,21 +101,21 @@ pub(crate) struct Definitions {
     spent: BTreeSet<Vni>,
 }
 
-/// The effect of a fact on [`Definitions`].
+/// The effect of a cluster-wide record on [`Definitions`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     /// This node has learned that the network exists.
     Defined(NetworkId),
     /// This node has learned that the network was deleted.
     Deleted(NetworkId),
-    /// Nothing changed, because the fact is of another kind or is malformed. All nodes ignore the
-    /// same malformed facts.
+    /// Nothing changed, because the cluster-wide record is not about a network or is malformed. All
+    /// nodes ignore the same malformed records.
     None,
 }
 
 impl Definitions {
-    /// Applies the merged value of a fact. A definition that arrives after its tombstone is
-    /// ignored, because a deleted id is never reused.
+    /// Applies the merged value of a cluster-wide record. A network definition that arrives after
+    /// the network's deletion is ignored, because a deleted id is never reused.
     pub(crate) fn on_fact(&mut self, kind: FactKind, subject: &[u8], value: &[u8]) -> Change {
         let Ok(id) = subject.try_into().map(NetworkId::from_bytes) else { return Change::None };
         if kind == FactKind::DELETED {
@@ -152,7 +155,8 @@ impl Definitions {
         self.spent.contains(&vni)
     }
 
-    /// Returns a network's tombstone, with all its known VNIs.
+    /// Returns the record that marks a network as deleted, which lists all the network's known
+    /// VNIs.
     pub(crate) fn tombstone(&self, id: NetworkId) -> Vec<u8> {
         let defined = self.defined.get(&id).into_iter().flat_map(|known| &known.subnets);
         let deleted = self.deleted.get(&id).into_iter().flatten().copied();
@@ -169,19 +173,19 @@ impl Definitions {
         self.defined.contains_key(&id) || self.is_deleted(id)
     }
 
-    /// Returns whether the network has a tombstone.
+    /// Returns whether the network is recorded as deleted.
     pub(crate) fn is_deleted(&self, id: NetworkId) -> bool {
         self.deleted.contains_key(&id)
     }
 
     /// Finds a network by name. If both sides of a partition defined the name, the network with the
-    /// lowest stamp (Lamport time) is returned, and the others are accessible only by id.
+    /// earliest Lamport time is returned, and the others are accessible only by id.
     pub(crate) fn by_name(&self, name: &str) -> Option<&Definition> {
         self.iter().filter(|d| d.name == name).min_by_key(|d| (d.stamp, d.id))
     }
 
-    /// Finds a network with a lower stamp (Lamport time) that has the same name or an overlapping
-    /// pool as network `id`.
+    /// Finds a network with an earlier Lamport time that has the same name or an overlapping pool
+    /// as network `id`.
     ///
     /// Such a conflict freezes network `id`, which then refuses new endpoints. The returned network
     /// may be frozen itself. Deleting a network can therefore unfreeze other networks, but never
@@ -194,7 +198,7 @@ impl Definitions {
     }
 
     /// Returns whether the network refuses new endpoints, because the other side of a partition
-    /// defined the same name or pool with a lower stamp.
+    /// created a network with the same name or pool at an earlier Lamport time.
     pub(crate) fn is_frozen(&self, id: NetworkId) -> bool {
         self.frozen_by(id).is_some()
     }

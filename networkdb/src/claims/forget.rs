@@ -1,9 +1,9 @@
-//! Claims that forget nodes: they remove nodes that an operator asserts have stopped permanently.
+//! Proposals to remove nodes that an operator asserts have stopped permanently (`weft forget`).
 //!
-//! A peer that accepts the claim ignores further messages from the nodes to forget (the targets),
-//! and then sends its address ownership records to the proposing node. Once all peers have
-//! accepted, the proposing node knows every address range that a target gave to another node, and
-//! can take over the targets' remaining ranges.
+//! A peer that accepts the proposal ignores further messages from the nodes to remove (the
+//! targets), and then sends its address ownership records to the proposing node. Once all peers
+//! have accepted, the proposing node knows every address range that a target gave to another node,
+//! and can take over the targets' remaining ranges.
 
 use std::collections::BTreeSet;
 
@@ -20,17 +20,18 @@ use crate::facts::FactKind;
 
 /// A flag bit in the Lamport time of a network definition.
 ///
-/// If a node is forgotten while its claim to define a network is pending, its peers complete the
-/// claim and set this bit. The definition then sorts after all normally completed definitions, and
-/// so loses any conflict with them.
+/// If a node is removed with `weft forget` while its proposal to create a network is pending, its
+/// peers complete the proposal and set this bit. The definition then sorts after all normally
+/// completed definitions, and so loses any conflict with them.
 const LATE: u64 = 1 << 63;
 
-/// Returns the Lamport time without the `LATE` bit.
+/// Returns the Lamport time without the `LATE` flag, which marks a network definition that peers
+/// completed after its proposing node was removed.
 pub(super) fn in_time(lamport: u64) -> u64 {
     lamport & !LATE
 }
 
-/// Returns whether a claim would forget `node`.
+/// Returns whether the proposal `body` would remove `node` from the cluster.
 pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Rotate { .. } => false,
@@ -38,7 +39,7 @@ pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
     }
 }
 
-/// Returns the nodes that must accept a claim, according to the local member list.
+/// Returns the nodes that must accept a proposal, according to the local member list.
 pub(super) fn asked(body: &ClaimBody, view: &dyn View) -> Vec<NodeId> {
     match body {
         ClaimBody::Forget { reach: Reach::Everyone, .. }
@@ -50,7 +51,8 @@ pub(super) fn asked(body: &ClaimBody, view: &dyn View) -> Vec<NodeId> {
     }
 }
 
-/// Converts a refusal that is specific to `Forget` claims into an error.
+/// Converts a peer's refusal of a node removal into an error, if the reason is specific to
+/// removals.
 pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
     let Subject::Forget(nodes) = body.subject() else { return ClaimError::Full };
     if *refusal == Refusal::Gone {
@@ -59,8 +61,8 @@ pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
     ClaimError::Named { named: nodes.len(), bound: MAX_VICTIMS }
 }
 
-/// The parts that have arrived of one peer's reply to a `Forget` claim. The reply carries the
-/// peer's address ownership records.
+/// The parts that have arrived of one peer's reply to a proposal to remove nodes. The reply carries
+/// the peer's address ownership records.
 #[derive(Debug, Default)]
 pub(super) struct Ceded {
     answer: u64,
@@ -70,9 +72,9 @@ pub(super) struct Ceded {
 }
 
 impl Ceded {
-    /// Records a received part of the reply with id `answer`. Parts of different replies are not
-    /// combined, because each reply may split the facts differently, so a mix of parts could omit a
-    /// fact.
+    /// Records that one part of a peer's address ownership records has arrived, in the reply with
+    /// id `answer`. Parts of different replies are not combined, because each reply may split the
+    /// records differently, so a mix of parts could omit a record.
     pub(super) fn take(&mut self, answer: u64, part: u32, parts: u32) {
         if (self.answer, self.parts) != (answer, parts) {
             (self.answer, self.parts) = (answer, parts);
@@ -84,35 +86,36 @@ impl Ceded {
         self.whole |= u32::try_from(self.taken.len()).is_ok_and(|taken| taken == parts);
     }
 
-    /// Returns whether all parts of any one reply have arrived. The result then stays true, because
-    /// later replies only add facts.
+    /// Returns whether all parts of any one of the peer's replies have arrived. The result then
+    /// stays true, because later replies only add address ownership records.
     pub(super) fn is_whole(&self) -> bool {
         self.whole
     }
 }
 
 impl Claims {
-    /// Returns whether any node's claim to forget `node` is pending. This node accepts no address
-    /// ranges from `node` until that claim is withdrawn.
+    /// Returns whether any node's proposal to remove `node` is pending. This node accepts no
+    /// address ranges from `node` until that proposal is withdrawn.
     pub(crate) fn is_named(&self, node: NodeId) -> bool {
         self.is_own_victim(node) || self.claimants_targeting(node).next().is_some()
     }
 
-    /// Returns whether to ignore claim messages from `node`, because a pending claim would forget
-    /// it.
+    /// Returns whether to ignore proposals and replies from `node`, because a pending proposal
+    /// would remove it from the cluster.
     ///
-    /// There is one exception: every claim to forget `node` comes from a peer that is itself being
-    /// forgotten. Forgetting those peers needs an acceptance from `node`, and ends their claims.
+    /// There is one exception: `node` is not ignored if all peers that propose its removal are
+    /// being removed themselves. Removing those peers needs an acceptance from `node`, and ends
+    /// their proposals.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         self.is_own_victim(node) || !self.claimants_targeting(node).all(|by| self.is_named(by))
     }
 
-    /// Returns whether this node has a pending claim to forget `node`.
+    /// Returns whether this node has a pending proposal to remove `node` from the cluster.
     fn is_own_victim(&self, node: NodeId) -> bool {
         self.open_claims().any(|(_, body)| names(body, node))
     }
 
-    /// Returns the peers that have a pending claim to forget `node`.
+    /// Returns the peers that have a pending proposal to remove `node` from the cluster.
     fn claimants_targeting(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let naming = move |held: &super::acceptor::Held| names(&held.record.body, node);
         self.held.iter().filter(move |(_, held)| naming(held)).map(|(claim, _)| claim.node)
@@ -156,8 +159,8 @@ impl Claims {
         gone.then_some(Refusal::Gone)
     }
 
-    /// After this node has accepted a `Forget` claim, sends its address ownership records to the
-    /// claimant. Does nothing for other claims.
+    /// After this node has accepted a proposal to remove nodes, sends its address ownership records
+    /// to the proposing node. Does nothing for other proposals.
     pub(super) fn cede(&mut self, claim: ClaimId, subject: &Subject) {
         match subject {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => {}
@@ -178,12 +181,12 @@ impl Claims {
         }
     }
 
-    /// Resolves the pending claims of a node that was forgotten.
+    /// Resolves the pending proposals of a node that was removed with `weft forget`.
     ///
-    /// An unreachable node may have seen these claims take effect, so this node applies them too,
-    /// with three exceptions. A network in use is not deleted. A `Forget` claim is dropped, because
-    /// no node would take over the address ranges of the nodes that it names. A key rotation is
-    /// dropped, because no reachable node encrypts with the new key.
+    /// An unreachable node may have seen these proposals take effect, so this node applies them
+    /// too, with three exceptions. A network in use is not deleted. A proposal to remove nodes is
+    /// dropped, because no node would take over their address ranges. A key rotation is dropped,
+    /// because no reachable node encrypts with the new key.
     pub(super) fn complete_of(&mut self, claimant: NodeId, view: &dyn View) {
         let open: Vec<ClaimId> =
             self.held.keys().filter(|claim| claim.node == claimant).copied().collect();
@@ -206,7 +209,7 @@ impl Claims {
         }
     }
 
-    /// Drops the pending `Forget` claims whose nodes have all been removed already.
+    /// Drops the pending proposals to remove nodes that have all been removed already.
     pub(super) fn release_forgotten(&mut self, view: &dyn View) {
         let done = |body: &ClaimBody| match body.subject() {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => false,

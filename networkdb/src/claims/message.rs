@@ -9,13 +9,13 @@ use weft_api::{Definition, NetworkId, NodeId};
 use crate::keys::Fingerprint;
 use crate::sync::message::WireFact;
 
-/// Identifies one attempt of a claim. An id is never reused, because the claimant fsyncs its
-/// attempt counter together with the claim.
+/// Identifies one attempt of a proposed cluster-wide change. An id is never reused, because the
+/// proposing node fsyncs its attempt counter together with the proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClaimId {
     /// The claimant.
     pub node: NodeId,
-    /// Counts the claimant's attempts across restarts.
+    /// Counts the proposing node's attempts across restarts.
     pub number: u64,
 }
 
@@ -35,27 +35,27 @@ pub enum Origin {
     Default,
 }
 
-/// The change that a claim proposes.
+/// A cluster-wide change that a node proposes to its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimBody {
     /// Defines a network.
     Define {
-        /// The network. Its stamp (Lamport time) is set when the claim is submitted.
+        /// The network to create. Its `stamp` (Lamport time) is set when the proposal is submitted.
         definition: Definition,
-        /// The origin of each subnet, in the order of `definition.subnets`. A missing item counts
-        /// as `Asked`.
+        /// For each subnet of `definition.subnets`, in order: whether the user or Weft chose it. A
+        /// missing item counts as chosen by the user (`Asked`).
         origins: Vec<Origin>,
     },
     /// Deletes a network permanently.
     Delete(NetworkId),
     /// Removes nodes that have stopped permanently.
     Forget {
-        /// The target nodes. They are sorted and deduplicated when the claim is submitted.
+        /// The nodes to remove. They are sorted and deduplicated when the proposal is submitted.
         victims: Vec<NodeId>,
-        /// The nodes that must accept the claim.
+        /// The nodes that must accept the proposal.
         reach: Reach,
     },
-    /// Replaces the primary cluster key. The claim contains only key fingerprints, not the keys.
+    /// Replaces the primary cluster key. The proposal contains only key fingerprints, not the keys.
     Rotate {
         /// The new key.
         key: Fingerprint,
@@ -63,23 +63,23 @@ pub enum ClaimBody {
         rotation: u64,
         /// The current primary key.
         base: Fingerprint,
-        /// The nodes that must accept the claim.
+        /// The nodes that must accept the proposal.
         reach: Reach,
     },
 }
 
-/// The nodes that must accept a `Forget` or `Rotate` claim.
+/// The nodes that must accept a proposal to remove nodes or to rotate the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
-    /// All nodes, including failed ones, except removed nodes and the nodes to forget.
+    /// Every member must accept, even failed ones, except the nodes that are being removed.
     ///
-    /// No node can then miss the new key. Every address range that a node to forget gave to another
-    /// node is also reported, because all possible recipients reply.
+    /// In a key rotation, no node can then miss the new key. In a removal, every address range that
+    /// a removed node gave away is reported, because all possible recipients reply.
     Everyone,
-    /// Only the nodes that are not declared failed.
+    /// Only the members that are not declared failed must accept.
     ///
-    /// Address ranges that a node to forget gave to a failed node then stay unknown, and a node
-    /// that misses the new key may have to rejoin with a token.
+    /// In a removal, address ranges that a removed node gave to a failed node then stay unknown. In
+    /// a key rotation, a node that misses the new key may have to rejoin with a token.
     Present,
 }
 
@@ -94,12 +94,13 @@ impl ClaimBody {
     }
 }
 
-/// The object that a claim applies to.
+/// The object that a proposed cluster-wide change applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Subject {
     Definition(NetworkId),
     Delete(NetworkId),
-    /// The complete list of nodes to forget. A claim for only some of them is a different subject.
+    /// The complete list of nodes to remove. A proposal to remove only some of them counts as
+    /// applying to a different object.
     Forget(Vec<NodeId>),
     /// The new key.
     Rotate(Fingerprint),
@@ -114,56 +115,56 @@ impl Subject {
     }
 }
 
-/// The reason why an acceptor refuses a claim.
+/// The reason why a peer refuses a proposed cluster-wide change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Refusal {
     /// An existing network has the name or an overlapping pool.
     InForce(Definition),
-    /// Another pending claim, which the acceptor already stores, has the same name, pool or
-    /// network.
+    /// The peer already stores another pending proposal for the same name, pool or network.
     Pending { claim: ClaimId, body: ClaimBody },
     /// The network was deleted; its id is never reused.
     Deleted,
-    /// These nodes have attachments or endpoints in the network. The acceptor lists only itself and
-    /// nodes that are not live.
+    /// These nodes have attachments or endpoints in the network. The refusing peer lists only
+    /// itself and nodes that are not live.
     InUse(Vec<NodeId>),
-    /// The acceptor holds the maximum number of claims.
+    /// The peer already stores the maximum number of pending proposals.
     Full,
-    /// The definition is invalid, or the claimant proposes to forget itself.
+    /// The definition is invalid, or a node proposes its own removal.
     Invalid,
-    /// These nodes cannot be forgotten: the acceptor considers them alive, or is one of them.
+    /// These nodes cannot be removed: the refusing peer considers them alive, or is one of them.
     Answers(Vec<NodeId>),
-    /// All nodes to forget are already removed.
+    /// All nodes that the proposal would remove are already removed.
     Gone,
-    /// Another rotation took effect instead of this one.
+    /// Another key rotation took effect instead of the proposed rotation.
     Rotated,
 }
 
-/// A claim's outcome, as reported by its claimant.
+/// The outcome of a proposal, as reported by the proposing node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     InForce,
     Withdrawn,
 }
 
-/// A message of the claim protocol.
+/// A message of the protocol by which nodes agree on cluster-wide changes (claims).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Claimant to all peers: proposes the claim. Retransmitted with a higher round until answered.
+    /// From the proposing node to all peers: proposes a cluster-wide change. Retransmitted with a
+    /// higher `round` until answered.
     Propose { claim: ClaimId, round: u32, body: ClaimBody },
-    /// Acceptor to claimant: the claim is accepted and fsynced. `members` lists the nodes that the
-    /// acceptor considers alive.
+    /// From a peer to the proposing node: the peer has accepted the proposal and fsynced it.
+    /// `members` lists the nodes that the peer considers alive.
     Accepted { claim: ClaimId, round: u32, subject: Subject, members: Vec<NodeId> },
-    /// Acceptor to claimant: the claim is refused.
+    /// From a peer to the proposing node: the proposal is refused.
     Refused { claim: ClaimId, refusal: Refusal },
-    /// Acceptor to claimant: requests the outcome.
+    /// From a peer that stores a pending proposal to the proposing node: requests the outcome.
     Inquire { claim: ClaimId, subject: Subject },
-    /// Claimant to acceptor: reports the outcome.
+    /// From the proposing node to a peer: reports the outcome of the proposal.
     Settled { claim: ClaimId, verdict: Verdict },
-    /// From the node that admits a new node, to the new node: all pending claims.
+    /// From the node that admits a new node, to the new node: all pending proposals.
     Pending { claims: Vec<(ClaimId, ClaimBody)> },
-    /// Acceptor to the claimant of a `Forget` claim: one part of the acceptor's address ownership
-    /// records, read after the acceptance.
+    /// From a peer that accepted a node removal to the proposing node: one part of the peer's
+    /// address ownership records, read after the acceptance.
     ///
     /// The acceptance counts only when all parts have arrived. `answer` identifies the reply that a
     /// part belongs to.

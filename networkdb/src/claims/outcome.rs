@@ -1,4 +1,4 @@
-//! The outcome of a claim, as reported to the caller.
+//! The outcome of a proposed cluster-wide change (a claim), as reported to the caller.
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
@@ -19,11 +19,12 @@ pub enum Outcome {
     Forgotten(Vec<NodeId>),
     /// Every required node has this key, and encrypts with it from now on.
     Rotated(Fingerprint),
-    /// The claim failed, and nothing changed.
+    /// The proposed change failed, and nothing changed.
     Refused(ClaimError),
 }
 
-/// The reason why a claim failed. The claim was withdrawn, and no state changed.
+/// The reason why a proposed cluster-wide change failed. The proposal was withdrawn, and no state
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClaimError {
     /// A network with a different configuration has the name.
@@ -65,13 +66,13 @@ pub enum ClaimError {
         /// The nodes that use it.
         nodes: Vec<NodeId>,
     },
-    /// Another node's conflicting claim did not end in time. If that node has failed, its claim
-    /// keeps blocking until the node returns.
+    /// Another node's conflicting proposal did not end in time. If that node has failed, its
+    /// proposal keeps blocking until the node returns.
     #[error("node {node} has a conflicting operation in progress on `{what}`")]
     Contended {
         /// The other claimant.
         node: NodeId,
-        /// The subject of the conflicting claim, such as a network's name or id.
+        /// What the conflicting operation applies to, such as a network's name or id.
         what: String,
     },
     /// Some nodes neither accepted nor refused in time.
@@ -91,35 +92,35 @@ pub enum ClaimError {
         /// The rule that it violates.
         what: &'static str,
     },
-    /// A node to be forgotten is still alive. A running node must leave instead.
+    /// A node that `weft forget` should remove is still alive. A running node must leave instead.
     #[error("{} still answers", list(.nodes))]
     Answers {
         /// The nodes that are alive.
         nodes: Vec<NodeId>,
     },
-    /// The claim would forget half of the nodes or more, and the caller did not force it.
+    /// The proposal would remove half of the nodes or more, and the caller did not force it.
     #[error("cannot forget {named} of {members} nodes: the remaining nodes are not a majority")]
     Half {
-        /// The number of nodes to forget.
+        /// The number of nodes to remove.
         named: usize,
-        /// The number of nodes in the cluster, including the nodes to forget.
+        /// The number of nodes in the cluster, including the nodes to remove.
         members: usize,
     },
     /// The node was never a member.
     #[error("node {0} is not a member")]
     NoSuchMember(NodeId),
-    /// All nodes to forget have already left or been forgotten.
-    #[error("{} has already left or been forgotten", list(.nodes))]
+    /// All nodes that `weft forget` should remove have already left or been removed.
+    #[error("{} has already left or been removed with `weft forget`", list(.nodes))]
     AlreadyGone {
         /// The nodes to forget.
         nodes: Vec<NodeId>,
     },
-    /// The claim lists no nodes to forget, or too many.
-    #[error("{named} nodes were given; expected 1 to {bound}")]
+    /// The request lists no nodes to remove, or too many.
+    #[error("{named} nodes were given to remove; expected 1 to {bound}")]
     Named {
-        /// The number of nodes that the claim lists.
+        /// The number of nodes that the request lists for removal.
         named: usize,
-        /// The maximum number of nodes that one claim may forget.
+        /// The maximum number of nodes that one proposal may remove.
         bound: usize,
     },
     /// Another key rotation took effect first. The caller decides whether to rotate again.
@@ -128,7 +129,7 @@ pub enum ClaimError {
     /// A rotation requested on this node is in progress.
     #[error("a key rotation is already in progress on this node")]
     Rotating,
-    /// Too many claims are in progress on this node or a peer.
+    /// Too many proposals are in progress on this node or a peer.
     #[error("too many cluster-wide operations are in progress")]
     Full,
     /// The node is leaving the cluster.

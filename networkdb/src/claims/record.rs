@@ -23,13 +23,13 @@ pub(super) struct Meta {
     pub(super) lamport: u64,
 }
 
-/// Whether this node accepted a peer's claim, or only received it while joining the cluster.
+/// Whether this node accepted a peer's proposal, or only received it while joining the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Promise {
-    /// This node accepted the claim, and the claimant may rely on that acceptance.
+    /// This node accepted the proposal, and the proposing node may rely on that acceptance.
     Accepted,
-    /// This node received the claim from the peer that admitted it to the cluster. The claim blocks
-    /// conflicting claims, but this node has not accepted it yet.
+    /// This node received the proposal from the peer that admitted it to the cluster. The proposal
+    /// blocks conflicting ones, but this node has not accepted it yet.
     Heard,
 }
 

@@ -35,7 +35,7 @@ pub(super) fn is_early(body: &ClaimBody, view: &dyn View, now: Instant) -> bool 
     }
 }
 
-/// Returns the earliest time at which the claim may be proposed.
+/// Returns the earliest time at which the proposal may be sent to peers.
 pub(super) fn not_before(body: &ClaimBody, view: &dyn View) -> Option<Instant> {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => None,
@@ -72,7 +72,7 @@ impl Claims {
         self.own.values().any(|own| matches!(own.body, ClaimBody::Rotate { .. }))
     }
 
-    /// Returns the pending rotation claims of this node and its peers.
+    /// Returns the pending key rotations that this node and its peers have proposed.
     pub(crate) fn rotations(&self) -> impl Iterator<Item = (ClaimId, Fingerprint)> {
         let held = self.held.iter().map(|(claim, held)| (*claim, &held.record.body));
         self.open_claims().chain(held).filter_map(|(claim, body)| match body {
@@ -86,7 +86,7 @@ impl Claims {
         self.unanswered(&Subject::Rotate(key), view)
     }
 
-    /// Returns whether a pending claim needs the key.
+    /// Returns whether a pending proposal to rotate the cluster key needs this key.
     pub(super) fn needs_key(&self, key: Fingerprint) -> bool {
         self.rotations().any(|(_, other)| other == key)
     }

@@ -45,12 +45,13 @@ fn definition(n: u8, name: &str, pool: &str) -> Definition {
     }
 }
 
-/// A claim with an explicit pool.
+/// A proposal to create a network with a pool that the user specified.
 fn asked(n: u8, name: &str, pool: &str) -> ClaimBody {
     ClaimBody::Define { definition: definition(n, name, pool), origins: vec![Origin::Asked] }
 }
 
-/// A claim by name only, for which the claimant chose `10.128.n.0/24`.
+/// A proposal to create a network for which the user gave only a name. The proposing node chose the
+/// pool `10.128.n.0/24`.
 fn by_name(n: u8, name: &str) -> ClaimBody {
     let definition = definition(n, name, &format!("10.128.{n}.0/24"));
     ClaimBody::Define { definition, origins: vec![Origin::Default] }
@@ -60,7 +61,7 @@ fn outcome(cluster: &Cluster, n: u8, claim: ClaimId) -> &Outcome {
     cluster.node(n).decided.get(&claim).expect("the claim is decided")
 }
 
-/// Returns the network that a `Define` claim resulted in.
+/// Returns the network that a proposal to create a network resulted in.
 fn got(cluster: &Cluster, n: u8, claim: ClaimId) -> NetworkId {
     match outcome(cluster, n, claim) {
         Outcome::Defined(definition) | Outcome::Joined(definition) => definition.id,

@@ -1,4 +1,5 @@
-//! The claim protocol's read-only view of the rest of the database.
+//! The read-only view of the rest of the database that is used to evaluate proposed cluster-wide
+//! changes (claims).
 
 use std::time::Instant;
 
@@ -24,7 +25,8 @@ pub(crate) enum Standing {
 pub(crate) enum RotationStatus {
     /// The rotation replaces the current primary key, and this node has the new key.
     Ready,
-    /// This node does not know the key to be replaced yet, or has not received the new key.
+    /// This node cannot evaluate the key rotation yet: it does not know the key to be replaced, or
+    /// has not received the new key.
     Early,
     /// The rotation's new key is already in the ring.
     Done,
@@ -32,7 +34,8 @@ pub(crate) enum RotationStatus {
     Superseded,
 }
 
-/// The state that the claim protocol reads. It is passed to each call.
+/// The database state that is read to evaluate proposed cluster-wide changes. It is passed to each
+/// call.
 pub(crate) trait View {
     /// Lists the nodes not declared failed, with or without this node. A node known from disk
     /// counts as live until the first attempt to contact it.
@@ -50,7 +53,7 @@ pub(crate) trait View {
     /// Returns whether the network was ever defined, even if it has been deleted since.
     fn is_defined(&self, network: NetworkId) -> bool;
 
-    /// Returns whether the network has a tombstone.
+    /// Returns whether the network is recorded as deleted.
     fn is_deleted(&self, network: NetworkId) -> bool;
 
     /// Returns whether a deleted network had the VNI.
@@ -66,7 +69,7 @@ pub(crate) trait View {
     fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint)
     -> RotationStatus;
 
-    /// Returns whether a key is in the key ring fact.
+    /// Returns whether a key is in the cluster-wide record of active keys.
     fn is_in_force(&self, key: Fingerprint) -> bool;
 
     /// Returns when the primary key has been in use long enough to be replaced.

@@ -58,7 +58,8 @@ pub(super) struct Admission {
 }
 
 impl JoinRefusal {
-    /// Returns the reason if a seed answered but could not connect back to the joining node.
+    /// Returns the reason if the node at a join address answered but could not connect back to the
+    /// joining node.
     pub fn dial_back_failure(&self) -> Option<&str> {
         let Self::Unreachable(reason) = self else { return None };
         reason.starts_with(DIAL_BACK_FAILED).then_some(reason)
@@ -69,8 +70,8 @@ impl NetworkDb {
     /// Admits new and moved nodes only if a stream can be opened to their advertised address.
     ///
     /// A node that can only dial out, such as one behind NAT without port forwarding, keeps
-    /// reporting that it is alive, but receives no proposals. Claims wait for every live node, so
-    /// that node would block every claim.
+    /// reporting that it is alive, but receives no proposals. Cluster-wide changes need every live
+    /// node's acceptance, so that node would block them all.
     pub fn require_dial_back(&mut self) {
         self.admission.dial_back = true;
     }
@@ -202,8 +203,8 @@ impl NetworkDb {
         let node: NodeId = match self.admission.probes.get(&stream) {
             Some(Probe::OwnPreviousAddress) => self.config.node,
             Some(Probe::PreviousAddress(hello)) => hello.identity.node,
-            // The completed handshake proves that the address is reachable, so no request is sent.
-            // This works with peers of every release.
+            // This probe only checks that the address is reachable, which the completed handshake
+            // has proved, so send no request. This works with peers of every release.
             Some(Probe::DialBack(_)) | None => return self.on_probe_reply(stream, &[], now),
         };
         self.put_frame(stream, &Message::Join(JoinMessage::WhoIs(node)));

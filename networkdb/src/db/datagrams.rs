@@ -84,7 +84,8 @@ impl NetworkDb {
                 return None;
             };
             if matches!(message, Message::Keys(_)) {
-                // Keys travel only on streams, which have forward secrecy.
+                // Reject a key message in a datagram. Keys travel only on streams, which have
+                // forward secrecy.
                 self.counters.undecodable += 1;
                 return None;
             }
@@ -184,7 +185,7 @@ impl NetworkDb {
             JoinMessage::Former(members) => self.membership.note_former(members),
             JoinMessage::Evict { plan, step } => self.on_eviction_step(from, plan, step, now),
             JoinMessage::EvictAck { id, step } => self.fence.acknowledge(from, id, step),
-            // These are valid only at the start of a stream.
+            // These handshake messages are valid only at the start of a stream.
             JoinMessage::Hello { .. }
             | JoinMessage::Welcome { .. }
             | JoinMessage::Refused(_)

@@ -114,8 +114,9 @@ impl NetworkDb {
         match step {
             EvictionStep::Prepare => true,
             EvictionStep::Finish => retired,
-            // The old key is already retired, so this message is delayed, or its plan is based on
-            // an outdated key ring.
+            // Refuse to restrict communication: the key that the evicted nodes have is already
+            // retired. Either this message was delayed, or its plan is based on an outdated key
+            // ring.
             EvictionStep::Fence if retired => false,
             EvictionStep::Fence => {
                 if let Some(unfinished) = self.unfinished_eviction() {

@@ -1,5 +1,5 @@
-//! Forgetting (removing) dead nodes: the claim, the transfer of address ownership records to the
-//! node that takes over, and the notification of forgotten nodes.
+//! Removing dead nodes with `weft forget`: the proposal, the transfer of address ownership records
+//! to the node that takes over, and the notification of the removed nodes.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -19,16 +19,16 @@ use crate::sync::Carrier;
 use crate::sync::message::{Relay, WireFact};
 use crate::wire::Message;
 
-/// Bytes of facts per `Ceded` message; well below the frame limit.
+/// Maximum bytes of address ownership records per `Ceded` message; well below the frame limit.
 const PART_BYTES: usize = 256 * 1024;
 
 impl NetworkDb {
-    /// Starts a claim that forgets (removes) dead nodes. Ends with
+    /// Proposes to all peers that dead nodes be removed. The result arrives as
     /// [`Output::Claim`](crate::Output::Claim).
     ///
     /// The ids of these nodes are never admitted again, their entries and attachments are dropped,
-    /// and this node takes over their address ranges. Every fact that an accepting peer had
-    /// received from these nodes is output before
+    /// and this node takes over their address ranges. Every cluster-wide record that an accepting
+    /// peer had received from these nodes is output before
     /// [`Outcome::Forgotten`](crate::Outcome::Forgotten).
     pub fn forget(&mut self, victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
         self.submit(ClaimBody::Forget { victims, reach }, now)
@@ -39,7 +39,8 @@ impl NetworkDb {
         self.definitions.vnis()
     }
 
-    /// Returns whether to ignore a message because a pending claim would forget its sender.
+    /// Returns whether to ignore a message because a pending proposal would remove its sender from
+    /// the cluster.
     pub(super) fn refuses(&self, from: NodeId, message: &Message) -> bool {
         match message {
             // Membership messages are never ignored, because they show whether the sender is alive.
@@ -49,8 +50,8 @@ impl NetworkDb {
         }
     }
 
-    /// Sends all address ownership facts to the peer that proposed a `Forget` claim. They are sent
-    /// on a stream, in parts.
+    /// Sends all address ownership records to the peer that proposed to remove dead nodes, so that
+    /// the peer can take over their address ranges. The records are sent on a stream, in parts.
     pub(super) fn cede(&mut self, to: NodeId, claim: ClaimId, answer: u64, now: Instant) {
         let mut batches: Vec<Vec<WireFact>> = vec![Vec::new()];
         let mut bytes = 0;
@@ -72,8 +73,9 @@ impl NetworkDb {
         }
     }
 
-    /// Merges the address ownership facts in a peer's `Ceded` message. This must happen before the
-    /// `Forget` claim records the message as received.
+    /// Merges the address ownership records that a peer sent in a `Ceded` message when it accepted
+    /// a node removal. The records must be merged before the removal counts the message as
+    /// received.
     pub(super) fn take_ceded(
         &mut self,
         mut message: claims::Message,
@@ -87,10 +89,10 @@ impl NetworkDb {
         message
     }
 
-    /// Returns the last address of a forgotten node, so that this node can notify it of its
-    /// removal.
+    /// Returns the last address of a node removed with `weft forget`, so that this node can notify
+    /// it of its removal.
     ///
-    /// A forgotten node usually learns of its removal when it dials a member and is refused. If it
+    /// A removed node usually learns of its removal when it dials a member and is refused. If it
     /// knows no current member, a member must dial it instead.
     pub(super) fn address_of_forgotten(&self, node: NodeId) -> Option<SocketAddr> {
         let member = self.membership.roster().get(node)?;
@@ -100,8 +102,9 @@ impl NetworkDb {
 
     /// Returns whether to dial the target now.
     ///
-    /// Only forgotten nodes are ever skipped. Each of N live nodes dials a forgotten node with
-    /// probability 1/N, and only while the dialling node could accept a new join from that host.
+    /// Only nodes removed with `weft forget` are ever skipped. Each of N live nodes dials such a
+    /// node with probability 1/N, and only while the dialling node could accept a new join from
+    /// that host.
     pub(super) fn should_dial(&mut self, target: Target) -> bool {
         if !target.is_forgotten() {
             return true;
@@ -110,8 +113,9 @@ impl NetworkDb {
         self.is_ready() && self.is_shut().is_none() && self.rng.random_range(0..members) == 0
     }
 
-    /// Notifies a forgotten node of its removal. The node may ignore the message or crash before
-    /// storing it, so the notification is repeated until another node uses that address.
+    /// Notifies a node that it was removed with `weft forget`. The node may ignore the message or
+    /// crash before storing it, so the notification is repeated until another node uses that
+    /// address.
     pub(super) fn notify_forgotten(&mut self, stream: StreamId, node: NodeId) {
         let by = self.membership.identity().clone();
         let roster = self.membership.roster();
@@ -120,11 +124,12 @@ impl NetworkDb {
         self.put_frame(stream, &Message::Join(JoinMessage::Forgotten { by, node, members }));
     }
 
-    /// Handles a notification that `node` was forgotten. `members` lists the nodes that the sender
-    /// knows.
+    /// Handles a notification that `node` was removed with `weft forget`. `members` lists the nodes
+    /// that the sender knows.
     ///
-    /// If this node has forgotten the sender or any listed node, it ignores its own removal.
-    /// Otherwise, two sides of a partition that forgot each other would remove each other's nodes.
+    /// This node ignores its own removal if it considers the sender or any listed node removed.
+    /// Otherwise, if the two sides of a partition removed each other, the nodes of both sides would
+    /// stop.
     pub(super) fn on_forgotten_notice(
         &mut self,
         stream: StreamId,
@@ -135,8 +140,9 @@ impl NetworkDb {
     ) {
         if node != self.config.node {
             if self.join != Joining::Idle {
-                // This node is joining a cluster, and may be the forgotten node's host under a new
-                // id. Try to join through the sender.
+                // The notice is for a removed node that had this address, and this node may be the
+                // same host with a new id. This node is trying to join a cluster, so also try to
+                // join through the sender.
                 return self.dialer.want(Target::Seed(by.addr), now);
             }
             let refusal =
@@ -154,10 +160,11 @@ impl NetworkDb {
         self.membership.roster().gone(node) == Some(Gone::Forgotten)
     }
 
-    /// Returns the address of the peer that reported this node as forgotten or rolled back.
+    /// Returns the address of the peer that reported that this node was removed with `weft forget`,
+    /// or that its disk was rolled back.
     ///
     /// That peer is certainly a member, so this node can rejoin through it. The other peers that
-    /// this node knows may have been forgotten too, without having learned of it.
+    /// this node knows may have been removed too, without having learned of it.
     pub fn told_by(&self) -> Option<SocketAddr> {
         self.told_by
     }

@@ -1,5 +1,5 @@
-//! Cluster keys. A new key is agreed on with a claim, an old key is retired with a replicated fact,
-//! and the keys themselves are sent on streams.
+//! Cluster keys. The nodes agree on a new key through a proposal, an old key is retired through a
+//! cluster-wide record, and the keys themselves are sent on streams.
 
 use std::time::Instant;
 
@@ -66,17 +66,17 @@ pub enum RetireError {
     Pending(Fingerprint),
     /// These nodes have not confirmed that they encrypt with the primary key, so retiring the old
     /// key could disconnect them.
-    #[error("{} nodes have not confirmed the primary key", .0.len())]
+    #[error("{} nodes have not confirmed that they use the primary key", .0.len())]
     Unconfirmed(Vec<NodeId>),
 }
 
 impl NetworkDb {
-    /// Starts a claim that makes `key`, 32 fresh random bytes, the primary key. The current primary
-    /// key remains valid for decryption, and its predecessor is retired. Ends with
+    /// Proposes to all peers that `key`, 32 fresh random bytes, become the primary key. The current
+    /// primary key remains valid for decryption, and its predecessor is retired. Ends with
     /// [`Output::Claim`]; [`Outcome::Rotated`](crate::Outcome::Rotated) means that every required
     /// node has the key.
     ///
-    /// The claim is proposed once the current key has been primary for
+    /// The proposal is sent once the current key has been primary for
     /// [`Timing::key_rest`](crate::Timing::key_rest).
     pub fn rotate_key(&mut self, key: Key, reach: Reach, now: Instant) -> ClaimId {
         let (rotation, base) = self.keyring.state().primary();
@@ -114,7 +114,7 @@ impl NetworkDb {
         if reach == Reach::Everyone && !missing.is_empty() {
             return Err(RetireError::Unconfirmed(missing));
         }
-        // The state is valid and small, so this cannot fail.
+        // Ignore the result: the record is valid and small, so storing it cannot fail.
         let _ = self.sync.put_fact(FactKind::KEYS, RING_SUBJECT, &state, now);
         self.settle(now);
         Ok(())
@@ -249,7 +249,7 @@ impl NetworkDb {
         self.post_all(&to, &message, Carrier::Stream, now);
     }
 
-    /// Handles a change of the key ring fact.
+    /// Handles a change of the cluster-wide record that lists the active cluster keys.
     pub(super) fn on_keys_fact(&mut self, kind: FactKind, state: &[u8], now: Instant) {
         if kind != FactKind::KEYS {
             return;
@@ -259,7 +259,8 @@ impl NetworkDb {
         let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
         claims.on_keys(&view, now);
         if self.keyring.lacks_any() {
-            // A peer that has the missing key replies with its own ring.
+            // Request the missing key by sending this node's key ring to some peers. A peer that
+            // has the key replies with its own ring.
             self.send_ring_to_peers(ASKED_FOR_KEYS, now);
         }
     }
@@ -278,12 +279,12 @@ impl NetworkDb {
         }
     }
 
-    /// Publishes this node's primary key in its `KeyUse` fact.
+    /// Publishes which key this node encrypts with, in its cluster-wide `KeyUse` record.
     fn publish_key_use(&mut self, now: Instant) {
         let (rotation, key) = self.keyring.sealing();
         let state = UseState { rotation, key }.encode();
         let own = self.config.node;
-        // The state is valid and small, so this cannot fail.
+        // Ignore the result: the record is valid and small, so storing it cannot fail.
         let _ = self.sync.put_fact(FactKind::KEY_USE, own.as_bytes(), &state, now);
     }
 

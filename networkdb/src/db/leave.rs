@@ -1,4 +1,5 @@
-//! Leaving the cluster permanently: a `Left` fact that every live peer acknowledges.
+//! Leaving the cluster permanently. The departure is a cluster-wide `Left` record, which every live
+//! peer acknowledges.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use crate::wire::Message;
 /// Interval between `Leaving` messages to a peer that has not acknowledged.
 const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The value of a `Left` fact. Only its presence matters.
+/// The value of the cluster-wide record that marks a node as departed. Only the record's presence
+/// matters.
 const LEFT: [u8; 1] = [1];
 
 /// The state of a leave.
@@ -58,9 +60,9 @@ impl NetworkDb {
             return;
         }
         self.claims.leave();
-        // Store the `Left` fact, which cannot fail, but send it only at the end of the leave. A
-        // peer drops this node's pending claims when it receives the fact, and may need to request
-        // their outcome before that.
+        // Store the cluster-wide record that this node has left, which cannot fail, but send the
+        // record only as the last step of leaving. A peer that receives the record drops this
+        // node's pending proposals, and may need to request their outcome first.
         let _ = self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT);
         let waiting: BTreeSet<NodeId> = self.membership.alive().map(|member| member.id).collect();
         let until = now + self.config.timing.leave_patience;
@@ -91,11 +93,11 @@ impl NetworkDb {
     /// Handles a peer's `Leaving` message. The message is authenticated, so no other node can send
     /// it on the peer's behalf.
     ///
-    /// The peer may have data that no other node has, so this node first requests any missing claim
-    /// outcomes and facts. If anything is missing, this node does not acknowledge yet, and waits
-    /// for the peer to retransmit `Leaving`.
+    /// The peer may have data that no other node has, so this node first requests any cluster-wide
+    /// records that it lacks, and the outcomes of the peer's pending proposals. If anything is
+    /// missing, this node does not acknowledge yet, and waits for the peer to retransmit `Leaving`.
     pub(super) fn on_leaving(&mut self, from: NodeId, now: Instant) {
-        // Request nothing from a peer that is removed or about to be forgotten, because its replies
+        // Request nothing from a peer that is removed or about to be removed, because its replies
         // would be ignored.
         if !self.membership.roster().is_gone(from) && !self.claims.is_named(from) {
             let asks = self.claims.inquire_of(from, now);
@@ -107,8 +109,9 @@ impl NetworkDb {
                 return self.settle(now);
             }
         }
-        // Store the `Left` fact without pushing it. Peers that receive the fact stop querying the
-        // departing node, and some may still need to, so only that node pushes the fact.
+        // Store the cluster-wide record that the peer has left, but do not send it to other nodes;
+        // only the departing peer does that. A node that receives the record stops querying the
+        // departing peer, and some nodes may still need data from it.
         let _ = self.sync.keep_fact(FactKind::LEFT, from.as_bytes(), &LEFT);
         self.post(from, &Message::Join(JoinMessage::LeaveNoted), Carrier::Datagram, now);
     }

@@ -1,5 +1,5 @@
-//! The API for networks. Creating or deleting a network needs a claim that the peers accept. Reads
-//! use this node's copy of the replicated facts.
+//! The API for networks. Creating or deleting a network needs a proposal that the peers accept.
+//! Reads use this node's copy of the cluster-wide records.
 
 use std::time::Instant;
 
@@ -9,8 +9,8 @@ use crate::claims::{ClaimBody, ClaimId, Origin};
 use crate::db::{NetworkDb, parts};
 
 impl NetworkDb {
-    /// Starts a claim that defines a network, and sets the definition's stamp (Lamport time).
-    /// `origins` marks the subnets that the user specified. Ends with
+    /// Proposes a new network to all peers, and sets the definition's `stamp` (Lamport time).
+    /// `origins` marks the subnets that the user specified. The result arrives as
     /// [`Output::Claim`](crate::Output::Claim).
     pub fn define(
         &mut self,
@@ -21,7 +21,8 @@ impl NetworkDb {
         self.submit(ClaimBody::Define { definition, origins }, now)
     }
 
-    /// Starts a claim that deletes a network. Ends with [`Output::Claim`](crate::Output::Claim).
+    /// Proposes to all peers that a network be deleted. The result arrives as
+    /// [`Output::Claim`](crate::Output::Claim).
     pub fn undefine(&mut self, network: NetworkId, now: Instant) -> ClaimId {
         self.submit(ClaimBody::Delete(network), now)
     }
@@ -35,13 +36,13 @@ impl NetworkDb {
     }
 
     /// Records that this node has endpoints in a network, which prevents its deletion.
-    #[deprecated(note = "a network that a node is attached to is not deleted")]
+    #[deprecated(note = "not needed: attaching to a network already prevents its deletion")]
     pub fn hold_network(&mut self, network: NetworkId) {
         self.in_use.insert(network);
     }
 
     /// Records that this node's last endpoint in a network was deleted.
-    #[deprecated(note = "a network that a node is attached to is not deleted")]
+    #[deprecated(note = "not needed: attaching to a network already prevents its deletion")]
     pub fn release_network(&mut self, network: NetworkId) {
         self.in_use.remove(&network);
     }

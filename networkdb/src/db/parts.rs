@@ -19,7 +19,8 @@ use crate::output::{Bound, MemberEvent, MemberState, Output, RolledBackBy};
 use crate::sync::{self, Carrier, MemberChange, Sync};
 use crate::wire::Message;
 
-/// The claim protocol's view of the components.
+/// The read-only view of the database's components that is used to evaluate proposed cluster-wide
+/// changes.
 pub(super) struct PartsView<'a> {
     pub(super) membership: &'a Membership,
     pub(super) sync: &'a Sync,
@@ -227,7 +228,7 @@ impl NetworkDb {
                 self.post(from, &message, Carrier::Datagram, now);
             }
             // Ignore this event, because `check_ready` calls `facts_synced` directly.
-            #[expect(deprecated, reason = "direct users of `Sync` may wait for it")]
+            #[expect(deprecated, reason = "direct users of `Sync` may wait for this event")]
             sync::Output::FactsSynced(_) => {}
             sync::Output::Alarm(alarm) => self.outputs.push_back(Output::Alarm(alarm)),
             sync::Output::Overflow(bound) => {
@@ -245,8 +246,8 @@ impl NetworkDb {
                 Some(id)
             }
             claims::DefinitionsChange::Deleted(id) => {
-                // Add the VNIs that this node knows to the tombstone, because the node that deleted
-                // the network may not have known all of them.
+                // Add the VNIs that this node knows to the network's deletion record, because the
+                // node that deleted the network may not have known all of them.
                 let whole = self.definitions.tombstone(id);
                 if whole != value {
                     let _ = self.sync.put_fact(kind, &subject, &whole, now);
@@ -266,7 +267,8 @@ impl NetworkDb {
         self.outputs.push_back(Output::Fact { kind, subject, value });
     }
 
-    /// Handles a `Left` or `Forgotten` fact.
+    /// Handles a cluster-wide record that marks a node as departed (`Left`) or as removed with
+    /// `weft forget` (`Forgotten`).
     pub(super) fn on_gone_fact(&mut self, kind: FactKind, subject: &[u8], now: Instant) {
         let gone = match kind {
             FactKind::LEFT => Gone::Left,
@@ -280,8 +282,8 @@ impl NetworkDb {
         } else if gone == Gone::Forgotten {
             self.roll_back(RolledBackBy::Forgotten);
         } else if self.leave == Leave::None {
-            // The `Left` fact is about this node itself: it left before the last restart, so it is
-            // no longer a member.
+            // The `Left` record is about this node itself: this node left the cluster before its
+            // last restart, so it is no longer a member.
             self.leave = Leave::Done;
             self.outputs.push_back(Output::LeftCluster);
         }
@@ -304,8 +306,8 @@ impl NetworkDb {
                     }
                     Ok(_) | Err(_) => value,
                 };
-                // Ignore the result. Claims produce only valid facts, and the fact store itself
-                // reports an exceeded limit.
+                // Ignore the result of storing the cluster-wide record. An accepted proposal always
+                // produces a valid record, and the record store itself reports an exceeded limit.
                 let _ = self.sync.put_fact(kind, &subject, &value, now);
             }
             claims::Output::Decided { id, outcome, asked } => {
@@ -315,7 +317,7 @@ impl NetworkDb {
     }
 
     /// Stops all writes under this node id, because the disk was rolled back or cloned, or the node
-    /// was forgotten.
+    /// was removed with `weft forget`.
     pub(super) fn roll_back(&mut self, reason: RolledBackBy) {
         if !self.rolled_back {
             self.rolled_back = true;
@@ -324,8 +326,9 @@ impl NetworkDb {
         }
     }
 
-    /// Emits `Output::Ready` once facts are synchronised with every live peer. Peers that a pending
-    /// claim would forget are not waited for, because their facts are ignored.
+    /// Emits `Output::Ready` once the cluster-wide records are synchronised with every live peer.
+    /// Peers that a pending proposal would remove are not waited for, because their records are
+    /// ignored.
     fn check_ready(&mut self) {
         let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
         let waits = self.ready != Readiness::Waiting

@@ -147,8 +147,8 @@ impl NetworkDb {
                 self.drop_stream(stream, "received a `Forgotten` notification", now);
             }
             (Phase::Greeting(Target::Forgotten(node)), Message::Join(JoinMessage::Refused(_))) => {
-                // The refusal shows that a different node uses the forgotten node's address, so
-                // stop dialling that address.
+                // This node dialled a removed node's address to notify it of its removal. The
+                // refusal shows that a different node has that address, so stop dialling it.
                 self.dialer.drop_target(Target::Forgotten(node));
                 let _ = self.streams.remove(stream);
                 self.outputs.push_back(Output::CloseStream { stream });
@@ -314,8 +314,8 @@ impl NetworkDb {
             return self.drop_stream(stream, "the peer is known at another address", now);
         }
         // A node that never had peers, and never requested a join, dials only in response to a
-        // datagram. The sender of that datagram already knew this node, so this node's disk must
-        // have been rolled back.
+        // datagram. That datagram's sender knows this node, yet this node's disk records no peer,
+        // so the disk must have been rolled back.
         if self.never_had_peers() {
             let _ = self.met_before(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
@@ -457,7 +457,7 @@ impl NetworkDb {
         self.dialer.failed(target, Duration::from_millis(jitter), now);
     }
 
-    /// Sends `node` the addresses of unresponsive and forgotten nodes, which the member list omits.
+    /// Sends `node` the addresses of unresponsive and removed nodes, which the member list omits.
     ///
     /// This node may fail before it reaches the peers that it knows only from disk, so a new node
     /// must be able to find those peers by itself.

@@ -12,7 +12,7 @@ use crate::table::{Entry, TableError};
 use crate::watch::{WatchFilter, WatchId};
 
 impl NetworkDb {
-    /// Changes tables or facts, then routes the resulting outputs.
+    /// Changes tables or cluster-wide records, then routes the resulting outputs.
     fn with_sync<T>(&mut self, now: Instant, change: impl FnOnce(&mut Sync) -> T) -> T {
         let result = change(&mut self.sync);
         self.settle(now);
@@ -129,7 +129,8 @@ impl NetworkDb {
         self.sync.unwatch(id);
     }
 
-    /// Merges a full or partial state into a fact, and replicates it to all nodes.
+    /// Merges a full or partial value into a cluster-wide record, and replicates the record to all
+    /// nodes.
     ///
     /// # Errors
     /// [`FactError`]: unknown kind, malformed bytes, or a limit is exceeded. Nothing changes.
@@ -148,12 +149,13 @@ impl NetworkDb {
         self.sync.fact(kind, subject)
     }
 
-    /// Returns whether facts have been synchronised with a peer since it last came up.
+    /// Returns whether the cluster-wide records have been synchronised with a peer since it last
+    /// came up.
     pub fn facts_synced(&self, node: NodeId) -> bool {
         self.sync.facts_synced(node)
     }
 
-    /// Returns the subject and state of all facts of a kind, sorted by subject.
+    /// Returns the key (subject) and value of all cluster-wide records of a kind, sorted by key.
     pub fn facts(&self, kind: FactKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
         self.sync.facts(kind)
     }

@@ -1,5 +1,6 @@
-//! Compact storage for the facts that mark nodes as left or forgotten. These facts accumulate for
-//! the lifetime of the cluster and carry no data, so each is stored as just the node id.
+//! Compact storage for the cluster-wide records (facts) that mark nodes as departed or removed with
+//! `weft forget`. These facts accumulate for the lifetime of the cluster and carry no data, so each
+//! is stored as just the node id.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ pub(crate) const GONE_MAX: usize = 1 << 18;
 
 type Id = [u8; 16];
 
-/// The nodes that left or were forgotten.
+/// The nodes that left the cluster or were removed with `weft forget`.
 #[derive(Debug, Default)]
 pub(crate) struct Gone {
     left: BTreeSet<Id>,
@@ -20,8 +21,8 @@ pub(crate) struct Gone {
 }
 
 impl Gone {
-    /// Returns whether a fact marks a node as removed, and so can be stored here as just a node id.
-    /// Other facts are stored in full.
+    /// Returns whether a cluster-wide record marks a node as removed, and so can be stored here as
+    /// just a node id. Other records are stored in full.
     pub(crate) fn takes(kind: FactKind, subject: &[u8], state: &[u8]) -> bool {
         let of_gone = kind == FactKind::LEFT || kind == FactKind::FORGOTTEN;
         of_gone && subject.len() == size_of::<Id>() && state == TOMBSTONE
@@ -35,7 +36,8 @@ impl Gone {
         }
     }
 
-    /// Stores a fact for which [`Self::takes`] is true.
+    /// Stores a cluster-wide record that marks a node as removed. [`Self::takes`] must be true for
+    /// the record.
     pub(crate) fn insert(&mut self, kind: FactKind, subject: &[u8]) {
         let Ok(id) = subject.try_into() else { return };
         if kind == FactKind::LEFT {

@@ -1,4 +1,4 @@
-//! A node's facts and their hashes.
+//! A node's copy of the cluster-wide records (facts), and their hashes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,12 +11,12 @@ use super::{FactError, FactKind, Join, Joined};
 use crate::sync::Limits;
 use crate::sync::message::WireFact;
 
-/// Number of hash buckets that two nodes compare to find differing facts.
+/// Number of hash buckets that two nodes compare to find the cluster-wide records that differ.
 pub(crate) const BUCKETS: usize = 64;
 
 type Key = (FactKind, Box<[u8]>);
 
-/// All facts, with incrementally updated hashes.
+/// All cluster-wide records (facts), with incrementally updated hashes.
 pub(crate) struct Store {
     joins: BTreeMap<FactKind, Box<dyn Join>>,
     facts: BTreeMap<Key, Box<[u8]>>,
@@ -29,7 +29,7 @@ impl Store {
         Self { joins, facts: BTreeMap::new(), gone: Gone::default(), buckets: [0; BUCKETS] }
     }
 
-    /// Returns the hash of all facts, which is the sum of the bucket hashes.
+    /// Returns the hash of all cluster-wide records, which is the sum of the bucket hashes.
     pub(crate) fn root(&self) -> u64 {
         self.buckets.iter().copied().fold(0, u64::wrapping_add)
     }
@@ -58,7 +58,7 @@ impl Store {
         self.facts.iter().map(|((kind, subject), state)| (*kind, &**subject, &**state)).chain(gone)
     }
 
-    /// Merges a state. Returns the write if the fact changed.
+    /// Merges a value into a cluster-wide record. Returns the disk write if the record changed.
     pub(crate) fn join(
         &mut self,
         fact: &WireFact,
@@ -72,8 +72,8 @@ impl Store {
             return Ok(None);
         }
         let current = self.get(*kind, subject);
-        // Deleting a known network drops its other facts, so the limit on the number of facts does
-        // not apply to the tombstone.
+        // Deleting a known network drops the network's other cluster-wide records, so the deletion
+        // record is exempt from the limit on the number of records.
         let makes_room =
             *kind == FactKind::DELETED && self.get(FactKind::DEFINITION, subject).is_some();
         if current.is_none() && Gone::takes(*kind, subject, state) {
@@ -92,19 +92,20 @@ impl Store {
         }
     }
 
-    /// Returns whether a fact belongs to a deleted network or a removed node.
+    /// Returns whether a cluster-wide record belongs to a deleted network or a removed node.
     fn is_obsolete(&self, kind: FactKind, subject: &[u8], limits: &Limits) -> bool {
         let of_gone = FactKind::OF_MEMBERS.contains(&kind) && self.gone.has(subject);
         of_gone && self.gone.len() > limits.owners
             || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
     }
 
-    /// Drops the facts that a removed node published about itself, and returns the writes.
+    /// Drops the cluster-wide records that a removed node published about itself, and returns the
+    /// disk writes.
     ///
-    /// This happens only once the number of removed nodes exceeds the node limit. The first release
-    /// never drops these facts, so in a mixed-version cluster, dropping them earlier would make the
-    /// nodes' fact hashes differ forever. Above the limit, the first release admits no new nodes
-    /// anyway.
+    /// The records are dropped only once the number of removed nodes exceeds the node limit. Weft's
+    /// first release never drops them, so dropping them earlier would make old and new nodes
+    /// disagree forever about the hash of all records. Above the limit, nodes of the first release
+    /// admit no new nodes anyway.
     pub(crate) fn drop_of_gone(&mut self, node: NodeId, limits: &Limits) -> Vec<Write> {
         match self.gone.len().cmp(&(limits.owners + 1)) {
             Ordering::Less => Vec::new(),
@@ -138,7 +139,7 @@ impl Store {
         self.joins.get(&kind).and_then(|join| join.network(subject))
     }
 
-    /// Drops all facts of a deleted network, and returns the writes.
+    /// Drops all cluster-wide records of a deleted network, and returns the writes.
     pub(crate) fn drop_parts(&mut self, network: NetworkId) -> Vec<Write> {
         let mut over: Vec<Key> = Vec::new();
         for (&kind, join) in &self.joins {
@@ -152,7 +153,8 @@ impl Store {
         self.remove_all(over)
     }
 
-    /// Drops the obsolete facts that were loaded from disk.
+    /// Drops the cluster-wide records loaded from disk that belong to a deleted network or a
+    /// removed node.
     pub(crate) fn drop_left_over(&mut self, limits: &Limits) -> Vec<Write> {
         let ids =
             self.of_kind(FactKind::DELETED).filter_map(|(subject, _)| subject.try_into().ok());
@@ -180,7 +182,7 @@ impl Store {
         Some(())
     }
 
-    /// Returns (key hash, state hash) for the facts in these buckets, sorted.
+    /// Returns (key hash, state hash) for the cluster-wide records in these hash buckets, sorted.
     pub(crate) fn digest(&self, buckets: &[u8]) -> Vec<(u64, u64)> {
         let mut items: Vec<_> = self
             .iter()
@@ -194,7 +196,7 @@ impl Store {
         items
     }
 
-    /// Returns the facts with these key hashes, which must be sorted.
+    /// Returns the cluster-wide records whose key hashes are in `keys`, which must be sorted.
     pub(crate) fn pick(&self, keys: &[u64]) -> Vec<WireFact> {
         self.iter()
             .filter(|(kind, subject, _)| keys.binary_search(&key_hash(*kind, subject)).is_ok())
@@ -226,8 +228,9 @@ impl Store {
     }
 }
 
-/// Shortens a digest (a list of fact hashes) to about `most` items, so that it fits in a frame.
-/// Whole buckets are kept or omitted, and are considered in circular order from index `first`.
+/// Shortens a digest (a list of hashes of cluster-wide records) to about `most` items, so that it
+/// fits in a frame. Whole buckets are kept or omitted, and are considered in circular order from
+/// index `first`.
 pub(crate) fn cut_digest(
     buckets: &mut Vec<u8>,
     items: &mut Vec<(u64, u64)>,

@@ -1,5 +1,5 @@
-//! Facts about keys: which keys are active, and which key each node encrypts with. They contain no
-//! secrets.
+//! Cluster-wide records about keys: which keys are active, and which key each node encrypts with.
+//! They contain no secrets.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use super::Fingerprint;
 use crate::facts::{Join, JoinError, Joined};
 use crate::wire::codec;
 
-/// The subject of the key ring fact.
+/// The key under which the cluster-wide record of the key ring is stored.
 pub(crate) const RING_SUBJECT: &[u8] = b"ring";
 
 /// Number of active keys: the primary key and its predecessor.
@@ -57,8 +57,8 @@ impl RingState {
         self.keys.iter().any(|(_, known)| *known == key)
     }
 
-    /// Returns whether the keys up to this rotation were retired explicitly, rather than only
-    /// displaced by newer keys.
+    /// Returns whether the key from this rotation was retired explicitly, rather than only
+    /// displaced by newer keys. Retiring a key also retires all older keys.
     pub(crate) fn is_retired(&self, rotation: u64) -> bool {
         rotation < self.floor
     }
@@ -109,10 +109,10 @@ impl Join for RingJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = RingState::decode(incoming)?;
         let current = current.map(RingState::decode).transpose()?;
-        // A cluster that has never rotated its key has no ring fact.
+        // A cluster that has never rotated its key has no cluster-wide record of its key ring.
         let latest = current.as_ref().map_or(0, |current| current.primary().0);
         if incoming.primary().0.saturating_sub(latest) > LEAP_MAX {
-            return Err(JoinError("the key ring's rotation is too far ahead".to_owned()));
+            return Err(JoinError("the key rotation number is too far ahead".to_owned()));
         }
         let joined = current.as_ref().map_or_else(|| incoming.clone(), |c| c.join(&incoming));
         Ok(if current.as_ref() == Some(&joined) {

@@ -9,7 +9,8 @@ use super::{Fingerprint, Key, KeyRing, KeysMessage, NamedKey, RingState, Slot};
 use crate::output::RestoreError;
 use crate::wire::codec;
 
-/// Maximum number of stored keys that no ring or claim refers to yet.
+/// Maximum number of received keys that are kept although they are neither active nor part of a
+/// pending rotation yet.
 const OFFERS_MAX: usize = 16;
 /// Maximum number of keys read from one message: a ring plus the pending rotations.
 const KEYS_TAKEN_MAX: usize = 8;
@@ -67,7 +68,8 @@ impl Keyring {
     /// Restores the keys.
     ///
     /// `ring` holds the key to start with: the cluster's original key or a join token's key.
-    /// `state` is the key ring fact, if any. `min_interval` is the minimum time between rotations.
+    /// `state` is the cluster-wide record of active keys, if any. `min_interval` is the minimum
+    /// time between rotations.
     pub(crate) fn new(
         ring: &KeyRing,
         restored: &[(Space, Vec<u8>, Vec<u8>)],
@@ -232,7 +234,7 @@ impl Keyring {
         self.refresh();
     }
 
-    /// Handles a change of the key ring fact.
+    /// Handles a change of the cluster-wide record that lists the active cluster keys.
     pub(crate) fn on_state(&mut self, bytes: &[u8], now: Instant) {
         let Ok(state) = RingState::decode(bytes) else { return };
         self.state = state;
@@ -249,11 +251,12 @@ impl Keyring {
         self.refresh();
     }
 
-    /// Returns whether the key that an operator supplied may be a key that this cluster has
-    /// retired.
+    /// Returns whether the key that an operator supplied for rejoining may be a key that this
+    /// cluster has retired.
     ///
-    /// A supplied key that is newer than this node's keys does not match. In that case the peer
-    /// sends its newer key ring before `Welcome`, which clears the supplied key.
+    /// A supplied key that is newer than this node's keys is not mistaken for a retired one: the
+    /// peer sends its newer key ring before `Welcome`, and that clears the supplied key before this
+    /// check.
     pub(crate) fn lends_retired_key(&self) -> bool {
         let is_unknown = |key: &Key| !self.state.contains(key.fingerprint());
         self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
@@ -319,7 +322,8 @@ impl Keyring {
         slots.for_each(|slot| ring.push(slot));
         if !self.is_fact {
             // The cluster has never rotated its key, so the key's id is still the one from the
-            // configuration. Keep the flag that marks that id as a placeholder.
+            // configuration. That id may be a placeholder (join tokens omit the id), so keep its
+            // `guessed` flag.
             for slot in &mut ring.slots {
                 let same = last.slots.iter().find(|other| other.key == slot.key);
                 slot.guessed = same.is_some_and(|other| other.guessed && other.id == slot.id);

@@ -14,10 +14,10 @@ pub(crate) struct NamedKey {
 /// A key distribution message. The order of the variants is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeysMessage {
-    /// The sender's key ring fact (empty if the key was never rotated) and its keys, including
-    /// those of pending rotations. The dialled node sends this before `Welcome`, and the dialling
-    /// node after `Welcome`.
+    /// The sender's list of active cluster keys (empty if the key was never rotated) and its keys,
+    /// including those of pending rotations. The dialled node sends this before `Welcome`, and the
+    /// dialling node after `Welcome`.
     Ring { state: Vec<u8>, keys: Vec<NamedKey> },
-    /// The new key, which the claimant of a rotation sends just before its proposal.
+    /// The new key, which the node that proposes a key rotation sends just before its proposal.
     Next(NamedKey),
 }

@@ -1,4 +1,5 @@
-//! Schedules connections to seeds, peers known from disk, failed peers and forgotten nodes.
+//! Schedules connections to seeds, peers known from disk, failed peers and nodes removed with
+//! `weft forget`.
 //!
 //! A target is retried indefinitely with a bounded exponential backoff, so a partition heals
 //! without an operator.
@@ -15,7 +16,8 @@ const MAX_CONCURRENT: usize = 16;
 /// Maximum number of concurrent attempts to forgotten (removed) nodes. The limit is separate, so
 /// that these attempts do not delay other targets.
 const MAX_FORGOTTEN: usize = 2;
-/// Multiplies the maximum backoff for forgotten nodes, which are unlikely to return.
+/// Multiplies the maximum backoff for nodes removed with `weft forget`, which are unlikely to
+/// return.
 const FORGOTTEN_BACKOFF: u32 = 5;
 
 /// A target to dial.
@@ -63,7 +65,7 @@ pub(crate) struct Dialer {
     /// The random seed that gives each node a different dialling order.
     seed: u64,
     attempts: BTreeMap<Target, Attempt>,
-    /// The queue for seeds and peers, and the queue for forgotten nodes.
+    /// The queue for seeds and peers, and the queue for nodes removed with `weft forget`.
     queues: [Queue; 2],
     first: Duration,
     longest: Duration,

@@ -14,18 +14,19 @@ use weft_api::NodeId;
 use crate::membership::health::Health;
 use crate::membership::identity::Record;
 
-/// Number of peers asked at a time.
+/// Number of peers that are asked at a time whether a node suspected of failure is alive.
 const ASKED: usize = 3;
 /// Interval between requests.
 pub(crate) const ASK_PERIOD: Duration = Duration::from_millis(200);
 
-/// The decision about an expired suspicion.
+/// What to do when a peer that is suspected of failure has not refuted the suspicion in time.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Decision {
     /// Declare the suspect down.
     Dead,
-    /// Ask these peers for their record of the suspect, and extend the suspicion by [`ASK_PERIOD`].
+    /// Ask these peers for their record of the node that is suspected of failure, and extend the
+    /// suspicion by [`ASK_PERIOD`].
     Ask(Vec<NodeId>),
 }
 
@@ -44,7 +45,8 @@ pub(crate) struct Confirmations {
 }
 
 impl Confirmations {
-    /// Decides on a suspect whose timeout `suspicion` has expired. `others` are the peers to ask.
+    /// Decides what to do about a peer suspected of failure, once the timeout `suspicion` has
+    /// expired. `others` are the peers that can be asked whether the suspect is alive.
     pub(crate) fn rule(
         &mut self,
         suspect: NodeId,
@@ -64,8 +66,8 @@ impl Confirmations {
         Decision::Ask(asked.take(ASKED.min(others.len())).copied().collect())
     }
 
-    /// Marks a suspicion as answered if a peer sent a record about the suspect. Records that the
-    /// suspect sent about itself do not count.
+    /// Marks the question about a node suspected of failure as answered, if a peer sent its record
+    /// of that node. Records that the suspected node sent about itself do not count.
     pub(crate) fn on_records(&mut self, from: NodeId, records: &[Record]) {
         for record in records.iter().filter(|record| record.identity.node != from) {
             if let Some(doubt) = self.confirmations.get_mut(&record.identity.node) {

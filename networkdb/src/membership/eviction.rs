@@ -1,4 +1,5 @@
-//! The plan and the steps of an eviction, as they are sent and stored.
+//! The plan and the steps of an eviction, which locks nodes out of the cluster by replacing the
+//! cluster key. These types are sent to peers and stored on disk.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ impl Eviction {
         &self.remaining
     }
 
-    /// Combines two attempts so that a node excluded by either stays excluded.
+    /// Combines the plans of two eviction attempts, so that a node excluded by either stays
+    /// excluded.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.rotation = self.rotation.max(other.rotation);
         self.evicted.extend(&other.evicted);
@@ -41,8 +43,10 @@ impl Eviction {
 pub enum EvictionStep {
     /// The node confirms that its release supports evictions. Nothing changes.
     Prepare,
-    /// The node communicates only with the remaining nodes, also after a restart.
+    /// From this step of an eviction on, the node communicates only with the nodes that stay in the
+    /// cluster, even after a restart.
     Fence,
-    /// The node has retired the old keys, and so may communicate with any node again.
+    /// The last step of an eviction: the node has retired the old keys, and so may communicate with
+    /// any node again.
     Finish,
 }

@@ -1,4 +1,4 @@
-//! Removed nodes: those that left or were forgotten.
+//! Removed nodes: those that left or were removed with `weft forget`.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,8 @@ pub(crate) enum Gone {
 }
 
 impl Gone {
-    /// Returns the kind of removal, if the state is one.
+    /// Returns how a member was removed (it left, or by `weft forget`), or `None` if `state` is not
+    /// a removed state.
     pub(crate) fn of(state: MemberState) -> Option<Self> {
         match state {
             MemberState::Left => Some(Self::Left),

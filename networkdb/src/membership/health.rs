@@ -8,7 +8,7 @@ pub(crate) struct Health {
     score: u32,
     /// Bitmap of recent probes, the newest in the lowest bit. A set bit is a timeout.
     missed: u64,
-    /// Number of valid bits in `missed`.
+    /// Number of recent probes whose results the bitmap `missed` holds.
     probes: u32,
 }
 
@@ -46,7 +46,7 @@ impl Health {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Multiplies a delay by (score + 1).
+    /// Multiplies a delay by the local health score plus one, so an unhealthy node waits longer.
     pub(crate) fn stretch(self, delay: Duration) -> Duration {
         delay * (self.score + 1)
     }

@@ -8,8 +8,9 @@ use weft_api::{Boot, NodeId};
 /// Maximum length of a node's name, in bytes.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// One run of a node's process, as SWIM identifies it. `renewal` increases each time the node
-/// learns that it was declared down, because an identity that is `Down` can never be alive again.
+/// Identifies one run of a node's process in the SWIM protocol. `renewal` is a counter that
+/// increases each time the node learns that it was declared down, because an identity that is
+/// `Down` can never be alive again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
@@ -48,7 +49,7 @@ impl foca::Identity for Identity {
     }
 
     /// Selects between two identities of one node: the later process start wins, then the higher
-    /// `renewal`.
+    /// `renewal` (how often the node came back after being declared down).
     ///
     /// This is a total order, so all nodes select the same identity. A `Down` record from before a
     /// restart therefore never affects the restarted node.
@@ -85,8 +86,9 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Returns the renewal and incarnation numbers, which identify one suspicion of the node. The
-    /// node increments one of these numbers when it refutes the suspicion.
+    /// Returns the node's two SWIM counters, `renewal` and the incarnation number, which together
+    /// identify one suspicion that the node has failed. The node increments one of them when it
+    /// refutes the suspicion.
     pub(crate) fn suspicion(&self) -> (u32, u16) {
         (self.identity.renewal, self.incarnation)
     }

@@ -37,29 +37,30 @@ pub(crate) enum JoinMessage {
     WhoIs(NodeId),
     /// The sender is leaving the cluster permanently.
     Leaving,
-    /// The sender has durably stored that the receiver left.
+    /// The reply to `Leaving`: the sender has stored on disk that the receiver left the cluster.
     LeaveNoted,
     /// Unresponsive nodes that the sender knows only from disk, and therefore omits from its member
     /// list. A receiver that does not know these nodes also tries to contact them.
     Silent(Vec<Identity>),
-    /// Notifies a node that it was forgotten (removed).
+    /// Notifies a node that it was removed with `weft forget`.
     ///
     /// This is the first frame on a stream, and the receiver then closes the stream. If a different
     /// node uses the address, that node replies with [`JoinMessage::Refused`].
     Forgotten {
-        /// The sender, through which the node may join again.
+        /// The sender's identity. The removed node may join the cluster again through the sender.
         by: Identity,
         /// The forgotten node.
         node: NodeId,
-        /// The nodes that the sender knows and has not forgotten.
+        /// The nodes that the sender knows, except those removed with `weft forget`.
         members: Vec<NodeId>,
     },
-    /// Forgotten nodes with their last addresses. The replicated facts contain only the ids, so a
-    /// new node learns the addresses from this message.
+    /// Nodes removed with `weft forget`, with their last addresses. The cluster-wide records of
+    /// removals contain only node ids, so a new node learns the addresses from this message.
     Former(Vec<Identity>),
     /// An eviction step. The coordinating node resends it to each node that stays in the cluster,
     /// until that node acknowledges it.
     Evict { plan: Eviction, step: EvictionStep },
-    /// The step is complete and durable at the sender.
+    /// Acknowledges a step of evicting nodes: the sender has completed the step and stored it on
+    /// disk.
     EvictAck { id: u64, step: EvictionStep },
 }

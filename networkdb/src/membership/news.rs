@@ -17,7 +17,7 @@ impl<'a> Known<'a> {
         Self(members.map(|member| (member.id().node, member)).collect())
     }
 
-    /// Returns whether a record may change foca's state.
+    /// Returns whether a received member record may change the state of foca (the SWIM library).
     pub(crate) fn is_update(&self, record: &Record) -> bool {
         self.same(record).is_none_or(|member| {
             member.incarnation() < record.incarnation || Standing::of(member) != record.standing

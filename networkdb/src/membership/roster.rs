@@ -18,7 +18,7 @@ pub(crate) enum Change {
     Up(NodeId, Boot),
     Failed(NodeId),
     Gone(NodeId, Gone),
-    /// A node that was never known here was removed.
+    /// A node was removed from the cluster before this node ever learned of it.
     UnknownGone(NodeId, Gone),
     /// A removed node's record was dropped; only its id is kept.
     RecordDropped(NodeId),
@@ -56,18 +56,20 @@ struct Stored {
 #[derive(Debug)]
 pub(crate) struct Roster {
     members: BTreeMap<NodeId, Member>,
-    /// All removed nodes, with or without a record. The facts also list them.
+    /// All removed nodes, whether or not their name and address are still kept. The removals are
+    /// also stored as cluster-wide records.
     gone: BTreeMap<NodeId, Gone>,
     /// Removed nodes that still have a record, oldest first.
     last_gone: VecDeque<NodeId>,
     /// The maximum number of nodes. The same limit applies separately to the records of removed
     /// nodes.
     limit: usize,
-    /// Nodes loaded from disk and not seen since startup. Claims and the readiness check wait for
-    /// them as for live nodes, until the first attempt to contact them fails.
+    /// Nodes loaded from disk and not seen since startup. Proposals of cluster-wide changes and the
+    /// readiness check wait for them as for live nodes, until the first attempt to contact them
+    /// fails.
     unheard: BTreeMap<NodeId, ()>,
-    /// The last identities of nodes that a peer reported as forgotten, kept until the replicated
-    /// `Forgotten` fact confirms the removal.
+    /// The last identities of nodes that a peer reported as removed with `weft forget`. Each is
+    /// kept here until the cluster-wide `Forgotten` record confirms the removal.
     former: BTreeMap<NodeId, Identity>,
 }
 
@@ -115,8 +117,8 @@ impl Roster {
         Ok(members)
     }
 
-    /// Returns the write for a node's record, if it has one. Removed nodes without a record are
-    /// stored only in the facts.
+    /// Returns the disk write for a node's member record, if the node has one. A removed node
+    /// without a member record is stored only as a cluster-wide record of its removal.
     pub(crate) fn write(&self, node: NodeId) -> Option<Write> {
         let member = self.members.get(&node)?;
         let gone = Gone::of(member.state);
@@ -153,7 +155,7 @@ impl Roster {
         self.members.len() == 1 && self.gone.is_empty()
     }
 
-    /// Returns all nodes that left or were forgotten, sorted by id.
+    /// Returns all nodes that left or were removed with `weft forget`, sorted by id.
     pub(crate) fn all_gone(&self) -> impl Iterator<Item = (NodeId, Gone)> {
         self.gone.iter().map(|(node, gone)| (*node, *gone))
     }
@@ -163,7 +165,7 @@ impl Roster {
         self.gone.get(&node).copied()
     }
 
-    /// Returns whether the node left or was forgotten.
+    /// Returns whether the node left or was removed with `weft forget`.
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         self.gone.contains_key(&node)
     }
@@ -179,17 +181,19 @@ impl Roster {
         self.members.contains_key(&node) || self.is_gone(node)
     }
 
-    /// Returns whether a node is known only from disk.
+    /// Returns whether a node was loaded from this node's stored member list, and has not been
+    /// heard from since startup.
     pub(crate) fn is_unheard(&self, node: NodeId) -> bool {
         self.unheard.contains_key(&node)
     }
 
-    /// Returns the nodes known only from disk.
+    /// Returns the nodes that were loaded from disk and have not been heard from since startup.
     pub(crate) fn unheard(&self) -> impl Iterator<Item = NodeId> {
         self.unheard.keys().copied()
     }
 
-    /// Marks a node known only from disk as failed, after an unsuccessful attempt to contact it.
+    /// Marks as failed a node that was loaded from disk and not heard from since startup, after an
+    /// unsuccessful attempt to contact it.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
         self.unheard.remove(&node).map(|()| Change::Failed(node))
     }
@@ -209,7 +213,8 @@ impl Roster {
         }
     }
 
-    /// Returns whether a node's record matches foca's.
+    /// Returns whether a node's entry in the member table matches the record that foca (the SWIM
+    /// library) has.
     pub(crate) fn agrees(&self, member: &foca::Member<Identity>) -> bool {
         let id = member.id();
         let state = match member.state() {
@@ -223,7 +228,8 @@ impl Roster {
         self.members.get(&id.node).is_some_and(agrees) && !self.unheard.contains_key(&id.node)
     }
 
-    /// Updates a node from foca's record, and returns the changes.
+    /// Updates a node in the member table from the record that foca (the SWIM library) has, and
+    /// returns the changes.
     pub(crate) fn set(&mut self, record: &Record) -> Vec<Change> {
         let Identity { node, boot, addr, name, .. } = record.identity.clone();
         let state = match record.standing {
@@ -301,8 +307,8 @@ impl Roster {
         over.into_iter().map(Change::RecordDropped).collect()
     }
 
-    /// Records a forgotten node's last address. If the node's `Forgotten` fact has not arrived yet,
-    /// the address is set aside until the fact arrives.
+    /// Stores the last address of a node removed with `weft forget`. If the cluster-wide record of
+    /// the removal has not arrived yet, the address is set aside until that record arrives.
     pub(crate) fn note_former(&mut self, identity: Identity) -> Vec<Change> {
         let Identity { node: id, boot, addr, name, .. } = identity.clone();
         if !self.knows(id) {

@@ -12,7 +12,8 @@ use crate::membership::identity::Identity;
 
 /// The packet loss rate that dissemination is designed for.
 const LOSS: f64 = 0.3;
-/// The probability that an update misses some node at that loss rate.
+/// The acceptable probability that a gossiped membership update misses some node, at the packet
+/// loss rate `LOSS`.
 const MISS: f64 = 1e-3;
 
 /// Returns how many times a member update is gossiped: `(ln N + ln(1/MISS)) / (1 - LOSS)` for N
@@ -47,7 +48,7 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
         max_transmissions: max_transmissions(members),
         suspect_to_down_after: suspicion(timing, members),
         // Keep `Down` records until the process exits. They do not block a returning node, because
-        // that node uses a renewed identity.
+        // that node uses a new SWIM identity.
         remove_down_after: None,
         max_packet_size: count(packet),
         notify_down_members: true,
@@ -55,8 +56,9 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
             frequency: Duration::from_secs(30),
             num_members: count(1),
         }),
-        // Weft redials failed peers on streams instead. A failed peer may have restarted, and then
-        // cannot decrypt datagrams addressed to its previous run.
+        // Disable foca's periodic datagrams to failed peers; Weft reconnects to them on streams
+        // instead. A failed peer may have restarted, and then cannot decrypt datagrams addressed to
+        // its previous process.
         periodic_announce_to_down_members: None,
         // foca gossips only while it has updates, so this causes no traffic in an idle cluster.
         periodic_gossip: Some(PeriodicParams {

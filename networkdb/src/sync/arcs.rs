@@ -33,7 +33,8 @@ impl Sync {
         }
     }
 
-    /// Queues a fact for the nodes that follow this node in id order, up to node `until`.
+    /// Queues a cluster-wide record for the nodes that follow this node in id order, up to node
+    /// `until`.
     pub(crate) fn pass_fact(&mut self, until: NodeId, fact: WireFact, now: Instant) {
         if self.has_room(fact.wire_len(), now) {
             self.queue.call_at(now + self.timing.coalesce);
@@ -98,7 +99,8 @@ impl Sync {
     }
 }
 
-/// Returns whether `node` is in the interval (`after`, `until`] of the ring.
+/// Returns whether `node` is in the interval (`after`, `until`] of node ids, which wraps around
+/// after the highest id.
 fn within(after: NodeId, node: NodeId, until: NodeId) -> bool {
     match after.cmp(&until) {
         std::cmp::Ordering::Less => after < node && node <= until,
@@ -107,7 +109,8 @@ fn within(after: NodeId, node: NodeId, until: NodeId) -> bool {
     }
 }
 
-/// Divides a ring into at most `most` nearly equal arcs. Returns each arc's first and last node.
+/// Divides a list of nodes into at most `most` consecutive groups (arcs) of nearly equal size.
+/// Returns each group's first and last node.
 fn arcs(ring: &[NodeId], most: usize) -> Vec<(NodeId, NodeId)> {
     let count = most.max(1).min(ring.len());
     let bounds = (0..count).map(|arc| (ring.len() * arc / count, ring.len() * (arc + 1) / count));

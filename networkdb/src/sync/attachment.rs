@@ -33,7 +33,8 @@ impl Sync {
         self.replicas.entry(network).or_insert_with(|| Replica::new(network));
         self.forget_confirmed(|of, _| of == network);
         self.write(ATTACHMENTS, key_of(network), Some(Vec::new().into()), now)?;
-        // Announce the attachment before fetching, so that peers push any later changes.
+        // Announce that this node is attached to the network before fetching the network's tables,
+        // so that peers send this node any later changes.
         self.flush_queue(now);
         self.fetch(network, now);
         Ok(())

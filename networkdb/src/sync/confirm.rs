@@ -45,7 +45,7 @@ pub(crate) struct AckState {
     tries: u32,
     /// The earliest time at which the oldest unacknowledged record may have been pushed.
     since: Instant,
-    /// When the head was announced last.
+    /// When this node last announced its log's latest sequence number.
     asked: Instant,
     /// The peers that have not acknowledged the announced sequence number yet.
     awaited: BTreeSet<NodeId>,
@@ -97,8 +97,9 @@ impl Sync {
             return;
         }
         if acks.announced > 0 {
-            // If all peers acknowledged the previous announcement, nothing was lost and only newer
-            // records are outstanding, so use a long interval. Otherwise, double the interval.
+            // If all peers acknowledged the previous announcement, no packet was lost and only
+            // newer records are unacknowledged, so wait a long interval before the next
+            // announcement. Otherwise, double the interval.
             let longer = if lost == 0 { self.timing.soon } else { acks.pause * 2 };
             acks.pause = longer.min(self.timing.confirm * PAUSE_MAX);
         }

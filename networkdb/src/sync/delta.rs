@@ -194,8 +194,8 @@ impl Sync {
     /// Sends a peer the records that it lacks, in messages of bounded size. `asked` has the
     /// sequence numbers that the peer has received of each log.
     fn serve(&mut self, to: NodeId, network: NetworkId, asked: Vec<(NodeId, Extent)>) {
-        // After a detach, this node has dropped its peers' logs. Serve only this node's own log, so
-        // that a peer never gets partial tables.
+        // This node drops its peers' logs of a network when it detaches from the network. In that
+        // case, send only this node's own log, so that a peer never gets partial tables.
         let own_only = network != ATTACHMENTS && !self.is_attached(network);
         let piece = self.limits.stream_bytes;
         let mut batches = vec![(Vec::new(), 0)];

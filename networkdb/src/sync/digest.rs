@@ -10,8 +10,9 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::table::replica::Replica;
 
-/// Limits two kinds of extra messages per anti-entropy round, each separately: checks of peers
-/// whose facts are not synchronised yet, and announcements for detached networks.
+/// Maximum number of extra messages of each of two kinds per anti-entropy round: checks of peers
+/// whose cluster-wide records are not synchronised yet, and announcements for networks that this
+/// node has detached from.
 const EXTRA_CHECKS: usize = 16;
 
 impl Sync {
@@ -41,7 +42,7 @@ impl Sync {
         self.announce_detached(EXTRA_CHECKS);
     }
 
-    /// Brings the next round forward after a change.
+    /// Brings the next anti-entropy round forward after a change.
     pub(crate) fn round_soon(&mut self, now: Instant) {
         self.next_round = self.next_round.min(now + self.timing.soon);
     }
@@ -143,7 +144,7 @@ impl Sync {
         hashes.fold(self.facts.root(), u64::wrapping_add)
     }
 
-    /// Returns the transport for a message of about this size.
+    /// Selects a datagram or a stream for a message of about this size.
     pub(crate) fn carrier(&self, bytes: usize) -> Carrier {
         if bytes > self.limits.datagram_bytes { Carrier::Stream } else { Carrier::Datagram }
     }

@@ -126,7 +126,7 @@ impl Sync {
                 return Err(TableError::TooLarge { what, size, bound });
             }
             Verdict::Stale | Verdict::Conflict => {
-                unreachable!("the seq after the head is not known yet")
+                unreachable!("this node's next sequence number cannot already be in its log")
             }
         }
         self.lamport += 1;

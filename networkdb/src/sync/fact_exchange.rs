@@ -1,4 +1,5 @@
-//! Writing facts, pushing them, and comparing them by hash bucket.
+//! Writing cluster-wide records (facts), sending them to peers, and finding the records that differ
+//! between two nodes by comparing hash buckets.
 
 use std::time::Instant;
 
@@ -11,15 +12,18 @@ use super::push::cut;
 use crate::facts::store::{BUCKETS, cut_digest};
 use crate::facts::{FactError, FactKind};
 
-/// A marker appended to a digest's bucket list if more buckets differ than fit in a frame. No
-/// bucket has this number, so nodes of the first release ignore the marker.
+/// A special bucket number, which marks a `FactDigest` message as incomplete because more hash
+/// buckets differ than fit in a frame. No real bucket has this number, so nodes of Weft's first
+/// release ignore it.
 const PART: u8 = u8::MAX;
 
-/// Maximum number of unrequested facts per reply. Requested facts are all sent.
+/// Maximum number of cluster-wide records per reply that the peer did not request. Requested
+/// records are all sent.
 const UNREQUESTED_MAX: usize = 2_048;
 
 impl Sync {
-    /// Merges a full or partial state into a fact. A change is durable before it is sent.
+    /// Merges a full or partial value into a cluster-wide record. A change is stored on disk before
+    /// it is sent.
     ///
     /// # Errors
     /// [`FactError`]: unknown kind, malformed bytes, or a limit would be exceeded.
@@ -37,8 +41,8 @@ impl Sync {
         Ok(())
     }
 
-    /// Merges a whole fact and serves it on request, but does not push it until
-    /// [`Self::tell_fact`].
+    /// Merges a whole cluster-wide record, and sends it to peers that request it. The record is not
+    /// sent to all peers until [`Self::tell_fact`] is called.
     ///
     /// # Errors
     /// As [`Self::put_fact`].
@@ -52,7 +56,7 @@ impl Sync {
         Ok(())
     }
 
-    /// Pushes a stored fact to all peers.
+    /// Sends a stored cluster-wide record to all peers.
     pub fn tell_fact(&mut self, kind: FactKind, subject: &[u8], now: Instant) {
         if let Some(state) = self.facts.get(kind, subject).map(<[u8]>::to_vec) {
             self.push_own_fact(WireFact { kind, subject: subject.to_vec(), state }, now);
@@ -64,12 +68,13 @@ impl Sync {
         self.facts.get(kind, subject)
     }
 
-    /// All facts of a kind: subject and state, by subject.
+    /// The key (subject) and value of every cluster-wide record of one kind, sorted by key.
     pub fn facts(&self, kind: FactKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
         self.facts.of_kind(kind)
     }
 
-    /// Returns whether facts were synchronised with a peer since both nodes last came up.
+    /// Returns whether the cluster-wide records were synchronised with a peer since this node or
+    /// the peer last came up.
     pub fn facts_synced(&self, node: NodeId) -> bool {
         self.peers.get(node).is_some_and(|peer| peer.facts_synced)
     }
@@ -113,14 +118,15 @@ impl Sync {
         Ok(MergeResult::Changed)
     }
 
-    /// Compares a peer's hash of all facts with this node's, after the combined hash of facts and
-    /// logs differed. Starts a comparison by bucket if the facts differ.
+    /// Compares a peer's hash of all cluster-wide records with this node's, after the two nodes'
+    /// hashes of all shared state differed. If the records differ, starts comparing them by hash
+    /// bucket.
     pub(crate) fn compare_facts(&mut self, from: NodeId, root: u64, now: Instant) {
         if root == self.facts.root() {
             return self.mark_synced(from);
         }
-        // Compare facts with one peer at a time. After one exchange, most other peers turn out to
-        // have the same facts as this node.
+        // Compare cluster-wide records with one peer at a time. After one exchange, most other
+        // peers turn out to have the same records as this node.
         if self.fact_exchange.is_some_and(|(_, until)| until > now) {
             return;
         }
@@ -144,8 +150,9 @@ impl Sync {
         }
         let mut items = self.facts.digest(&buckets);
         if items.len() > self.limits.facts {
-            // The digest is too large for one frame. Keep buckets from a random start, so that
-            // buckets that always differ do not crowd out the other buckets forever.
+            // The list of record hashes is too large for one frame, so some hash buckets are
+            // omitted. Start at a random bucket, so that buckets that always differ do not crowd
+            // out the others forever.
             let first = self.peers.random(buckets.len() as u64);
             let first = usize::try_from(first).unwrap_or(0);
             cut_digest(&mut buckets, &mut items, first, self.limits.facts);
@@ -155,8 +162,9 @@ impl Sync {
         self.send(vec![from], Message::FactDigest { buckets, items }, carrier);
     }
 
-    /// Handles a peer's list of fact hashes. Sends the facts that the peer lacks or has in another
-    /// state, and requests the facts that this node lacks or has in another state.
+    /// Handles a peer's list of hashes of cluster-wide records. Sends the records that the peer
+    /// lacks or has with another value, and requests those that this node lacks or has with another
+    /// value.
     pub(crate) fn take_digest(&mut self, from: NodeId, buckets: &[u8], theirs: &[(u64, u64)]) {
         let ascending = theirs.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !ascending || buckets.windows(2).any(|pair| pair[0] >= pair[1]) {
@@ -177,11 +185,11 @@ impl Sync {
         self.send_facts(from, &give, pull, rest);
     }
 
-    /// Reduces a long list of facts to send to a random slice, and returns whether the list is
-    /// still complete.
+    /// Cuts a long list of cluster-wide records to send down to a random slice, and returns whether
+    /// the list is still complete.
     ///
-    /// All peers send facts to a new node at once, so complete lists would mostly be duplicates.
-    /// The new node fetches most facts from a single peer anyway.
+    /// All peers send records to a new node at once, so complete lists would mostly be duplicates.
+    /// The new node fetches most records from a single peer anyway.
     fn share(&mut self, give: &mut Vec<u64>) -> bool {
         if give.len() <= UNREQUESTED_MAX {
             return true;
@@ -212,13 +220,13 @@ impl Sync {
         }
     }
 
-    /// Sends the facts with these key hashes. If only some buckets were compared, the last message
-    /// also has `More`, so that neither node considers itself synchronised. The next round compares
-    /// the remaining buckets.
+    /// Sends the cluster-wide records with these key hashes. If only some hash buckets were
+    /// compared, even the last message is marked `Rest::More`, so that neither node considers
+    /// itself synchronised. The next anti-entropy round compares the remaining buckets.
     fn send_facts(&mut self, to: NodeId, keys: &[u64], pull: Vec<u64>, rest: Rest) {
         let mut facts = self.facts.pick(keys);
-        // Send the facts that remove nodes last. Such a fact may remove this node, and the receiver
-        // then accepts nothing more from it.
+        // Send the records that mark nodes as removed last. Such a record may be about this node,
+        // and the receiver then accepts nothing more from this node.
         facts.sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
         if rest == Rest::More {
             facts.retain(|fact| member_gone(fact.kind, &fact.subject) != Some(self.node));
@@ -248,26 +256,26 @@ impl Sync {
     pub(crate) fn mark_synced(&mut self, node: NodeId) {
         let Some(peer) = self.peers.get_mut(node) else { return };
         if !std::mem::replace(&mut peer.facts_synced, true) {
-            #[expect(deprecated, reason = "emitted until it is removed")]
+            #[expect(deprecated, reason = "this deprecated event is still emitted")]
             self.outputs.push_back(Output::FactsSynced(node));
         }
     }
 }
 
-/// Whether a merge changed a fact.
+/// Whether a merge changed a cluster-wide record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MergeResult {
     Changed,
     Unchanged,
 }
 
-/// Returns the network that a `Deleted` fact refers to.
+/// Returns the network that a cluster-wide record of kind `Deleted` marks as deleted.
 fn network_deleted(kind: FactKind, subject: &[u8]) -> Option<NetworkId> {
     let network = NetworkId::from_bytes(subject.try_into().ok()?);
     (kind == FactKind::DELETED).then_some(network)
 }
 
-/// Returns the node that a `Left` or `Forgotten` fact refers to.
+/// Returns the node that a cluster-wide `Left` or `Forgotten` record marks as removed.
 pub(crate) fn member_gone(kind: FactKind, subject: &[u8]) -> Option<NodeId> {
     let node = NodeId::from_bytes(subject.try_into().ok()?);
     (kind == FactKind::LEFT || kind == FactKind::FORGOTTEN).then_some(node)

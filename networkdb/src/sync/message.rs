@@ -1,4 +1,4 @@
-//! Messages that replicate tables and facts.
+//! Messages that replicate tables and cluster-wide records (facts).
 
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, NodeId};
@@ -8,7 +8,7 @@ use crate::facts::FactKind;
 use crate::table::log::Extent;
 use crate::table::record::Record;
 
-/// A message of one node's `Sync` to another's.
+/// A message that replicates tables or cluster-wide records between two nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// New records.
@@ -22,23 +22,25 @@ pub enum Message {
     },
     /// New facts.
     PushFacts {
-        /// Whether the receiver relays the facts that are new to it.
+        /// Whether the receiver relays the cluster-wide records that are new to it.
         relay: Relay,
-        /// The facts, or the parts of them that are new.
+        /// The cluster-wide records, or the parts of them that are new.
         facts: Vec<WireFact>,
     },
-    /// An anti-entropy check: one hash of the facts and of all logs that both nodes replicate. The
-    /// receiver replies if its own hash differs, or if `wish` requests a reply.
+    /// An anti-entropy check: one hash of the cluster-wide records and of all table logs that both
+    /// nodes replicate. The receiver replies if its own hash differs, or if `wish` requests a
+    /// reply.
     Check {
-        /// The sum of the hash of all facts and the hashes of the shared networks.
+        /// One hash of all state that both nodes replicate: the hash of the cluster-wide records
+        /// plus the hash of each network that both nodes are attached to.
         hash: u64,
         /// Whether the receiver also replies when the hashes match.
         wish: ReplyMode,
     },
-    /// The reply to a check that matched.
+    /// The reply to a `Check` whose hash matched: both nodes have the same state.
     Same,
-    /// The reply to a check that differed. It has separate hashes for the facts and for each
-    /// network.
+    /// The reply to a `Check` whose hash differed. It has separate hashes for the cluster-wide
+    /// records and for each network, to locate the difference.
     Hashes {
         /// Root hash of the facts.
         facts: u64,
@@ -88,25 +90,25 @@ pub enum Message {
         /// Whether the reply was truncated, so that the receiver must ask again.
         rest: Rest,
     },
-    /// The hashes of the facts by bucket.
+    /// The hash of each bucket of the sender's cluster-wide records.
     FactBuckets {
         /// One hash for each bucket.
         buckets: Vec<u64>,
     },
-    /// The hashes of the individual facts in the buckets that differ.
+    /// The hash of each cluster-wide record in the hash buckets that differ between the two nodes.
     FactDigest {
         /// The buckets, ascending.
         buckets: Vec<u8>,
         /// (hash of the key, hash of the state), ascending.
         items: Vec<(u64, u64)>,
     },
-    /// Facts that the receiver lacks or holds in another state.
+    /// Cluster-wide records (facts) that the receiver lacks, or for which it has a different value.
     Facts {
         /// Whole states.
         facts: Vec<WireFact>,
-        /// Whether more facts follow, or remain to be compared.
+        /// Whether more cluster-wide records follow, or remain to be compared.
         rest: Rest,
-        /// The key hashes of the facts that the sender requests.
+        /// The key hashes of the cluster-wide records that the sender requests.
         pull: Vec<u64>,
     },
 }
@@ -133,7 +135,7 @@ pub enum Relay {
 pub enum ReplyMode {
     /// Reply only if the state differs.
     Difference,
-    /// Reply even if the state matches.
+    /// The receiver replies even if its replicated state matches the sender's.
     Word,
 }
 
@@ -142,7 +144,7 @@ pub enum ReplyMode {
 pub enum Rest {
     /// Nothing follows.
     Nothing,
-    /// More follows, or must be requested.
+    /// The reply is incomplete: more items follow, or the receiver must request them.
     More,
 }
 
@@ -178,7 +180,8 @@ pub struct Delta {
 /// How to interpret records that a delta omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaKind {
-    /// An omitted record was replaced by a newer record, which is in this delta or a later one.
+    /// If the delta omits a sequence number of its interval, that record was replaced by a newer
+    /// record, which is in this delta or a later one.
     Since,
     /// An omitted record no longer exists at the sender, so the receiver drops it. This kind is
     /// used when the sender has dropped tombstones that the receiver lacks. The whole log is then
@@ -186,7 +189,7 @@ pub enum DeltaKind {
     Map,
 }
 
-/// A fact, or a part of one, on the wire.
+/// A cluster-wide record, or a part of one, as it is sent to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireFact {
     /// The fact's kind.

@@ -32,7 +32,7 @@ pub enum Output {
         /// The change.
         event: TableEvent,
     },
-    /// A fact changed on this node.
+    /// A cluster-wide record (fact) changed on this node.
     Fact {
         /// Its kind.
         kind: FactKind,
@@ -48,7 +48,8 @@ pub enum Output {
         /// The peer that sent the record.
         from: NodeId,
     },
-    /// Facts were synchronised with this peer, for the first time since both nodes last came up.
+    /// The cluster-wide records were synchronised with this peer, for the first time since this
+    /// node or the peer last came up.
     #[deprecated(note = "ask `Sync::facts_synced`")]
     FactsSynced(NodeId),
     /// A problem that needs an operator's attention.
@@ -90,15 +91,15 @@ pub enum Alarm {
 pub enum Bound {
     /// Size of a record's table name, key or value.
     Record,
-    /// Entries or bytes of a log.
+    /// The limit on the number of entries in a log, or on their total size.
     Log,
     /// The number of gaps in the sequence numbers received of one log.
     Gaps,
     /// Known members.
     Owners,
-    /// Bytes that wait to be pushed.
+    /// The limit on the bytes of changes that wait to be sent to peers.
     PushQueue,
-    /// Facts, or the size of one.
+    /// The limit on the number of cluster-wide records, or on the size of one record.
     Facts,
     /// Open watches.
     Watches,
@@ -118,15 +119,15 @@ pub struct Counters {
     pub owner_bound: u64,
     /// Pushes dropped because the queue was full.
     pub push_queue_bound: u64,
-    /// Facts refused for size or number.
+    /// Cluster-wide records refused because one was too large, or there were too many.
     pub fact_bound: u64,
     /// Watches refused.
     pub watch_bound: u64,
-    /// Records of unknown owners, not stored.
+    /// Records that were not stored because the node that wrote them is unknown.
     pub unknown_owner: u64,
-    /// Records of members that left or were forgotten, refused.
+    /// Records refused because the node that wrote them has left or was removed from the cluster.
     pub gone_owner: u64,
-    /// Facts that are malformed or of an unknown kind.
+    /// Cluster-wide records that are malformed or of an unknown kind.
     pub malformed_fact: u64,
     /// Messages that no correct peer sends.
     pub malformed_message: u64,
@@ -144,7 +145,7 @@ pub enum MemberChange {
         /// Identifies the current run of the node's process.
         boot: Boot,
     },
-    /// It failed; it may come back.
+    /// The node failed; it may come back.
     Failed,
     /// It left permanently.
     Left,

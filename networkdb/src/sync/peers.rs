@@ -15,7 +15,7 @@ pub(crate) struct Peer {
     pub(crate) is_up: bool,
     /// Whether the peer has been failed for so long that reads hide its entries.
     pub(crate) hidden: bool,
-    /// Whether facts have been synchronised with the peer since it last came up.
+    /// Whether the cluster-wide records have been synchronised with the peer since it last came up.
     pub(crate) facts_synced: bool,
 }
 
@@ -27,7 +27,8 @@ pub(crate) struct Peers {
     to_hide: BTreeMap<NodeId, Instant>,
     /// The items of `to_hide`, sorted by time, because the next deadline is read after every input.
     by_time: BTreeSet<(Instant, NodeId)>,
-    /// Nodes that left or were forgotten. The set only grows, and converges on all nodes.
+    /// Nodes that left or were removed with `weft forget`. The set only grows, and converges on all
+    /// nodes.
     ///
     /// `GSet` comes from the `crdts` crate. Logs do not use that crate's `VClock` to track received
     /// sequence numbers, because a `VClock` can represent neither gaps nor an empty log.

@@ -17,7 +17,8 @@ const RELAYS: usize = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     records: BTreeMap<(NetworkId, NodeId), Vec<Record>>,
-    /// Records to forward in large groups, keyed by network, owner and the last node to reach.
+    /// Table records to forward in a network with many nodes. They are keyed by the network, the
+    /// node that wrote them, and the last node (in id order) that they must reach.
     pub(crate) record_arcs: BTreeMap<(NetworkId, NodeId, NodeId), Vec<Record>>,
     pub(crate) fact_arcs: BTreeMap<NodeId, Vec<WireFact>>,
     own_facts: Vec<WireFact>,
@@ -39,10 +40,10 @@ impl Queue {
         self.due.get_or_insert(at);
     }
 
-    /// Schedules a flush at `then`, unless a flush is already scheduled.
+    /// Schedules sending the queued changes at `then`, unless a send is already scheduled.
     ///
-    /// Facts are delayed in this way because a fact can activate a new cluster key, and messages
-    /// encrypted with that key must not reach a peer before the key does.
+    /// Cluster-wide records are delayed in this way because such a record can activate a new
+    /// cluster key, and messages encrypted with that key must not reach a peer before the key does.
     pub(crate) fn call_at(&mut self, then: Instant) {
         self.due.get_or_insert(then);
     }
@@ -132,8 +133,8 @@ impl Sync {
         let batches = self.batches(records);
         match (own, small) {
             (true, true) => {
-                // A burst is sent on streams, which are reliable, so in a small group the receivers
-                // need not relay it.
+                // A large batch of changes (a burst) is sent on streams, which are reliable, so in
+                // a network with few nodes the receivers need not relay the batch.
                 let burst = bytes > self.limits.burst_bytes;
                 let relay = if burst { Relay::Never } else { Relay::New };
                 self.push_batches(&group, network, owner, relay, batches);
@@ -211,7 +212,8 @@ impl Sync {
         cut(records, piece, carrier, Record::wire_len)
     }
 
-    /// Returns the transport and batch size for this many bytes.
+    /// Selects a datagram or a stream for sending this many bytes, and returns it with its batch
+    /// size.
     pub(crate) fn carriage(&self, bytes: usize) -> (Carrier, usize) {
         if bytes <= self.limits.burst_bytes {
             (Carrier::Datagram, self.limits.datagram_bytes)
@@ -220,7 +222,8 @@ impl Sync {
         }
     }
 
-    /// Returns the recipients of a change: the attached peers that are up, except its owner.
+    /// Returns the peers that a change in a network is sent to: the attached peers that are up,
+    /// except the node that wrote the change.
     pub(crate) fn group(&self, network: NetworkId, owner: NodeId) -> Vec<NodeId> {
         let takes_part = |node: &NodeId| {
             *node != owner && (network == ATTACHMENTS || self.takes_part(*node, network))

@@ -1,4 +1,4 @@
-//! Restores the facts, this node's logs and all nodes' attachments from disk.
+//! Restores the cluster-wide records, this node's logs and all nodes' attachments from disk.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -18,7 +18,7 @@ pub struct SyncConfig {
     pub limits: Limits,
     /// Intervals and timeouts.
     pub timing: Timing,
-    /// The merge function for each kind of fact. Facts of other kinds are refused.
+    /// The merge function for each kind of cluster-wide record. Records of other kinds are refused.
     pub joins: BTreeMap<FactKind, Box<dyn Join>>,
 }
 
@@ -32,41 +32,44 @@ impl fmt::Debug for SyncConfig {
 /// node accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a table's name. Default 64.
+    /// Maximum size of a table's name, in bytes. Default 64.
     pub table_name_bytes: usize,
-    /// Bytes of a key. Default 256.
+    /// Maximum size of a table key, in bytes. Default 256.
     pub key_bytes: usize,
-    /// Bytes of a value. Default 32 KiB.
+    /// Maximum size of a table entry's value, in bytes. Default 32 KiB.
     pub value_bytes: usize,
-    /// Live entries of one owner in one network. Default 65,536.
+    /// Maximum number of undeleted entries that one node may write in one network. Default 65,536.
     pub entries_per_log: usize,
-    /// Bytes of keys and values of one owner in one network. Default 16 MiB.
+    /// Maximum bytes of keys and values that one node may write in one network. Default 16 MiB.
     pub bytes_per_log: usize,
-    /// Tombstones per log, beyond which the oldest are collected early. Default 4,096.
+    /// Maximum number of tombstones (deletion markers) per log. Beyond it, the oldest are garbage
+    /// collected early. Default 4,096.
     pub tombstones_per_log: usize,
     /// Gaps in the received sequence numbers of one log. Records that would open more gaps are
     /// dropped. Default 256.
     pub gaps_per_log: usize,
-    /// Networks this node can be attached to at once. Default 1,024.
+    /// Maximum number of networks that this node can be attached to at once. Default 1,024.
     pub networks: usize,
-    /// Known nodes, excluding removed ones. Default 4,096.
+    /// Maximum number of known nodes, excluding removed ones. Default 4,096.
     pub owners: usize,
-    /// Bytes in the push queue. Anti-entropy delivers any excess. Default 4 MiB.
+    /// Maximum bytes of changes that wait to be sent to peers. Anti-entropy delivers any excess.
+    /// Default 4 MiB.
     pub push_queue_bytes: usize,
     /// Payload of a message in a datagram, in bytes. Default 1,100.
     pub datagram_bytes: usize,
     /// Payload of a message on a stream, in bytes. Default 256 KiB.
     pub stream_bytes: usize,
-    /// A burst above this many bytes is sent on a stream. Default 16 KiB.
+    /// A batch of changes larger than this many bytes is sent on a stream instead of in datagrams.
+    /// Default 16 KiB.
     pub burst_bytes: usize,
     /// Bytes of one reply to a pull; the rest is requested again. Default 2 MiB.
     pub answer_bytes: usize,
-    /// Stored facts, excluding those that mark nodes as removed. Default 49,152, so that a list of
-    /// all facts' hashes (18 bytes per fact) fits in a frame.
+    /// Maximum number of stored cluster-wide records, excluding those that mark nodes as removed.
+    /// Default 49,152, so that a list of all records' hashes (18 bytes per record) fits in a frame.
     pub facts: usize,
-    /// Bytes of a fact's subject. Default 256.
+    /// Maximum size of a cluster-wide record's key, in bytes. Default 256.
     pub subject_bytes: usize,
-    /// Bytes of a fact's state. Default 512 KiB.
+    /// Maximum size of a cluster-wide record's value, in bytes. Default 512 KiB.
     pub fact_bytes: usize,
     /// Open watches. Further watches receive no events. Default 1,024.
     pub watches: usize,
@@ -103,11 +106,12 @@ impl Default for Limits {
 /// Intervals and timeouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// How long records are batched after a send. Facts always wait this long. Default 2 ms.
+    /// How long table records are batched after a send. Cluster-wide records always wait this long.
+    /// Default 2 ms.
     pub coalesce: Duration,
     /// Interval between anti-entropy rounds, with 10% jitter. Default 1 s.
     pub round: Duration,
-    /// Maximum delay from a change to the next round. Default 300 ms.
+    /// Maximum delay from a change to the next anti-entropy round. Default 300 ms.
     pub soon: Duration,
     /// How long to wait for announced records before requesting them. Default 15 ms.
     pub pull_after: Duration,
@@ -116,7 +120,8 @@ pub struct Timing {
     /// Delay after a push until the owner requests acknowledgements. Default 100 ms.
     pub confirm: Duration,
     /// Timeout for comparing state with one peer, after which another peer is asked. It is shorter
-    /// than `soon`, so that a lost reply delays the repair by only one round. Default 250 ms.
+    /// than `soon`, the delay until the next anti-entropy round, so that a lost reply delays the
+    /// repair by only one round. Default 250 ms.
     pub exchange: Duration,
     /// How long after a member failed its entries are hidden. Default 5 s.
     pub hide_after: Duration,

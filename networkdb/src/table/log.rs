@@ -34,7 +34,7 @@ impl Extent {
         seq <= self.head || self.above.contains(seq)
     }
 
-    /// Returns whether this extent includes all of `other`.
+    /// Returns whether this set of received sequence numbers includes all of `other`.
     pub fn includes(&self, other: &Self) -> bool {
         let holds = |first, last| {
             last <= self.head || self.above.spans(u64::max(first, self.head + 1), last)
@@ -63,7 +63,7 @@ pub(crate) enum Verdict {
     New,
     /// The record was received before, or has been superseded.
     Stale,
-    /// A different record has the same seq.
+    /// The log already has a different record with the same sequence number.
     Conflict,
     /// Storing it would exceed a limit.
     Full(Bound),
@@ -201,8 +201,9 @@ impl Log {
         self.series = None;
     }
 
-    /// Returns the keys that a `Map` delta deletes: the keys of stored records that are in the
-    /// delta's interval of sequence numbers, but that the delta omits.
+    /// Returns the keys to delete when applying a `Map` delta, which lists every record that still
+    /// exists in an interval of sequence numbers. These are the keys of stored records that are in
+    /// the interval but missing from the delta.
     pub(crate) fn doomed(&self, delta: &Delta) -> Vec<EntryKey> {
         let in_span = |seq| delta.from < seq && seq <= delta.to;
         let listed = |seq| delta.records.binary_search_by_key(&seq, |record| record.seq).is_ok();

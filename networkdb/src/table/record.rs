@@ -23,7 +23,7 @@ impl EntryKey {
 /// One write by an owner: a value or a deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its sequence number in the owner's log, starting at 1.
+    /// The record's sequence number in the log of the node that wrote it, starting at 1.
     pub seq: u64,
     /// Lamport time of the write.
     pub stamp: u64,
@@ -38,7 +38,7 @@ impl Record {
     /// sends a larger one.
     pub(crate) const NUMBER_MAX: u64 = 1 << 60;
 
-    /// An upper bound of its size on the wire, in bytes.
+    /// An upper bound of the record's size on the wire, in bytes.
     pub(crate) fn wire_len(&self) -> usize {
         32 + self.at.table.len() + self.at.key.len() + self.value.as_ref().map_or(0, |v| v.len())
     }

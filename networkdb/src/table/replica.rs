@@ -171,8 +171,9 @@ impl Replica {
                     applied.conflict = Some(record.seq);
                     continue;
                 }
-                // Ignore the gap limit here. The delta's whole interval is marked as received
-                // afterwards, so it opens at most one gap.
+                // Ignore the limit on the number of gaps in the log's sequence numbers. The delta's
+                // whole interval is marked as received afterwards, so the delta opens at most one
+                // gap.
                 Verdict::Full(Bound::Gaps) if self.logs[&owner].extent().head >= delta.from => {}
                 Verdict::Full(bound) => {
                     applied.overflow = Some(bound);

@@ -184,7 +184,7 @@ impl Cluster {
         self.drain(i);
     }
 
-    /// Boots the node, syncs facts with all live nodes, and marks it ready.
+    /// Boots the node, syncs the replicated records with all live nodes, and marks it ready.
     pub(super) fn start(&mut self, i: usize) {
         self.boot(i);
         self.members_changed();

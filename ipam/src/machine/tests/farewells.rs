@@ -119,7 +119,8 @@ fn departing_successor_hands_over_inherited_ranges() {
     assert_eq!(cluster.leave_done[&1], [id(0)]);
     cluster.remove(1);
     assert_eq!(cluster.owners(2, space), [(id(2), 256)].into());
-    // The departed node keeps only the network's VNI, because that VNI must never be reused.
+    // The departed node still owns exactly one VNI: the network's. An allocated VNI is not handed
+    // over, because it must never be reused.
     assert_eq!(cluster.owners(2, Space::Vni)[&id(1)], 1);
 }
 

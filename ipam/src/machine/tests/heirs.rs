@@ -1,4 +1,4 @@
-//! The node that runs `weft forget` takes over the ranges of the forgotten members.
+//! The node that runs `weft forget` takes over the address ranges of the removed members.
 
 use std::time::Duration;
 
@@ -104,8 +104,8 @@ fn successor_initialises_a_forgotten_creators_network() {
     let mut cluster = Cluster::new(3, 1);
     forget(&mut cluster, 1, &[0]);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
-    // No node knows whether the removed creator had allocated addresses, so wait for the reuse
-    // delay to end.
+    // The network's creator was removed, and no node knows which addresses it had allocated. Its
+    // addresses therefore have a reuse delay, so wait for that delay to end.
     cluster.run(SECOND * 61);
     cluster.any(2, space, 1).unwrap();
     cluster.assert_partition(space);

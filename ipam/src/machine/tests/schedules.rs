@@ -12,7 +12,8 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Two nodes. The first owns the pool, except for its initial transfer to the second.
+/// Creates two nodes. The first owns the whole pool, except for the range that it gave to the
+/// second when the network was created.
 fn pair(pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(2, 1);
     let space = cluster.define(&definition(1, 0, pool));

@@ -228,7 +228,7 @@ fn replaced_swarm_leaders_lose_shares_in_proportion_to_their_tasks() {
 
 #[test]
 fn ask_without_a_size_gets_a_first_grant() {
-    // Weft 0.2.0 sends `last` = 0 in its first range request.
+    // Weft 0.2.0 requests its first range with the size field `last` set to zero.
     for last in [0, ACCEPT_DELAYED] {
         let mut fleet = Fleet::new(3, SLASH_16);
         let (node, space) = (fleet.join(0), fleet.space);

@@ -69,7 +69,8 @@ fn each_request_of_swarm_is_a_new_address_and_order_survives_a_restart() {
     cluster.kill(0);
     cluster.start(0);
     assert_eq!(serial(&mut cluster, 0, space), ip("10.0.0.3"));
-    // Serial order also skips endpoint addresses, and addresses allocated for other nodes.
+    // Sequential allocation also skips the addresses of endpoints, and addresses allocated for
+    // other nodes.
     let purpose = Purpose::Endpoint(endpoint(1));
     let taken = cluster.ask(0, request(space, Want::Serial, purpose));
     assert_eq!(address(&taken), ip("10.0.0.4"));

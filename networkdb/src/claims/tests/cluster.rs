@@ -191,8 +191,8 @@ impl Cluster {
         let claims = Claims::new(id(n), [n ^ node.boots; 32], Timing::default(), restored, now);
         node.claims = Some(claims.expect("the disk holds what was written"));
         node.view.kept.clear();
-        // Discard the outcomes from before the restart. No caller waits for them, and a new claim
-        // may reuse the number of a claim that was never sent.
+        // Discard the outcomes from before the restart. No caller waits for them, and a new
+        // proposal may reuse the number of a proposal that was never sent.
         node.decided.clear();
         self.drain(id(n));
     }
@@ -440,7 +440,8 @@ impl Cluster {
         }
     }
 
-    /// Simulates the database's handling of a `Forgotten` fact.
+    /// Simulates how the database handles the cluster-wide record that marks a node as removed with
+    /// `weft forget`.
     fn forgotten(&mut self, node: NodeId, key: &FactKey, value: &[u8]) {
         let victim = NodeId::from_bytes(key.1.as_slice().try_into().expect("a node's id"));
         if self.nodes[&node].view.standing(victim) == Standing::Gone || victim == node {
@@ -452,7 +453,7 @@ impl Cluster {
         }
     }
 
-    /// Simulates the database's handling of a key ring fact.
+    /// Simulates how the database handles a change of the cluster-wide record of active keys.
     fn rotated(&mut self, node: NodeId, key: &FactKey, value: &[u8]) {
         let (_, primary) = RingState::decode(value).expect("a ring").primary();
         let state = self.nodes.get_mut(&node).expect("nodes stay");
@@ -476,7 +477,8 @@ impl Cluster {
         Some(call(state.claims.as_mut()?, &state.view, now))
     }
 
-    /// Executes a batch of outputs like the agent: all writes and facts first, then the rest.
+    /// Executes a batch of outputs like the agent: all disk writes and cluster-wide records first,
+    /// then the rest.
     fn drain(&mut self, node: NodeId) {
         let mut rest = Vec::new();
         let mut facts = Vec::new();

@@ -11,8 +11,8 @@ fn an_acceptor_that_crashes_between_fsync_and_send_keeps_its_promise() {
     assert!(!cluster.is_up(3));
     cluster.start(3);
     assert!(cluster.node(3).disk.keys().any(|key| key[0] == b'h'));
-    // Node 3 stored its acceptance before it crashed. It therefore blocks a conflicting claim, and
-    // replies when node 1 retransmits the first claim.
+    // Node 3 stored its acceptance before it crashed. It therefore blocks a conflicting proposal,
+    // and replies when node 1 retransmits the first proposal.
     let rival = cluster.submit(3, by_name(2, "blue"));
     cluster.run_for(SECOND);
     assert_eq!(got(&cluster, 1, claim), network(1));
@@ -99,7 +99,8 @@ fn a_failed_claimants_claim_refuses_others_until_it_returns_or_leaves() {
 
 #[test]
 fn a_node_that_joins_during_a_claim_refuses_conflicting_claims() {
-    // Node 2 accepts node 1's claim, and node 3 does not receive it. Node 4 joins through node 2.
+    // Node 2 accepts node 1's proposal, and node 3 does not receive it. Node 4 joins through node
+    // 2.
     let mut cluster = Cluster::new(3, 1);
     cluster.cut(&[1], &[3]);
     let claim = cluster.submit(1, by_name(1, "blue"));

@@ -274,8 +274,8 @@ fn a_forget_that_lost_its_claimant_ends_with_it_although_its_victim_is_back() {
     cluster.declare(4, 1, MemberChange::Failed);
     let is_named = |cluster: &Cluster| cluster.node(2).claims.as_ref().unwrap().is_named(id(4));
     assert!(is_named(&cluster), "its claimant may have all it needs");
-    // Node 1's claim to forget node 4 stays pending, and blocks address ranges from node 4, until
-    // all nodes have agreed to forget node 1.
+    // Node 1's proposal to remove node 4 stays pending until all nodes have agreed to remove node
+    // 1. Until then, node 2 accepts no address ranges from node 4.
     cluster.cut(&[2], &[3]);
     let claim = cluster.submit(2, forget(&[1], Reach::Everyone));
     for _ in 0..60 {

@@ -53,7 +53,7 @@ fn a_joiner_that_holds_two_conflicting_claims_accepts_neither() {
 fn a_claimants_newer_claim_takes_the_place_of_its_older_one() {
     let mut cluster = Cluster::new(3, 1);
     propose(&mut cluster, claim(1, 4), by_name(1, "blue"));
-    // The withdrawal of the first claim was lost.
+    // Send a second proposal without withdrawing the first, as if the withdrawal was lost.
     propose(&mut cluster, claim(1, 5), by_name(1, "blue"));
     assert!(matches!(answer(&cluster), Message::Accepted { claim, .. } if claim.number == 5));
     let sent = cluster.sent.len();

@@ -69,7 +69,8 @@ fn tombstones_merge_their_vnis() {
     for malformed in [&[1, 0][..], &[2], &[1, 0, 0, 0, 0]] {
         assert!(DeletedJoin.join(None, malformed).is_err(), "{malformed:?}");
     }
-    // A node that knew the definition adds its VNIs to an empty tombstone.
+    // A network's deletion record arrives without VNIs. A node that knew the network's definition
+    // adds the VNIs to that record.
     let mut known = Definitions::default();
     let blue = definition(1, "blue", "10.1.0.0/16");
     known.on_fact(FactKind::DEFINITION, blue.id.as_bytes(), &encode(&blue));

@@ -25,7 +25,8 @@ impl Join for Union {
     }
 }
 
-/// Like `Union`, for facts that belong to a network. Their subjects begin with its id.
+/// A merge function like `Union`, for cluster-wide records that belong to a network. The keys of
+/// those records begin with the network's id.
 pub(crate) struct Part;
 
 pub(crate) const PART: FactKind = FactKind(98);
@@ -287,7 +288,7 @@ impl Cluster {
                 }
                 Output::Table(event) => self.nodes[index].events.push(event),
                 Output::Watch { id, event } => self.nodes[index].watched.push((id, event)),
-                #[expect(deprecated, reason = "emitted until it is removed")]
+                #[expect(deprecated, reason = "this deprecated event is still emitted")]
                 other @ (Output::Fact { .. }
                 | Output::FactsSynced(_)
                 | Output::PullMember { .. }

@@ -7,12 +7,12 @@ use super::faults::eager_collection;
 use crate::facts::FactKind;
 use crate::sync::*;
 
-/// Returns the subject of a fact that belongs to [`NET`].
+/// Returns the key of a cluster-wide record that belongs to the test network [`NET`].
 fn part(number: u8) -> Vec<u8> {
     [NET.as_bytes().as_slice(), &[number]].concat()
 }
 
-/// Facts of [`NET`] on a node's disk, tombstone included.
+/// The cluster-wide records of the network [`NET`] on a node's disk, including its deletion record.
 fn facts_on_disk(cluster: &Cluster, node: usize) -> usize {
     let disk = cluster.nodes[node].disk.keys();
     disk.filter(|(space, key)| *space == Space::Facts && key[1..].starts_with(NET.as_bytes()))
@@ -31,7 +31,8 @@ fn facts_of_a_deleted_network_are_dropped_permanently_on_every_node() {
     let other = NetworkId::from_bytes([8; 16]);
     cluster.put(0, PART, other.as_bytes(), &[1]);
     cluster.run(50);
-    // An isolated node misses the deletion, and adds another fact to the network.
+    // An isolated node misses the deletion, and adds another cluster-wide record of the deleted
+    // network.
     cluster.isolate(2);
     cluster.put(2, PART, &part(2), &[2]);
     delete(&mut cluster, 0);

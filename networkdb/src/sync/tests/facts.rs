@@ -1,4 +1,4 @@
-//! Tests of the replication and storage of facts.
+//! Tests of the replication and storage of cluster-wide records (facts).
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn facts_survive_a_restart_and_are_synced_again() {
     assert!(!cluster.nodes[1].sync.facts_synced(id(0)));
     cluster.run(1_500);
     assert!(cluster.nodes[1].sync.facts_synced(id(0)));
-    #[expect(deprecated, reason = "emitted until it is removed")]
+    #[expect(deprecated, reason = "this deprecated event is still emitted")]
     let synced = Output::FactsSynced(id(0));
     assert!(cluster.nodes[1].others.contains(&synced));
 }

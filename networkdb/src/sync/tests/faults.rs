@@ -271,8 +271,9 @@ fn rule_3_a_map_in_pieces_counts_only_as_one_series() {
     cluster.deliver(1, 0, map(id(1), 9, 7, (0, 5), vec![record(4, "a", Some(""))]));
     cluster.deliver(2, 0, map(id(1), 9, 7, (5, 9), tail.clone()));
     assert_eq!(extent(&cluster, 0, 1).head, 5, "nor is another node's tail");
-    // A `Map` delta implies that the records it omits are deleted. Between the two `Map` deltas,
-    // deliver delayed copies of such records, which must not reappear.
+    // A `Map` delta lists all records that still exist, so the records that it omits are deleted.
+    // Between the two `Map` deltas, deliver delayed copies of such deleted records, which must not
+    // reappear.
     cluster.deliver(1, 0, push(id(1), vec![record(3, "dead", Some("late"))]));
     cluster.deliver(1, 0, push(id(1), vec![record(7, "dead too", Some("late"))]));
     cluster.deliver(1, 0, map(id(1), 9, 7, (5, 9), tail));

@@ -6,7 +6,8 @@ use crate::sync::*;
 
 const GONE: u16 = 1_000;
 
-/// Returns a configuration with limits far below `GONE`.
+/// Returns a configuration whose limits are far below `GONE`, the number of removed nodes in these
+/// tests.
 fn small(index: usize) -> SyncConfig {
     let mut config = config(index);
     config.limits.facts = 150;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::cluster::Cluster;
 
-/// Writes on node 0, and returns the number and total latency of the new measurements.
+/// Writes an entry on node 0. Returns how many new samples of the time until all peers acknowledge
+/// a write were recorded, and their sum.
 fn spread(cluster: &mut Cluster, key: &str, then: impl Fn(&mut Cluster)) -> (u64, Duration) {
     let before = cluster.nodes[0].sync.write_spread().clone();
     cluster.create(0, key, "1");
