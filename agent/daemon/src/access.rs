@@ -31,7 +31,8 @@ pub(crate) struct HostAccess {
     controller: Arc<Controller>,
     diagnostics: Arc<Diagnostics>,
     sync: Arc<AccessSync>,
-    /// Held from the check for port conflicts until the record is written.
+    /// Locked from the check for port conflicts until the service's published ports are written, so
+    /// that two concurrent requests cannot publish the same port.
     publishing: Mutex<()>,
 }
 

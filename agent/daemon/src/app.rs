@@ -324,20 +324,21 @@ async fn start_docker(
     let local = controller.settings().docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),
-        Some(Err(error)) => tracing::warn!(%error, "cannot serve the Swarm's relay plugin"),
+        Some(Err(error)) => tracing::warn!(%error, "cannot serve the Swarm plugin `weft:latest`"),
         None => {}
     }
     tasks.servers.spawn(|stop| server.run(plugin, stop));
     Some(discovered)
 }
 
-/// The configured and discovered ways to enter a cluster at start-up.
+/// The settings and discovered addresses with which the agent creates or joins a cluster at
+/// start-up.
 #[derive(Clone)]
 struct Bootstrap {
     configured: StartUp,
     /// This node's gossip port, also assumed for the nodes that the engine reports.
     port: u16,
-    /// Other nodes of the engine's Swarm.
+    /// The addresses of the other nodes in the Docker Engine's Swarm.
     discovered: Option<watch::Receiver<BTreeSet<IpAddr>>>,
 }
 
@@ -388,7 +389,7 @@ async fn start_up(controller: Arc<Controller>, mut found: Bootstrap, stop: Cance
         };
         match result {
             Ok(cluster) => {
-                tracing::info!(cluster = %cluster.id, "entered the cluster as configured");
+                tracing::info!(cluster = %cluster.id, "created or joined the configured cluster");
                 return;
             }
             Err(error) if error.kind == ErrorKind::Conflict => return,

@@ -26,8 +26,8 @@ impl Components for Api {
         &self.0
     }
 
-    /// Creates a new `Diagnostics` for each call. That loses nothing, because only the background
-    /// tasks of an `App` give `Diagnostics` state to keep between calls.
+    /// Creates a new `Diagnostics` for each call. No state is lost: `Diagnostics` keeps state
+    /// between calls only for its background tasks, which run only in an `App`.
     fn diagnostics(&self) -> Arc<Diagnostics> {
         Arc::new(Diagnostics::new(self.0.clone(), None))
     }
@@ -72,7 +72,8 @@ impl Core {
 
 /// The journal's methods for events without a severity.
 impl Journal {
-    /// Records an event with the current time. A default journal discards it.
+    /// Records an event with the current time. `Journal::default()` has no storage and discards the
+    /// event.
     pub fn note(&self, kind: EventKind, network: Option<&str>, subject: &str, text: &str) {
         let (host, subject, text) = (String::new(), subject.to_owned(), text.to_owned());
         let event =
@@ -90,7 +91,8 @@ impl Journal {
         self.forward(event.into());
     }
 
-    /// Subscribes to this host's events as they are stored. Returns `None` for a default journal.
+    /// Subscribes to this host's events as they are stored. Returns `None` for
+    /// `Journal::default()`, which has no storage.
     pub fn follow_own(&self) -> Option<broadcast::Receiver<EventResource>> {
         self.subscribe_own().map(released_events)
     }

@@ -103,7 +103,7 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn status(&self) -> Answer<StatusResource>;
     /// Runs the diagnostic checks.
     async fn doctor(&self) -> Answer<DoctorReport>;
-    /// Lists the address pools and each node's share of them.
+    /// Lists the address pools, and the part of each pool that each node owns.
     async fn ipam(&self) -> Answer<Vec<IpamPool>>;
 
     /// Lists the networks.

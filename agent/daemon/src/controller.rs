@@ -112,7 +112,8 @@ pub struct Controller {
     encryption_error: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
     /// Wakes the task that updates the data path's WireGuard peers.
     tunnel_ends: Notify,
-    /// Signals changes of access records, members, endpoints and containers' labels.
+    /// Signals any change that may affect exposed networks or published services: of their records,
+    /// of members, of endpoints or of container labels.
     access_changes: watch::Sender<()>,
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
@@ -193,7 +194,8 @@ impl Controller {
         self.core.with_core(work).await
     }
 
-    /// Runs a closure on the node. Fails outside a cluster.
+    /// Runs a closure on this node's state machine, the `Node`. Fails if this node is not in a
+    /// cluster.
     pub(crate) async fn node<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
@@ -257,7 +259,8 @@ impl Controller {
         Ok(decided.await.map_err(|_| stopping())?.outcome)
     }
 
-    /// Sends a request to the node, and converts a refusal into an API error.
+    /// Sends a request to this node's state machine and waits for the reply. Converts a refusal
+    /// into an API error.
     async fn ask(
         &self,
         ask: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,

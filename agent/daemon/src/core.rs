@@ -47,7 +47,8 @@ const STREAM_INPUTS_QUEUED_MAX: usize = 256;
 /// Maximum number of inputs of one kind (datagrams, stream inputs or calls) that the core processes
 /// per loop iteration, so that no kind starves another.
 const INPUTS_PER_ROUND: usize = 64;
-/// Maximum number of event batches queued for the controller. After an overflow it must resync.
+/// Maximum number of event batches queued for the controller. If the queue overflows, the
+/// controller must read all state again.
 const EVENT_BATCHES_QUEUED_MAX: usize = 16_384;
 /// Maximum number of events queued for one watcher. An overflow ends the watch.
 const WATCH_QUEUED_MAX: usize = 4096;
@@ -71,11 +72,12 @@ pub enum CoreEvent {
     Member(MemberEvent),
     /// The cluster-wide records, such as network definitions, are synced with all live members.
     Ready,
-    /// The peers of encrypted tunnels may have changed.
+    /// The set of WireGuard peers, or a peer's key or port, may have changed.
     TunnelEnds,
     /// The node left its cluster, or must take a new identity.
     Ended,
-    /// Events were dropped because the receiver was slow. It must read all state again.
+    /// Events were dropped because the controller read them too slowly. The controller must read
+    /// all state again.
     Missed,
 }
 
@@ -95,7 +97,8 @@ pub struct Settings {
     pub rest: Duration,
 }
 
-/// The node, its state file and its sockets.
+/// The state that the core task owns: the `Node` state machine, the state file and the gossip
+/// sockets.
 pub struct Core {
     settings: Settings,
     store: Store,
@@ -316,16 +319,17 @@ impl Core {
         node.handle_stream(StreamInput::Accepted { stream, from }, now);
     }
 
-    /// Collects the node's outputs, commits its writes, then applies the effects that depend on the
-    /// commit.
+    /// Collects the outputs of the `Node` and commits its disk writes. Only then applies the other
+    /// outputs, such as packets to send.
     fn drain(&mut self) -> Result<(), StoreError> {
-        // Repeat, because effects can cause further effects. For example, once a leaving node has
-        // handed over its address ranges, it starts to leave the cluster.
+        // Repeat, because applying an output can produce further outputs. For example, once a
+        // leaving node has handed over its address ranges, it starts to leave the cluster.
         while self.drain_once()? {}
         Ok(())
     }
 
-    /// Commits and applies one batch of the node's outputs. Returns whether there were any effects.
+    /// Takes one batch of outputs from the `Node`, commits its disk writes, and then applies the
+    /// other outputs. Returns whether there were any such other outputs.
     fn drain_once(&mut self) -> Result<bool, StoreError> {
         let mut effects = Vec::new();
         while let Some(output) = self.node.as_mut().and_then(Node::poll_effect) {
@@ -339,9 +343,9 @@ impl Core {
         self.keep_keys(&effects);
         self.commit()?;
         let any = !effects.is_empty();
-        // Apply effects that end the cluster membership last, because they may replace the `Node`.
-        // The other effects belong to the old `Node`, and a stream that they opened after the
-        // replacement would be attributed to the new `Node`.
+        // Apply the outputs that end the cluster membership last, because they may replace the
+        // `Node`. The other outputs belong to the old `Node`. If one of them opened a stream after
+        // the replacement, the stream would be attributed to the new `Node`.
         let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
         for effect in rest.into_iter().chain(ends) {
             self.apply_effect(effect);
@@ -364,8 +368,8 @@ impl Core {
         tokio::task::block_in_place(|| self.store.commit(&writes))
     }
 
-    /// Sends the pending events. If the receiver's queue overflowed, sends one `Missed` event in
-    /// place of the dropped ones. An `Ended` event is always delivered.
+    /// Sends the pending events to the controller. If events were dropped because its queue was
+    /// full, sends one `Missed` event in their place. An `Ended` event is never lost.
     fn send_events(&mut self) {
         if let Some(ended) = self.events_missed.take() {
             let ended = ended || self.pending_events.contains(&CoreEvent::Ended);

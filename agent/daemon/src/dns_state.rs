@@ -46,7 +46,7 @@ impl DnsState {
         self.containers.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits briefly until the resolver has reported on the sandbox.
+    /// Waits briefly until the DNS resolver process has reported whether it can serve the sandbox.
     pub(crate) async fn serves(&self, sandbox: &str) {
         let mut statuses = self.statuses.subscribe();
         let served = statuses.wait_for(|all| all.contains_key(sandbox));

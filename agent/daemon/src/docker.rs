@@ -115,7 +115,8 @@ impl Plugin {
         })
     }
 
-    /// Returns the driver that serves the same engine's Swarm, through the relay plugin.
+    /// Returns a second driver instance that shares this one's state and serves Swarm networks. The
+    /// engine reaches it through the managed plugin `weft:latest`, which relays calls to the agent.
     pub(crate) fn for_swarm(&self) -> Arc<Self> {
         Arc::new(Self {
             controller: self.controller.clone(),

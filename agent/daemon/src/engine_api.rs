@@ -27,9 +27,10 @@ const SERVICE: &str = "com.docker.swarm.service.name";
 const STACK: &str = "com.docker.stack.namespace";
 /// The label that adds a container to a Weft service.
 const LABEL: &str = "weft.service";
-/// The label with that service's fixed addresses.
+/// The container label that requests fixed virtual addresses for the Weft service in `LABEL`.
 const ADDRESS_LABEL: &str = "weft.service.ip";
-/// The label with a service's published ports. The names of its options start with it.
+/// The container label that lists a service's published ports. Labels with further options, such as
+/// `weft.publish.sticky`, start with the same text.
 pub(crate) const PUBLISH_LABEL: &str = "weft.publish";
 
 /// Reads containers from an engine.
@@ -199,9 +200,9 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
     let mut labels = container.config.labels.unwrap_or_default();
     let service = labels.remove(SERVICE);
-    // A Swarm task belongs to its Swarm service, so ignore the label.
+    // A Swarm task belongs to its Swarm service, so ignore the task's label `weft.service`.
     let label = labels.remove(LABEL).filter(|_| service.is_none());
-    // A stack's service `shop_web` has the alias `web`.
+    // In the Docker stack `shop`, the service `shop_web` also has the alias `web`.
     let alias = labels.remove(STACK).zip(service.as_ref());
     let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
     let of_service = service.as_deref().into_iter().chain(alias);

@@ -62,11 +62,11 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
     let hint = match &error {
         T::NotAttached(_) => "first attach an endpoint or create a table entry on this node",
         T::NotOwner { .. } => {
-            "delete it on the node that owns it; `weft table get --json` names it"
+            "delete the entry on the node that owns it; `weft table get --json` shows the owner"
         }
         T::RolledBack(_) => "the node rejoins automatically with a new id; try again afterwards",
         T::Deleted(_) => "`weft network ls` lists the existing networks",
-        T::Exists { .. } => "`weft table update` rewrites it",
+        T::Exists { .. } => "`weft table update` rewrites an existing entry",
         T::Absent { .. } => {
             "`weft table ls` lists the existing keys; `weft table create` creates one"
         }

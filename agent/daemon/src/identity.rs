@@ -1,4 +1,5 @@
-//! The node's stored identity: its id, boot counter, cluster id and cluster key.
+//! The node's stored identity: its id, a counter of agent starts, the cluster id and the cluster
+//! key.
 
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
@@ -16,13 +17,14 @@ pub struct Identity {
     pub node: NodeId,
     /// The cluster's id.
     pub cluster: ClusterId,
-    /// Id of [`Identity::key`] in the ring.
+    /// The id of [`Identity::key`] among the cluster's keys.
     pub key_id: u8,
     /// The cluster's key.
     pub key: [u8; 32],
     /// Identifies the current start of the agent.
     pub boot: Boot,
-    /// Whether the cluster has admitted this node. If the agent stops earlier, the join restarts.
+    /// Whether the cluster has admitted this node. If the agent stops before the admission, the
+    /// join must start over.
     pub joined: bool,
 }
 
@@ -37,7 +39,7 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Creates the identity of a new node, at its first boot.
+    /// Creates the identity of a new node, with the counter of agent starts at 1.
     ///
     /// # Errors
     /// The system's random number generator fails.
@@ -70,7 +72,8 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Advances to the next boot. Persist the result before sending any packet.
+    /// Increments the counter of agent starts, and generates a new nonce. Persist the identity
+    /// before sending any packet.
     ///
     /// # Errors
     /// The system's random number generator fails.
@@ -102,7 +105,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], getrandom::Error> {
     Ok(bytes)
 }
 
-/// Like [`random`], with an error of the control API.
+/// Like [`random`], but returns a failure as a `ControlError`.
 pub(crate) fn random_id<const N: usize>() -> Result<[u8; N], ControlError> {
     random().map_err(|error| ControlError::internal(error.to_string()))
 }

@@ -23,10 +23,11 @@ use crate::core::{CoreHandle, Stopped};
 
 /// The cluster-wide address space.
 pub const GLOBAL_SPACE: &str = "weft-global";
-/// The address space of an engine's requests for its own node.
+/// The IPAM address space for the requests that a Docker Engine makes for its own host, as opposed
+/// to a Swarm leader's requests for all hosts.
 pub const LOCAL_SPACE: &str = "weft-local";
 pub use weft_node::IPAM as NAME;
-/// Option with the id of the endpoint that an address is for.
+/// The key of the request option that gives the id of the endpoint that will use the address.
 pub const ENDPOINT: &str = "weft.endpoint.id";
 /// Option with the name of an auxiliary address.
 pub const AUXILIARY: &str = "weft.auxiliary";
@@ -35,7 +36,7 @@ pub const RANGE: &str = "weft.range";
 /// Option with the endpoint's MAC in an engine's request (libnetwork's `netlabel.MacAddress`).
 pub const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
 
-/// The parsed form of the contract's opaque pool id.
+/// The parsed form of the pool id, which is an opaque string in libnetwork's IPAM interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolId {
     /// The pool's network; `None` before the network is defined.
@@ -135,7 +136,8 @@ impl Ipam for WeftIpam {
     async fn release_pool(&self, pool_id: &str) -> Result<(), IpamError> {
         let id: PoolId = pool_id.parse()?;
         if id.network.is_some() {
-            // The pool is released when its network is deleted.
+            // Nothing to do: a pool that belongs to a network is released when the network is
+            // deleted.
             return Ok(());
         }
         self.core
@@ -164,8 +166,8 @@ impl Ipam for WeftIpam {
 
     /// Releases the address only if it was allocated for a local endpoint.
     ///
-    /// The call does not state what the address was allocated for. An address that a Swarm leader
-    /// or another node allocated must stay allocated after the endpoint is deleted.
+    /// This is called when an endpoint is deleted, whoever allocated its address. An address that a
+    /// Swarm leader or another node allocated must stay allocated.
     async fn release_address(&self, pool_id: &str, address: IpAddr) -> Result<(), IpamError> {
         let space = pool_id.parse::<PoolId>()?.space_of(address)?;
         self.core
@@ -211,8 +213,9 @@ fn request_of(
     let gateway = options.get(REQUEST_ADDRESS_TYPE).is_some_and(|kind| kind == GATEWAY);
     let endpoint = options.contains_key(ENDPOINT) || options.contains_key(MAC_ADDRESS);
     let want = match address {
-        // Swarm sets the serial option on every request, and adds an address only when a new leader
-        // replays its predecessor's allocations.
+        // Recognise a newly elected Swarm leader that requests its predecessor's addresses again.
+        // Swarm sets the option for sequential allocation on every request, but specifies an
+        // address only in that case.
         Some(address) if serial && !gateway && !endpoint && !options.contains_key(AUXILIARY) => {
             Want::Replay(address)
         }
@@ -249,12 +252,14 @@ async fn overlaps_a_network(core: &CoreHandle, pool: IpNetwork) -> Result<bool, 
     .map_err(no_cluster)
 }
 
-/// The core dropped the reply: the node is not in a cluster, or the agent has stopped.
+/// Builds the error for a request that the core did not answer, because the node is not in a
+/// cluster or the agent has stopped.
 fn no_cluster(_: Stopped) -> IpamError {
     IpamError::Other(weft_api::error::Error::unavailable("this node is not in a cluster"))
 }
 
-/// Converts an allocator error to the contract's error, using member names instead of ids.
+/// Converts an error of the cluster-wide allocator to an `IpamError`. The error text shows member
+/// names instead of ids.
 pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamError {
     use weft_api::error::Error;
     use weft_ipam::Error as Ip;

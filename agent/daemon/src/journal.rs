@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_api::control::EventQuery;
 
-/// The size at which the newer file replaces the older one.
+/// The file size, in bytes, at which the journal is rotated: the current file replaces the older
+/// file, and a new file is started.
 const BYTES_MAX: u64 = 2 << 20;
 /// Maximum number of events waiting to be written. Further events are dropped.
 const QUEUED_MAX: usize = 4096;
@@ -68,7 +69,8 @@ impl Journal {
         (Self(Some(Arc::new(shared))), JournalWriter { queue, written, all_hosts, files })
     }
 
-    /// Records an event with the current time. A default journal discards it.
+    /// Records an event with the current time. `Journal::default()` has no storage and discards the
+    /// event.
     pub(crate) fn record(
         &self,
         (severity, kind): (Severity, Topic),
@@ -104,7 +106,8 @@ impl Journal {
         let _ = self.0.as_ref().map(|shared| shared.all_hosts.send(event));
     }
 
-    /// Subscribes to this host's events as they are stored. Returns `None` for a default journal.
+    /// Subscribes to this host's events as they are stored. Returns `None` for
+    /// `Journal::default()`, which has no storage.
     pub(crate) fn subscribe_own(&self) -> Option<broadcast::Receiver<Event>> {
         self.0.as_ref().map(|shared| shared.written.subscribe())
     }
@@ -157,7 +160,7 @@ impl JournalWriter {
 
 impl Files {
     fn append(&self, events: &[Event]) -> io::Result<()> {
-        // A host crash may have truncated the last line.
+        // Start with a newline, because a host crash may have left the file's last line unfinished.
         let mut lines = vec![b'\n'];
         for event in events {
             serde_json::to_writer(&mut lines, event)?;
@@ -170,7 +173,7 @@ impl Files {
         options.create(true).append(true).mode(0o600).open(&self.newer)?.write_all(&lines)
     }
 
-    /// Ignores lines that a host crash truncated.
+    /// Reads the matching events from both files. Skips lines that a host crash truncated.
     fn read(&self, query: &EventQuery) -> Vec<Event> {
         let lines = [&self.older, &self.newer].into_iter().filter_map(|path| File::open(path).ok());
         let lines = lines.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));

@@ -36,12 +36,13 @@ use weft_agent_diagnostics::trace::side::Kernel;
 
 pub use weft_node::NETWORK_TYPE;
 
-/// Capacity of the task's request queue. Further peer updates wait in the core's event queue.
+/// Capacity of the overlay task's request queue. While it is full, updates about remote endpoints
+/// wait in the core's event queue.
 const REQUESTS_QUEUED_MAX: usize = 4096;
 
 /// A request to the overlay task.
 enum Request {
-    /// Plans a change or reads the task's state.
+    /// Runs a closure that changes or reads the task's desired state.
     Plan(Plan),
     Join {
         network: NetworkId,
@@ -50,8 +51,8 @@ enum Request {
         far: ContainerEnd,
         answer: Answer<Vec<u8>>,
     },
-    /// Sets whether the VXLAN port must be closed to the host's bridges, which is the case while
-    /// the cluster has an unencrypted network.
+    /// Sets whether containers on the host's own bridges, such as `docker0`, must be blocked from
+    /// the VXLAN port. They must while the cluster has an unencrypted network.
     GuardBridges(bool),
     CheckAccess {
         ports: Vec<weft_api::access::PortMapping>,
@@ -71,8 +72,8 @@ enum Request {
     },
 }
 
-/// A closure that plans a change on the overlay task's state. Any `Completion` that it returns runs
-/// after the planned kernel operations are applied.
+/// A closure that changes the overlay task's desired state, which queues kernel operations. If the
+/// closure returns a `Completion`, the task runs it after those operations are applied.
 type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
 
 type Answer<T> = oneshot::Sender<Result<T, DriverError>>;
@@ -81,7 +82,7 @@ type Answer<T> = oneshot::Sender<Result<T, DriverError>>;
 #[derive(Debug, Clone)]
 pub struct OverlayDriver {
     requests: mpsc::Sender<Request>,
-    /// The driver's name in libnetwork's contract.
+    /// The driver's name, as returned through libnetwork's `Driver` interface.
     network_type: &'static str,
 }
 
@@ -106,21 +107,23 @@ impl OverlayDriver {
         Self { network_type: Definition::ENCRYPTED_OVERLAY, ..self.clone() }
     }
 
-    /// Signals that the previous run's endpoints are restored. Reconciliation waits for this,
-    /// because it would treat unrestored endpoints as orphans.
+    /// Signals that the endpoints from before the agent's restart are restored. The periodic repair
+    /// of kernel state waits for this signal, because it would otherwise delete the devices of
+    /// endpoints that are not restored yet.
     pub async fn set_restored(&self) {
         self.submit(OverlayTask::end_restoring).await;
     }
 
-    /// Sets whether all peers are known, which allows unknown kernel entries to be removed.
+    /// Sets whether this node has the records of all remote endpoints. Only then may the repair of
+    /// kernel state delete entries that match no record.
     pub async fn set_synced(&self, complete: bool) {
         let knowledge = if complete { Knowledge::Complete } else { Knowledge::Partial };
         self.submit(move |task| task.knowledge = knowledge).await;
     }
 
-    /// Sets the addresses of the unreachable and the live members. Reconciliation keeps unknown
-    /// kernel entries that point to an unreachable member, because this node may lack that member's
-    /// records.
+    /// Sets the addresses of the unreachable and the live members. The repair of kernel state keeps
+    /// unknown forwarding entries that point to an unreachable member, because this node may lack
+    /// the records of that member's endpoints.
     pub(crate) async fn set_members(&self, unreachable: BTreeSet<IpAddr>, alive: BTreeSet<IpAddr>) {
         self.submit(move |task| task.unreachable.set(unreachable, &alive)).await;
     }
@@ -135,8 +138,8 @@ impl OverlayDriver {
         .await;
     }
 
-    /// Undoes [`OverlayDriver::keep`], and returns once the network is torn down if it has no
-    /// joined endpoints. Networks of other drivers are ignored.
+    /// Undoes [`OverlayDriver::keep`]. If no endpoint of the network is in a sandbox, removes the
+    /// network's devices before it returns. Does nothing for a network of another driver.
     pub async fn let_go(&self, network: NetworkId) {
         if let Err(error) = self.plan(move |task| task.planner.let_go(network)).await {
             tracing::debug!(%network, %error, "cannot release network");
@@ -148,7 +151,8 @@ impl OverlayDriver {
         self.submit(move |task| task.planner.set_uplink_mtu(mtu)).await;
     }
 
-    /// Sets whether the VXLAN port is closed to the host's bridges even without a local endpoint.
+    /// Sets whether containers on the host's own bridges, such as `docker0`, are blocked from the
+    /// VXLAN port even while this host has no Weft endpoint.
     pub(crate) async fn guard_bridges(&self, is_needed: bool) {
         // The task is gone when the agent stops.
         let _ = self.requests.send(Request::GuardBridges(is_needed)).await;
@@ -200,7 +204,7 @@ impl OverlayDriver {
         result.await.ok()
     }
 
-    /// Reads a network's kernel state and its drift from the plan.
+    /// Reads a network's kernel state, and its differences from the desired state.
     ///
     /// # Errors
     /// The kernel query fails, or the agent is starting.
@@ -211,10 +215,10 @@ impl OverlayDriver {
         self.ask(look).await
     }
 
-    /// Registers a network.
+    /// Adds a network to the driver's desired state.
     ///
     /// # Errors
-    /// The planner rejects it, for example because it already exists.
+    /// The network is rejected, for example because it already exists.
     pub async fn make_network(&self, definition: Box<Definition>) -> Result<(), DriverError> {
         self.plan(move |task| task.planner.create_network(&definition)).await
     }
@@ -227,10 +231,10 @@ impl OverlayDriver {
         self.plan(move |task| task.planner.delete_network(network)).await
     }
 
-    /// Registers an endpoint.
+    /// Adds an endpoint to the driver's desired state.
     ///
     /// # Errors
-    /// The planner rejects it, for example because another endpoint has its addresses.
+    /// The endpoint is rejected, for example because another endpoint has its addresses.
     pub async fn make_endpoint(
         &self,
         network: NetworkId,
@@ -344,7 +348,7 @@ impl OverlayDriver {
         }
     }
 
-    /// Plans a change, and returns when its operations are applied.
+    /// Changes the desired state, and returns when the resulting kernel operations are applied.
     async fn plan(
         &self,
         change: impl FnOnce(&mut OverlayTask) -> Result<(), PlanError> + Send + 'static,
@@ -376,7 +380,7 @@ fn stopping() -> DriverError {
     Error::unavailable("the agent is stopping").into()
 }
 
-/// Converts a planner error to the contract's error.
+/// Converts an error of the planner, which computes kernel operations, to a `DriverError`.
 pub(crate) fn plan_error(error: PlanError) -> DriverError {
     match error {
         PlanError::NoNetwork(id) => DriverError::NoNetwork(id.to_string()),

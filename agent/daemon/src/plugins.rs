@@ -75,7 +75,8 @@ impl fmt::Debug for Plugins {
 }
 
 impl Plugins {
-    /// Searches `directories` for plugins, and rejects the sockets in `own`.
+    /// Creates a plugin client that searches `directories` for plugins. It never calls the sockets
+    /// in `own`, which are this agent's own sockets.
     pub fn new(directories: Directories, own: Vec<PathBuf>, timeouts: PluginTimeouts) -> Self {
         Self {
             config: Arc::new(ClientConfig { directories, own, timeouts }),

@@ -61,7 +61,8 @@ pub(crate) struct RequestTasks {
 }
 
 impl RequestTasks {
-    /// Starts a task that runs even if the handle is dropped. It returns `None` if it is aborted.
+    /// Starts a task that keeps running even if the returned handle is dropped. The task's result
+    /// is `None` if the agent's shutdown aborts the task.
     pub(crate) fn spawn<F>(&self, task: F) -> JoinHandle<Option<F::Output>>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -98,7 +99,8 @@ pub(crate) struct Supervisor {
     /// The data path's tasks. They must finish their kernel operations before the agent exits,
     /// because the next agent may be another release, which may not handle a partial change.
     pub(crate) data_path: TaskGroup,
-    /// Records the events of all other tasks, so it stops last.
+    /// The task that writes the event journal. It stops last, so that it can record the events of
+    /// all other tasks.
     pub(crate) journal: TaskGroup,
     requests: RequestTasks,
     core: JoinHandle<Result<(), StoreError>>,
@@ -155,7 +157,8 @@ impl Supervisor {
         result.context("the core task aborted")?.context("cannot store the state")
     }
 
-    /// Ends a start that failed. The kernel's state stays as it is, as after a crash.
+    /// Stops the tasks after the agent's start-up has failed. The kernel's state stays as it is, as
+    /// after a crash.
     pub(crate) async fn abort(mut self) {
         self.core_stop.cancel();
         drop(self.core.await);

@@ -32,10 +32,11 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long ports stay open after the last container of their service has exited.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The longer grace period for a service that may still have a labelled container.
+/// The longer delay before a service's published ports are closed, used if another container may
+/// still request them with the label `weft.publish`.
 ///
 /// It replaces `GRACE_PERIOD` if this node may not have received the network's container list yet,
-/// or if the service has other containers, which may have the label `weft.publish` too.
+/// or if the service has other containers, whose labels this node may not know.
 const UNCERTAIN_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 type ServiceKey = (NetworkId, String);
@@ -184,7 +185,8 @@ impl LabelPublisher {
 /// The cluster's services and their published ports, read at the start of each check of the labels.
 struct Records {
     services: BTreeSet<ServiceKey>,
-    /// Each service's published ports, and whether the container that requested them is gone.
+    /// Each service's published ports, and whether the container whose labels requested those ports
+    /// is gone.
     published: BTreeMap<ServiceKey, (Publication, bool)>,
 }
 
@@ -211,9 +213,9 @@ impl Request<'_> {
     /// Publishes the service's ports as the container's labels request. Returns `false` if the
     /// service does not exist yet.
     ///
-    /// If these labels were applied before (`was_applied`), they never overwrite a record that
-    /// refers to a running container. Otherwise the old and new containers of a rolling update
-    /// would keep overwriting each other's record.
+    /// If these labels were applied before (`was_applied`), they do not replace the ports that the
+    /// labels of another running container have published. Without this rule, the old and new
+    /// containers of a rolling update would keep overwriting each other's ports.
     async fn apply(
         &self,
         access: &HostAccess,
@@ -258,7 +260,8 @@ fn has(node: &Node, network: NetworkId, endpoint: EndpointId) -> bool {
         || node.db().walk_counting(network, HOSTNAMES_TABLE).iter().any(|entry| *entry.key == key)
 }
 
-/// Returns, for each service that a label published, whether its container still exists.
+/// For each service that was published by a container's label, returns whether that container still
+/// exists.
 fn presences(node: &Node) -> BTreeMap<ServiceKey, Presence> {
     let labelled = access::published(node).into_iter().filter_map(|((network, name), record)| {
         if has(node, network, record.labels_of?) {

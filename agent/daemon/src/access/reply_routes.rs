@@ -59,9 +59,9 @@ pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Inter
         let services = network.published.iter().filter(|(name, _)| names.contains(*name));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
-        // Omit the rules that route UDP replies by the receiving host's address if the container's
-        // default route uses another network that hosts access. Those rules would divert the other
-        // network's replies too.
+        // Some routing rules send UDP packets through this network if they are addressed to a host
+        // that exposes it. Omit those rules if the container's default route uses another network
+        // that hosts can access, because the rules would also divert that network's replies.
         let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
                 && its.default_route

@@ -42,14 +42,16 @@ struct State {
     /// The state that was last applied to the data path.
     applied: Option<Access>,
     memory: BackendMemory,
-    /// The networks that the node was last asked to stay attached to, and when.
+    /// The networks that this node was last told to stay attached to, because it forwards host
+    /// traffic into them, and the time of that request.
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
 }
 
 impl AccessSync {
     pub(crate) fn new(controller: Arc<Controller>) -> Self {
         let backends_file = controller.settings().run_dir.join(BACKENDS_FILE);
-        // If the file is missing, published ports open only once the peers' tables have synced.
+        // The file lists the services' backends on other nodes. If it is missing, published ports
+        // open only once this node has synced the tables with its peers.
         let stored = std::fs::read(&backends_file).unwrap_or_default();
         let memory = BackendMemory::new(serde_json::from_slice(&stored).unwrap_or_default());
         Self { controller, backends_file, state: Mutex::new(State { memory, ..State::default() }) }
@@ -59,8 +61,8 @@ impl AccessSync {
         &self.controller
     }
 
-    /// Returns this host's local address if the host is behind NAT, so that peers use another
-    /// address.
+    /// Returns this host's own address if it differs from the address that peers use, as it does
+    /// behind NAT.
     pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {
         let settings = self.controller.settings();
         Some(settings.local_address).filter(|local| *local != settings.advertise.ip())
@@ -156,7 +158,8 @@ impl AccessSync {
     }
 }
 
-/// Replaces the file atomically. It need not survive a reboot, which also deletes the rules.
+/// Writes the backends to the file atomically. The file need not survive a reboot, because a reboot
+/// also deletes the firewall rules that forward to these backends.
 fn store(path: &Path, backends: &[PeerBackend]) -> std::io::Result<()> {
     if backends.is_empty() {
         return std::fs::remove_file(path);

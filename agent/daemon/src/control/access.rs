@@ -43,7 +43,7 @@ impl BindError {
     /// Returns the suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::InUse(_) => "stop it, or give this agent its own --run-dir and --data-dir",
+            Self::InUse(_) => "stop that agent, or give this one its own --run-dir and --data-dir",
             Self::NotASocket(_) => "remove it, or choose another path with --socket",
             Self::Io { .. } => "run as root, or choose another path with --socket",
         }

@@ -25,7 +25,7 @@ use crate::control::respond::Refusal;
 use crate::control::server::Context;
 use crate::control::starting::{Started, gate};
 
-/// Body size limit of a garbage collection request. Matches the CNI plugin's input limit.
+/// Body size limit of a CNI GC request. It equals the CNI plugin's limit for its own input.
 const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
 
 /// Returns the routes for an authorized client.

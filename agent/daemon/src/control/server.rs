@@ -71,7 +71,8 @@ impl Server {
     }
 
     /// Serves until `stop`, then drains in-flight requests and removes the socket. Until `started`
-    /// is true, requests wait, and requests from CNI runtimes are rejected.
+    /// is true, CLI requests wait, and requests from CNI runtimes are rejected after at most a
+    /// short wait.
     pub async fn run(
         self,
         api: Arc<dyn ControlApi>,

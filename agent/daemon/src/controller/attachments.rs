@@ -85,7 +85,7 @@ impl Controller {
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
         let joined = self.make_endpoint(&definition, spec, Some(join)).await?;
         attachment_of(&joined)
-            .ok_or_else(|| ControlError::internal("the new attachment has no key"))
+            .ok_or_else(|| ControlError::internal("the new attachment has no CNI container id"))
     }
 
     /// Deletes stale attachments with this key. A live attachment is a conflict, because CNI
@@ -220,8 +220,9 @@ impl Controller {
     ) -> Answer<AttachmentsGone> {
         let unused = self.endpoints(move |all| {
             let valid: BTreeSet<&AttachmentKey> = request.valid.iter().collect();
-            // If the CNI configuration has a name, search all networks, because it may have used
-            // another network earlier. Otherwise, search only the requested network.
+            // If the CNI configuration has a name, search all networks for its attachments, because
+            // the configuration may have used another network earlier. Otherwise, search only the
+            // requested network.
             let named = !request.configuration.is_empty();
             let own = all.of_containers().filter(|(endpoint, container)| {
                 container.configuration == request.configuration
@@ -233,7 +234,8 @@ impl Controller {
         });
         let mut gone = AttachmentsGone::default();
         for (id, key) in unused.await? {
-            // Harmless if the endpoint was deleted in the meantime, because ids are never reused.
+            // The endpoint may be deleted while this task waits for the lock. That is harmless,
+            // because endpoint ids are never reused.
             let _lock = self.lock_attachment(&key).await;
             match self.end_attached(id).await {
                 Ok(()) => gone.removed.push(key),

@@ -1,4 +1,5 @@
-//! Keeps the VXLAN port closed to the host's bridges while the cluster has an unencrypted network.
+//! Blocks containers on the host's own bridges, such as `docker0`, from sending to the VXLAN port
+//! while the cluster has an unencrypted network.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use super::Controller;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// Opens or closes the VXLAN port to the host's bridges as networks change. Stopping the agent
-    /// leaves the port as it is.
+    /// Adds or removes the firewall rules that block containers on the host's own bridges from the
+    /// VXLAN port, as networks are created and deleted. The rules stay when the agent stops.
     pub(crate) async fn maintain_bridge_guard(&self) {
         let mut is_guarded = None;
         loop {

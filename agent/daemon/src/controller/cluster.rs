@@ -25,8 +25,8 @@ use crate::overlay_driver::DataPathStatus;
 const FIRST_KEY: u8 = 1;
 /// How long to wait for the initial sync after a join or a start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often an agent that starts at a new address checks whether its probe of the previous address
-/// has finished. The probe shows whether the node moved or was cloned.
+/// Polling interval while an agent that starts at a new address waits for its probe of the previous
+/// address. That probe shows whether the host moved, or is a clone of a host that is still running.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Member names by node id.
@@ -429,7 +429,7 @@ impl Controller {
             seeds.retain(|seed| is_unknown_address(node, *seed));
             node.with_db(now, |db| db.dial_seeds(&seeds, now));
         });
-        // Outside a cluster there are no peers to find.
+        // Ignore the error: this node is then not in a cluster, so it has no peers to find.
         drop(dialled.await);
     }
 

@@ -37,7 +37,7 @@ pub(super) async fn choose(
     Ok(())
 }
 
-/// Returns the default routes through the recorded gateways.
+/// Returns a default route for each gateway that is stored in `sandbox`.
 pub(super) fn of(sandbox: &Sandbox) -> Vec<Route> {
     let route = |gateway: &IpAddr| {
         let any: IpAddr = match gateway {

@@ -66,8 +66,8 @@ impl Registrations {
         self.with(|all| all.keys().cloned().collect())
     }
 
-    /// Updates the set of keys that a table's driver has received. Returns the driver, or `None` if
-    /// no driver has subscribed to the table.
+    /// Records that a key was delivered to, or deleted from, the driver that subscribed to a table.
+    /// Returns that driver, or `None` if no driver has subscribed.
     fn note(
         &self,
         network: NetworkId,
@@ -112,8 +112,8 @@ impl Controller {
         self.replay(network, table).await
     }
 
-    /// Sends a table's driver all current entries, and a deletion for each entry that no longer
-    /// exists.
+    /// Resynchronises the driver that subscribed to a table: sends the driver all current entries,
+    /// and a deletion for each entry that the driver received earlier but that no longer exists.
     ///
     /// Events that are still queued may deliver older values afterwards. Those events arrive in
     /// order, so the driver ends up with the newest value.
@@ -223,8 +223,9 @@ impl Dispatcher {
                 self.member(event);
             }
             CoreEvent::Ready => {
-                // Publish this host's tunnel ports and key before waking the waiting requests. A
-                // request may attach a container at once, and peers must be able to reach it.
+                // Publish this host's tunnel ports and WireGuard key before waking the requests
+                // that wait for the sync. Such a request may attach a container at once, and peers
+                // must be able to reach the container.
                 self.controller.publish_tunnel_end().await;
                 self.controller.defined.notify_waiters();
                 self.controller.became_ready().await;
@@ -242,9 +243,9 @@ impl Dispatcher {
 
     /// Passes a table change to the driver that subscribed to the table.
     ///
-    /// Changes that only hide a failed node's entries, or reveal them when the node returns, are
-    /// ignored. The data path to a failed node must stay, because its containers keep running while
-    /// its agent is down.
+    /// A node's table entries are hidden while the node is failed, and reappear when it returns.
+    /// Those two changes are not passed on: the node's containers keep running while its agent is
+    /// down, so the driver must keep the data path to them.
     async fn table(&self, event: TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,

@@ -90,8 +90,9 @@ impl Controller {
         }
         match requested {
             Some(true) => {}
-            // Remove the option that disables encryption, unless the existing network has it too.
-            // Older releases stored that option in the network definition.
+            // Remove the option that disables encryption from the request. Keep the option only if
+            // the existing network has it too, so that the settings still match: older releases
+            // stored the option in the network's definition.
             Some(false) => request.options.retain(|key, value| {
                 let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
                 is_kept

@@ -158,7 +158,7 @@ impl Controller {
         self.ask(move |node, call, now| node.order(id, order, Some(call), now)).await
     }
 
-    /// Sends the node a request that returns an endpoint.
+    /// Sends a request to this node's state machine, and returns the endpoint in the reply.
     pub(super) async fn ask_for_endpoint(
         &self,
         ask: impl FnOnce(&mut weft_node::Node, Call, std::time::Instant) + Send + 'static,

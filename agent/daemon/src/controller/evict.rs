@@ -1,7 +1,8 @@
-//! Evicts nodes: makes the remaining nodes reject their traffic (the fence), removes them from the
-//! member list, rotates the cluster key, and retires the old key.
+//! Evicts nodes: makes the remaining nodes reject their traffic, removes them from the member list,
+//! rotates the cluster key, and retires the old key.
 //!
-//! The fence survives restarts and every step can be repeated, so a retry starts at the first step.
+//! The remaining nodes keep rejecting that traffic after a restart, and every step can be repeated.
+//! A retry therefore starts at the first step.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,17 +19,18 @@ use super::forget::find_member;
 use crate::control::{Answer, ErrorKind};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for all remaining nodes to acknowledge one step.
+/// Time limit for all nodes that stay in the cluster to acknowledge one step of an eviction.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for all remaining nodes to declare an evicted node failed, once they reject its traffic.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Controller {
-    /// Evicts nodes. Returns them and the unreachable nodes that were locked out.
+    /// Evicts nodes. Returns the evicted nodes, and the unreachable nodes that lost access because
+    /// they did not receive the new cluster key.
     pub(crate) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         let _exclusive = self.evicting.try_lock().map_err(|_| {
             ControlError::conflict("an eviction is already running on this node")
-                .with_hint("wait for it; `weft doctor` shows whether it is finished")
+                .with_hint("wait for that eviction; `weft doctor` shows whether it is finished")
         })?;
         let (plan, excluded) = self.prepare_eviction(&request).await?;
         self.run_eviction(&plan, request.force).await.map_err(|error| {
@@ -44,7 +46,8 @@ impl Controller {
         Ok(members)
     }
 
-    /// Checks the request without changing anything. Returns the plan and all nodes it excludes.
+    /// Checks an eviction request without changing anything. Returns the plan, and all nodes that
+    /// will lose access: the evicted nodes and the unreachable ones.
     async fn prepare_eviction(
         &self,
         request: &ForgetRequest,
@@ -131,7 +134,8 @@ impl Controller {
     }
 }
 
-/// Refuses a plan that needs `--force`.
+/// Returns an error if the planned eviction is risky, so that the user must confirm it with
+/// `--force`.
 fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     let is_evicted = |member: &&MemberResource| plan.evicted().contains(&member.id);
     let (evicted, others): (Vec<_>, Vec<_>) =

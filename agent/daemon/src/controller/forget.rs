@@ -15,10 +15,11 @@ use crate::control::{Answer, ErrorKind, resolve};
 
 const FORCE: &str = "\
     or run `weft forget --force` if all named members are permanently stopped; addresses that an \
-    unreachable member got from them may then be allocated twice";
+    unreachable member got from the named members may then be allocated twice";
 
 impl Controller {
-    /// Forgets members and returns them. Members that already left or were forgotten are accepted.
+    /// Permanently removes members from the cluster (`weft forget`), and returns them. It is not an
+    /// error to name a member that has already left or been removed.
     pub(crate) async fn forget_members(
         &self,
         request: ForgetRequest,
@@ -56,8 +57,8 @@ impl Controller {
     }
 }
 
-/// Finds the nodes to forget. If several nodes share a name and exactly one of them has failed, the
-/// name selects the failed node.
+/// Finds the nodes that `weft forget` should remove. If several nodes share a name and exactly one
+/// of them has failed, the name selects the failed node.
 fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
     if wanted.is_empty() {
         return Err(ControlError::invalid("no member was specified").with_hint("name at least one"));
@@ -80,8 +81,8 @@ pub(crate) fn only_named<'a>(
     found.next().filter(|_| found.next().is_none())
 }
 
-/// Finds a member by name or id. Members that left or were forgotten are searched only if no
-/// current member matches.
+/// Finds a member by name or id. Members that left or were removed with `weft forget` are searched
+/// only if no current member matches.
 pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<NodeId> {
     let gone = |member: &&MemberResource| {
         matches!(member.state, MemberState::Left | MemberState::Forgotten)

@@ -70,7 +70,8 @@ impl Controller {
                 .map(|driver| self.largest_mtu(driver));
             let of =
                 move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
-            // Outside a cluster there are no endpoints to update.
+            // Ignore the error: this node is then not in a cluster, so it has no endpoints to
+            // update.
             drop(self.node(move |node, now| node.note_mtu(of, now)).await);
         }
     }

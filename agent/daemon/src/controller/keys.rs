@@ -103,7 +103,7 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
         )
         .with_hint("`weft key ls` shows the new key; rotate again if necessary"),
         ClaimError::Rotating => ControlError::conflict(error.to_string())
-            .with_hint("wait for it to finish; `weft key ls` shows the pending nodes"),
+            .with_hint("wait for the rotation to finish; `weft key ls` shows the pending nodes"),
         ClaimError::NameTaken { .. }
         | ClaimError::PoolOverlap { .. }
         | ClaimError::VniTaken { .. }

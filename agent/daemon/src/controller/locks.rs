@@ -11,7 +11,8 @@ pub(super) type LockGuard = crate::locks::LockGuard<LockKey>;
 /// this.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LockKey {
-    /// A CNI attachment. Runtimes repeat and abort calls, and a spooled DEL must run first.
+    /// A CNI attachment. It is locked because runtimes repeat and abort calls, and because a DEL
+    /// that was queued while the agent was down must run before a new ADD.
     Attachment(AttachmentKey),
     /// A network that a CNI configuration names. Locked while the network's first container creates
     /// the network.

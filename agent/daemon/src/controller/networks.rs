@@ -1,5 +1,5 @@
-//! Creates and deletes networks through proposals that peers must accept (claims), and lists
-//! networks from the replicated definitions.
+//! Creates and deletes networks through proposals that peers must accept, and lists networks from
+//! the replicated definitions.
 
 use std::collections::BTreeMap;
 
@@ -86,8 +86,8 @@ impl Controller {
         for _ in 0..CONFLICT_RETRIES {
             let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
             match defined {
-                // A peer created the network concurrently. Retry, to use the pools that the peer
-                // got from the IPAM plugin.
+                // A peer created the same network concurrently. Retry, so that this node uses the
+                // pools that the IPAM plugin allocated to the peer.
                 Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {}
                 settled => return settled,
             }
@@ -158,8 +158,8 @@ impl Controller {
     pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
         let definition = self.definition(network).await?;
         self.check_not_accessed(&definition).await?;
-        // Check here whether peers still use a Swarm network. Unlike for other networks, those
-        // peers would not refuse the proposed deletion.
+        // For a Swarm network, check here whether peers still use it. Peers refuse the deletion of
+        // any other network that they use, but not of a Swarm network.
         if swarm_network_id(&definition).is_some() {
             let (network, own) = (definition.id, self.node_id().await?);
             let mut nodes = self.attached_members(network).await?;

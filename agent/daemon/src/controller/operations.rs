@@ -55,7 +55,8 @@ impl Controller {
                         let report = move |core: &mut crate::core::Core, now| {
                             core.worked(membership, id, outcome, now);
                         };
-                        // Fails only while the agent stops. The next run recovers the state.
+                        // This fails only while the agent stops. The result is then lost, and the
+                        // agent recovers the state at its next start.
                         let _ = controller.core.call(report).await;
                         controller.dns.moved.notify_one();
                         controller.access_changes.send_replace(());
@@ -74,7 +75,8 @@ impl Controller {
         }
     }
 
-    /// Returns an outcome even if the operation's task dies, because the node waits for one.
+    /// Runs a driver operation on its own task. Returns an error outcome if that task is aborted,
+    /// because the node's state machine waits for an outcome.
     async fn perform_isolated(self: Arc<Self>, work: Operation) -> Outcome {
         let mut one = JoinSet::new();
         one.spawn(async move { self.perform(work).await });

@@ -107,7 +107,8 @@ impl Controller {
     }
 }
 
-/// Returns the remedy for an exhausted pool, unless a retry may succeed.
+/// Returns the hint for an error that a pool has no free address. Returns `None` for other errors,
+/// and if a retry may succeed.
 fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
     let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
     if let Some(owner) = shortage.away.first() {
@@ -146,7 +147,8 @@ fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
     )
 }
 
-/// Converts the refusals that need only the node's state.
+/// Converts a refused request into an API error, for the refusals that can be explained from the
+/// node's state alone.
 fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
     match refusal {
         Refusal::Leaving => ControlError::unavailable("this node is leaving its cluster")

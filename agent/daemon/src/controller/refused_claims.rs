@@ -1,4 +1,5 @@
-//! Converts refused network claims into API errors with hints.
+//! Converts the cluster's refusal of a proposed network creation or deletion into an API error with
+//! a hint.
 
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};

@@ -13,12 +13,13 @@ use weft_node::Node;
 use super::Controller;
 use crate::control::Answer;
 
-/// How long a member that has just joined may take to publish its tunnel endpoint.
+/// How long a member that has just joined may take to publish its tunnel ports.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Controller {
-    /// Refuses a new multicast or floating-address network while any member runs release 0.1.0.
+    /// Refuses to create a network with multicast or floating addresses while any member runs
+    /// release 0.1.0.
     ///
     /// In such a network, containers answer ARP requests themselves. Release 0.1.0 drops those
     /// replies, so the containers on that member would be unreachable.
@@ -45,8 +46,8 @@ impl Controller {
     }
 }
 
-/// Returns the name of a live peer that appears to run release 0.1.0, because the peer has never
-/// published its tunnel endpoint.
+/// Returns the name of a live peer that appears to run release 0.1.0. Such a peer has never
+/// published its tunnel ports, which all later releases do.
 fn of_first_release(node: &Node) -> Option<String> {
     let ports = ends::ports(node);
     let mut others = node.db().members().filter(|member| member.id != node.id());

@@ -81,7 +81,7 @@ impl Controller {
         match namespace::list_pinned(self.settings.run_dir.join("netns")) {
             Ok(names) => names.into_iter().collect(),
             Err(error) => {
-                tracing::warn!(%error, "cannot list the networks' namespaces");
+                tracing::warn!(%error, "cannot list the namespaces of Weft's networks");
                 BTreeSet::new()
             }
         }
@@ -100,8 +100,8 @@ impl Controller {
         self.tasks.spawn(async move {
             let early = tokio::time::timeout(TABLE_SYNC_DELAY, controller.await_dns_records());
             let _ = tokio::join!(tokio::time::sleep(TABLE_SYNC_DELAY), early);
-            // Stop if this node has left the cluster or changed its identity during the wait,
-            // because it then does not know its peers yet.
+            // Stop if this node has left the cluster or rejoined with a new id during the wait. It
+            // then does not know all its peers yet, and must not be marked as synced.
             let is_still = || async {
                 let now = core.call(|core, _| core.identity().map(|identity| identity.node)).await;
                 now.is_ok_and(|now| now.is_some() && now == ready)
@@ -112,9 +112,10 @@ impl Controller {
             controller.report_unreachable().await;
             controller.overlay.set_synced(true).await;
             controller.dns.synced.send_replace(true);
-            // Do not delete orphans while this node can reach no peer, because its disk may lack
-            // data that only peers have. Also wait until the endpoints are restored, because the
-            // restore needs some of the previous run's state.
+            // Do not delete leftover state while this node can reach no peer: that state may only
+            // look unused because this node's disk lacks data that peers have. Also wait until the
+            // endpoints are restored, because the restore needs some of the state from before the
+            // restart.
             let waits = |node: &mut weft_node::Node, _| {
                 node.is_cut_off() || node.endpoints().is_from_before()
             };
@@ -144,8 +145,8 @@ impl Controller {
 
     /// Waits until this node has all DNS records, then marks them as synced.
     ///
-    /// Until they are marked, a resolver process that did not inherit the records from an earlier
-    /// resolver process leaves the load balancing rules unchanged.
+    /// Until then, a newly started DNS resolver process leaves the containers' load balancing rules
+    /// unchanged, unless it received the records from the resolver process that it replaced.
     async fn await_dns_records(&self) -> Answer<()> {
         while !self.node(|node, now| weft_node::dns_updates::is_complete(node, now)).await? {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;
@@ -241,7 +242,8 @@ mod tests {
         let (endpoint, sandbox) = (endpoint(), sandbox(&path));
         let surviving = BTreeSet::from([weft_overlay::names::namespace(endpoint.network)]);
         assert!(is_lost(&endpoint, &sandbox, &surviving).await);
-        // The interface was deleted with the network's namespace, so it is recreated.
+        // If the network's namespace did not survive, the interface was deleted with it. The
+        // sandbox then does not count as lost, and the interface is recreated.
         assert!(!is_lost(&endpoint, &sandbox, &BTreeSet::new()).await);
         let rebooted = Sandbox { boot: Some("another".to_owned()), ..sandbox };
         assert!(is_lost(&endpoint, &rebooted, &BTreeSet::new()).await);

@@ -17,8 +17,9 @@ use crate::control::Answer;
 const INTERFACES_MAX: usize = 256;
 
 impl Controller {
-    /// Locks and inspects the namespace that an endpoint is about to join. Other joins wait for the
-    /// returned lock, so they see this one's result.
+    /// Locks and inspects the namespace that an endpoint is about to join. Other joins to the same
+    /// namespace wait for the returned lock, so they see the interface and routes that this join
+    /// adds.
     pub(super) async fn prepare_join(
         &self,
         request: EndpointJoin,

@@ -25,10 +25,11 @@ use crate::host_routes::{self, HostRoute, Reach};
 
 /// Delay that batches route changes before they are published.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-/// Interval for refreshing the routing exceptions.
+/// Interval for reinstalling the host routes in `Exceptions`.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The exceptions to install in the host's routing.
+/// The extra routes to install on the host: `throw` routes that exempt addresses from Weft's
+/// routes, and `unreachable` routes for the subnets of encrypted networks.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Exceptions {
     /// The addresses of members and name servers that lie within a subnet that Weft routes on this
@@ -75,8 +76,9 @@ impl Controller {
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))
     }
 
-    /// Returns the routing exceptions that this host needs, or none outside a cluster. Fails while
-    /// the agent stops, so that the caller does not remove the installed routes.
+    /// Returns the `throw` and `unreachable` routes that this host needs, or none outside a
+    /// cluster. Returns an error while the agent stops, because an empty result would make the
+    /// caller remove the installed routes.
     async fn routing_exceptions(&self) -> Answer<Exceptions> {
         let read = self.core(|core, _| {
             let node = &*core.node_mut()?;
@@ -98,18 +100,20 @@ impl Controller {
         let mut changes = Changes::listen()
             .inspect_err(|error| tracing::warn!(%error, "cannot watch for route changes"))
             .ok();
-        // The first pass also cleans up the previous run's exceptions.
+        // The first pass also removes the routing exceptions that were installed before the agent
+        // restarted.
         let mut is_clean = false;
         let mut changed = true;
         loop {
-            // Apply the exceptions first, because a newly routed subnet could cut this host off.
-            // Apply them every time, because the routes may have been flushed.
+            // Install the routing exceptions before anything else, because the route to a new Weft
+            // subnet could otherwise cut this host off from a peer or name server in that subnet.
+            // Install them on every pass, because another program may have flushed them.
             let defined = self.defined.notified();
             if let Ok(exceptions) = self.routing_exceptions().await {
                 let is_empty = exceptions == Exceptions::default();
                 if !(is_empty && is_clean) {
                     let applied = apply(&exceptions).await.inspect_err(|error| {
-                        tracing::warn!(%error, "cannot set throw and unreachable routes");
+                        tracing::warn!(%error, "cannot set `throw` and `unreachable` routes");
                     });
                     is_clean = is_empty && applied.is_ok();
                 }
@@ -151,7 +155,8 @@ fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork>
     networks.flat_map(|network| &network.subnets).map(|subnet| subnet.pool).collect()
 }
 
-/// Routes Weft's subnets around host routes that would block them.
+/// Keeps Weft's subnets reachable if a `blackhole`, `unreachable` or `prohibit` route of the host
+/// covers them.
 async fn bypass_blocking_routes() {
     let opened = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;
@@ -165,8 +170,8 @@ async fn bypass_blocking_routes() {
 
 /// Builds the hint for creating the network despite the overlap.
 fn force_hint(subnet: IpNetwork, name: &str) -> String {
-    // Show a placeholder instead of a name derived from Docker's network id, which changes with
-    // each attempt.
+    // In the suggested command, show the placeholder `NAME` instead of a name derived from Docker's
+    // network id, because that id changes with each `docker network create`.
     let (name, then) = if is_engine_local(name) {
         ("NAME", ", then repeat this command with `-o network=NAME`")
     } else {
@@ -178,7 +183,7 @@ fn force_hint(subnet: IpNetwork, name: &str) -> String {
     )
 }
 
-/// Returns the addresses of members that have not left or been forgotten.
+/// Returns the addresses of the members, except those that left or were removed with `weft forget`.
 fn members(node: &Node) -> Vec<IpAddr> {
     let members = node.db().members().filter(|member| !member.state.is_gone());
     members.map(|member| member.addr.ip()).collect()

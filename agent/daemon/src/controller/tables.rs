@@ -98,8 +98,8 @@ impl Controller {
                 db.create_entry(id, table, &key, value, now)
             });
             if created.is_err() {
-                // Writing the entry attached this node to the network. Detach again, unless
-                // something else uses the network.
+                // The attempt to write the entry attached this node to the network, but the write
+                // failed. Detach again, unless something else uses the network.
                 node.spare_network(id, now);
             }
             created.map_err(table_error)?;
@@ -180,7 +180,8 @@ impl Controller {
             ..WatchFilter::default()
         };
         let network = definition.id;
-        // A single call, so that no change is lost between the snapshot and the watch.
+        // Start the watch and read the existing entries in one call to the core task, so that no
+        // change is lost in between.
         let (id, mut events, present) = self
             .core(move |core, _| {
                 let (id, events) = core.watch(filter)?;
@@ -211,7 +212,7 @@ impl Controller {
                 let line = match event {
                     Some(event) => WatchLine::Event(self.event_resource(&definition, &event)),
                     None => WatchLine::Error(ControlError::unavailable(
-                        "the watch fell behind or the node left its cluster",
+                        "the watch fell behind the table's changes, or the node left its cluster",
                     )),
                 };
                 let ended = matches!(line, WatchLine::Error(_));

@@ -24,7 +24,7 @@ pub type Grant = Result<Granted, weft_ipam::Error>;
 pub struct Decision {
     /// The claim's outcome.
     pub outcome: weft_networkdb::Outcome,
-    /// Whether peers were asked to accept the claim.
+    /// Whether peers were asked to accept the proposed change.
     pub asked: bool,
 }
 
@@ -65,7 +65,8 @@ impl Core {
         }
     }
 
-    /// Requests a block. Outside a cluster, `answer` is dropped.
+    /// Requests a VNI or a subnet from the cluster's default pools. Outside a cluster, `answer` is
+    /// dropped.
     pub fn take_block(
         &mut self,
         want: BlockWant,
@@ -102,8 +103,9 @@ impl Core {
         ask(node, call, now);
     }
 
-    /// Passes a driver operation's result to the node. Discards the result if the cluster
-    /// membership that requested the operation has ended.
+    /// Passes a driver operation's result to the `Node`. Discards the result if this node has left
+    /// the cluster or changed its identity since it requested the operation, so that `membership`
+    /// is outdated.
     pub fn worked(&mut self, membership: u64, id: OperationId, outcome: Outcome, now: Instant) {
         self.operations.finish();
         if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
@@ -111,7 +113,8 @@ impl Core {
         }
     }
 
-    /// Submits a claim, a proposed cluster-wide change. Outside a cluster, `answer` is dropped.
+    /// Proposes a cluster-wide change that peers must accept. Outside a cluster, `answer` is
+    /// dropped.
     pub fn claim(
         &mut self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId,
@@ -119,8 +122,8 @@ impl Core {
         now: Instant,
     ) {
         let Some(node) = &mut self.node else { return };
-        // It is safe to register `answer` after submitting the claim, because the core reads the
-        // claim's outcome only after this call returns.
+        // It is safe to register `answer` after submitting the proposal, because the core reads the
+        // proposal's outcome only after this call returns.
         let id = make(node, now);
         self.claims.insert(id, answer);
     }
@@ -143,8 +146,9 @@ impl Core {
         }
     }
 
-    /// Returns the containers of all hosts, including unreachable ones, and a channel of changes.
-    /// The channel closes like that of [`Self::watch`], or on the next call of this method.
+    /// Returns the containers of all hosts, including unreachable hosts, and a channel of changes.
+    /// The channel closes when the receiver falls behind, when the node leaves its cluster, or when
+    /// this method is called again.
     pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Update>, mpsc::Receiver<Update>)> {
         let present = dns_updates::present(self.node.as_ref()?);
         let (sender, receiver) = mpsc::channel(WATCH_QUEUED_MAX);

@@ -63,8 +63,8 @@ pub(crate) fn misses_peers(node: &Node) -> bool {
         .any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
 }
 
-/// Returns whether no current member has this address, so that the node would not connect to the
-/// address by itself.
+/// Returns whether no current member has this address. The node connects to such an address only if
+/// it is explicitly given as a join address.
 pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
     node.db().members().all(|member| member.addr != address || member.state == MemberState::Left)
 }
@@ -99,7 +99,8 @@ pub(crate) fn restore_node(
 }
 
 impl Core {
-    /// Resumes the stored membership. The new boot counter is committed before any packet is sent.
+    /// Resumes the cluster membership that the state file records. The incremented counter of agent
+    /// starts is committed before any packet is sent.
     pub(super) fn resume(&mut self, now: Instant) -> anyhow::Result<()> {
         let Some(mut identity) = Identity::load(&self.store)? else { return Ok(()) };
         if !identity.joined {
@@ -180,9 +181,9 @@ impl Core {
         }
     }
 
-    /// Returns whether a join request should reconnect this node to the cluster that it is already
-    /// in. That is useful if some peer is unreachable, or if no seed is the address of a known
-    /// member.
+    /// Returns whether `weft join` should reconnect this node to the cluster that it is already in.
+    /// That is useful if some peer is unreachable, or if none of the join addresses (`seeds`)
+    /// belongs to a known member.
     fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
         let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
         let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
@@ -193,7 +194,8 @@ impl Core {
         joined && own && idle && self.node.as_ref().is_some_and(useful)
     }
 
-    /// Reconnects to the cluster with a key that was introduced while this node was disconnected.
+    /// Reconnects this node to its cluster with the key from a new join token. This is needed if
+    /// the cluster key was rotated while this node was disconnected.
     fn rejoin(
         &mut self,
         key: Key,
@@ -209,8 +211,8 @@ impl Core {
         });
     }
 
-    /// If the effects change the key ring, stores the ring's primary key in the node's identity.
-    /// The write is part of the same commit as the change of the ring.
+    /// If the node's outputs report that the cluster's keys have changed, stores the new primary
+    /// key in the node's identity. Both changes are committed in the same transaction.
     pub(super) fn keep_keys(&mut self, effects: &[Effect]) {
         let last = effects
             .iter()
@@ -252,8 +254,9 @@ impl Core {
         }
     }
 
-    /// If the effects complete a join, stores the identity's `joined` flag. The write is part of
-    /// the same commit as the cluster-wide records that the join received.
+    /// If the node's outputs report that a join has completed, stores the identity's `joined` flag.
+    /// The flag is committed in the same transaction as the cluster-wide records that the join
+    /// received.
     pub(super) fn mark_joined(&mut self, effects: &[Effect]) {
         if effects.contains(&Effect::Joined)
             && let Some(identity) = &mut self.identity
@@ -266,8 +269,8 @@ impl Core {
     pub(super) fn answer_join(&mut self) {
         tracing::info!("joined the cluster");
         if let Some(node) = &mut self.node {
-            // End the join, so that the node stops using the join token's key. The cluster may have
-            // retired that key.
+            // Mark the join as finished, so that the node stops using the key from the join token.
+            // The cluster may have retired that key.
             let now = Instant::now();
             node.with_db(now, |db| db.end_join(now));
         }
@@ -284,8 +287,9 @@ impl Core {
             let now = Instant::now();
             return node.with_db(now, |db| db.join(&others, now));
         }
-        // Give up only if a caller requested the join. An automatic rejoin, as after this node's
-        // state was rolled back, has no caller, and `networkdb` keeps retrying it.
+        // Abandon the join only if a user requested it and waits for the result. An automatic
+        // rejoin, such as after this node's disk was restored from an older copy, has no such
+        // caller, and `networkdb` keeps retrying it.
         if let Some(answer) = self.joining.take() {
             let goes_on = self.identity.as_ref().is_some_and(|identity| identity.joined)
                 && !matches!(refusal, JoinRefusal::Left(_) | JoinRefusal::Forgotten(_));
@@ -339,9 +343,9 @@ impl Core {
         let became = rollback_explanation(&self.settings.name, identity.node, reason);
         let removals = std::mem::take(&mut self.writes);
         if let Err(error) = self.store.commit(&removals) {
-            // Giving up is safe: the next start loads the old identity, and the cluster rejects
-            // that identity again.
-            tracing::error!(%error, "cannot remove the rolled-back node's records");
+            // It is safe not to rejoin now. At its next start the agent loads the old identity, the
+            // cluster rejects that identity again, and this function runs again.
+            tracing::error!(%error, "cannot remove the records of this node's old identity");
             return;
         }
         let renewed = Identity::new(identity.cluster, identity.key_id, identity.key)
@@ -411,7 +415,7 @@ impl Core {
         (self.joining.is_some(), self.leaving.is_some())
     }
 
-    /// Adds durable writes of the controller to this call's commit.
+    /// Adds writes to the state file transaction that is committed at the end of the current call.
     pub fn persist(&mut self, writes: impl IntoIterator<Item = Write>) {
         self.writes.extend(writes);
     }

@@ -1,4 +1,5 @@
-//! Applies the node's effects after a commit: packets, responses and events.
+//! Applies the outputs (`Effect`s) of the `Node` once its disk writes are committed: sends packets,
+//! responses and events.
 
 use weft_api::control::ControlError;
 use weft_networkdb::TableEvent;

@@ -65,7 +65,7 @@ impl CoreHandle {
         receiver.await.map_err(|_| Stopped)
     }
 
-    /// Like [`CoreHandle::call`], with an error of the control API.
+    /// Like [`CoreHandle::call`], but returns a failure as a `ControlError`.
     pub(crate) async fn with_core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
@@ -73,7 +73,8 @@ impl CoreHandle {
         self.call(work).await.map_err(|_| stopping())
     }
 
-    /// Runs `work` on the node. Fails outside a cluster.
+    /// Runs `work` on this node's state machine, the `Node`. Fails if this node is not in a
+    /// cluster.
     pub(crate) async fn with_node<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,

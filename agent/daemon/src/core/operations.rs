@@ -53,7 +53,8 @@ impl OperationQueue {
             return false;
         }
         self.pending += 1;
-        // The receiver is gone only while the agent stops. The next run repeats the operation.
+        // The send fails only while the agent stops. The agent then repeats the operation after its
+        // next start.
         drop(self.sender.send(Task::Work { membership, id, work }));
         true
     }

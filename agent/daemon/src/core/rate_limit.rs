@@ -24,7 +24,7 @@ impl RateLimit {
         Self { ends: now, refused: 0 }
     }
 
-    /// Returns the time until which reading is paused, if it is.
+    /// Returns when the gossip socket may be read again, or `None` if reading is not paused.
     pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
         (self.refused >= REFUSED_MAX && now < self.ends).then_some(self.ends)
     }

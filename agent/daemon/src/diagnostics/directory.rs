@@ -37,7 +37,8 @@ pub(super) struct Directory {
 type Fetched = (NetworkId, Result<Vec<ContainerResource>, String>);
 
 impl Directory {
-    /// Reads the networks that this node is attached to.
+    /// Lists the containers and services of the networks that this node is attached to, from its
+    /// own tables.
     pub(super) fn local(node: &Node) -> Self {
         Self::of(node, &node.db().own_attachments(), Vec::new())
     }

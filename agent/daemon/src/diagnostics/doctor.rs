@@ -133,8 +133,8 @@ impl Diagnostics {
         let joined =
             self.controller.endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
         let joined = joined.await?;
-        // A remaining network namespace also means that Weft holds the VXLAN port: the devices of
-        // an earlier run may not have been removed yet.
+        // If a network's namespace still exists, Weft also counts as the owner of the VXLAN port:
+        // VXLAN devices from before the agent's restart may not have been removed yet.
         let pinned = std::fs::read_dir(self.controller.settings().run_dir.join("netns"));
         let ours = joined
             || self.tunnels.broken().is_none()

@@ -144,8 +144,8 @@ impl Diagnostics {
                         Ok(event) if is_node_failure(&event) => {
                             let missing = gap(event.at_ms, event.subject.clone(), NOT_FOLLOWED);
                             if event.matches(&query) && !read.contains(&event) {
-                                // Ignore a closed channel here. The send of the gap event below
-                                // detects it.
+                                // Ignore the error if the client has disconnected. The next send,
+                                // of the event that reports missing events, detects the disconnect.
                                 drop(sender.send(WatchLine::Event(event.into())).await);
                             }
                             WatchLine::Event(missing.into())

@@ -103,7 +103,7 @@ impl Diagnostics {
         write_counters(&mut page, &status.counters);
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
         self.controller.calls().tell(&mut page);
-        // The remaining metrics exist only in a cluster.
+        // The remaining metrics exist only while this node is in a cluster.
         if let Some(known) = known {
             write_snapshot(&mut page, &known);
             self.monitor.write_metrics(&mut page, &known.peers);

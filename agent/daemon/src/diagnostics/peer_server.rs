@@ -135,7 +135,7 @@ impl Diagnostics {
         }
     }
 
-    /// Runs a call for a peer or for this node.
+    /// Runs a diagnostic request that came from a peer or from this node itself.
     pub(super) fn serve_call(
         &self,
         call: Call,

@@ -63,9 +63,9 @@ impl Diagnostics {
         let error = match self.call(node, CONNECT_TIMEOUTS, call).await {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
             Ok(trace) if lacks_a_host(&trace) => {
-                // An agent on the path did not respond to the source's node. Trace the path from
-                // this node instead, which may reach the hosts of both ends even if those hosts
-                // cannot reach each other.
+                // The source's node got no response from an agent on the path. Trace the path from
+                // this node instead: this node may reach both the source's and the destination's
+                // host, even if those hosts cannot reach each other.
                 let is_source = self.controller.node(move |own, _| own.id() == node).await?;
                 let path = match from.ok().filter(|_| !is_source) {
                     Some(from) => self.trace_paths(&directory, &request, from).await.ok(),
@@ -147,7 +147,8 @@ impl Diagnostics {
     }
 }
 
-/// Whether a trace failed, and an agent on the path did not respond.
+/// Whether the trace failed and its report shows that the agent of a host on the path did not
+/// respond.
 fn lacks_a_host(trace: &Trace) -> bool {
     let is_silent = |hop: &TraceHop| hop.hop == "agent" && hop.state == HopState::Fault;
     trace.status == TraceStatus::Failed && trace.report.hops.iter().any(is_silent)

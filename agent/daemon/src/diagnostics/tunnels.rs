@@ -50,9 +50,9 @@ impl Diagnostics {
         addresses.await.unwrap_or_default()
     }
 
-    /// Returns the size of a full-size probe: the largest MTU among these networks. An encrypted
-    /// network has a smaller MTU, but the encryption overhead makes its packets equally large on
-    /// the wire.
+    /// Returns the packet size of a full-size tunnel probe: the largest MTU among these networks.
+    /// An encrypted network has a smaller MTU, but the encryption overhead makes its packets
+    /// equally large on the wire.
     pub(super) fn full_size(&self, networks: &[NetworkResource]) -> u32 {
         let largest = self.controller.largest_mtu(Definition::OVERLAY);
         let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
@@ -100,7 +100,8 @@ impl Diagnostics {
         let mut tried: Vec<PeerProbe> =
             explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
-            // Another check reports peers that failed in the meantime.
+            // Drop the results for peers that failed during the probes. Another check reports
+            // failed peers.
             let now = self.controller.list_members().await?;
             let is_there = |tried: &PeerProbe| {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
@@ -124,7 +125,8 @@ impl Diagnostics {
             checks.insert(1, Check::fail("tunnels", detail, hint));
         }
         if depth == DoctorDepth::Quick && checks[0].status != CheckStatus::Ok {
-            // Remove the summary check, which would only repeat the checks of the single tunnels.
+            // Remove the first check, the summary of all tunnels. It would only repeat the failures
+            // that the checks of the individual tunnels report.
             checks.remove(0);
         }
         checks.extend(unprobed.iter().filter_map(|peer| known.remove(&peer.id)));

@@ -87,8 +87,8 @@ impl HealthChecker {
         }
         let ours = {
             let containers = self.controller.dns().containers();
-            // Skip containers that the engine has not reported yet, and Swarm tasks, which Swarm
-            // manages.
+            // Skip containers that the engine has not reported yet. Also skip Swarm tasks, because
+            // the Swarm tracks their health.
             let is_ours = |one: &Candidate| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
             };
@@ -143,8 +143,8 @@ fn candidates(node: &Node, services: &[Service]) -> Vec<Candidate> {
 }
 
 impl Candidate {
-    /// Returns the virtual addresses that this backend should serve, and whether any check was
-    /// inconclusive.
+    /// Checks this container, and returns the virtual addresses of the services for which it is a
+    /// healthy backend. Also returns whether any check was inconclusive.
     async fn served(&self, inconclusive: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {
         let (mut serves, mut is_inconclusive) = (Vec::new(), false);
         for (addresses, port) in &self.services {

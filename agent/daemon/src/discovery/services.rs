@@ -45,7 +45,7 @@ impl Services {
                 "`{}` is not a valid DNS name",
                 request.name
             ))
-            .with_hint("use the containers' name: letters, digits, `-` and `_`"));
+            .with_hint("name the service after its containers: letters, digits, `-` and `_`"));
         }
         if request.port == Some(0) {
             return Err(ControlError::invalid("the health check port must not be 0"));

@@ -59,7 +59,7 @@ struct Unjoined {
 enum FoundAt {
     /// The endpoint had no sandbox when the agent restored it at startup.
     Startup,
-    /// The endpoint was found without a sandbox while the agent was running.
+    /// The endpoint was found without a sandbox after the agent's start-up.
     Runtime,
     /// The engine has just made a call for the endpoint, so a further call is expected.
     EngineCall,
@@ -74,8 +74,9 @@ impl EngineActivity {
         }
     }
 
-    /// Returns when an endpoint without a sandbox counts as orphaned, or `None` if the engine has
-    /// had no chance to delete it yet.
+    /// Returns the time from which an endpoint without a sandbox counts as orphaned. Returns `None`
+    /// if Docker has neither restarted nor made a late enough call, and so may not have had a
+    /// chance to delete the endpoint itself.
     fn orphaned_at(&self, id: EndpointId) -> Option<Instant> {
         let since = self.unjoined.get(&id)?.since;
         let deadline = since + ORPHAN_TIMEOUT;
@@ -84,7 +85,8 @@ impl EngineActivity {
         started.map(|started| started + ORPHAN_TIMEOUT).or(last_call.map(|_| deadline))
     }
 
-    /// Restarts an endpoint's timer after a call that names it.
+    /// Restarts the timeout after which an endpoint without a sandbox counts as orphaned, because
+    /// the engine has made a call for the endpoint.
     fn called(&mut self, id: EndpointId) {
         self.unjoined.insert(id, Unjoined { since: Instant::now(), found_at: FoundAt::EngineCall });
     }
@@ -316,7 +318,7 @@ impl Plugin {
     async fn is_deleted(&self, network: NetworkId, policy: RetryPolicy, attempts: u32) -> bool {
         match self.controller.retire_network(network).await {
             Ok(deleted) => deleted || gives_up(policy, attempts),
-            // Without a cluster, the network does not exist.
+            // The network does not exist, for example because this node has left its cluster.
             Err(error) if error.kind == ErrorKind::NotFound => true,
             // An unresponsive member may or may not use the network, so retry until it responds.
             Err(error) => {

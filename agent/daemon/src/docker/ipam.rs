@@ -157,8 +157,9 @@ impl Plugin {
                 if let Some(address) = address {
                     self.delete_orphan_at(definition.id, address).await?;
                 }
-                // In a Swarm, a request for a specific address repeats an allocation by the leader,
-                // because only the leader allocates addresses for other nodes.
+                // In a Swarm, the leader allocates each task's address, and the task's node then
+                // requests that same address again. A request for a specific address therefore
+                // refers to an allocation by the leader.
                 let by = match (self.scope, address) {
                     (Scope::Global, Some(_)) => AllocatedBy::SwarmLeader,
                     (Scope::Global, None) | (Scope::Local, _) => AllocatedBy::ThisNode,
@@ -190,7 +191,8 @@ impl Plugin {
         let Some(address) = address_in(&id, &request.address)? else {
             return Err(ControlError::invalid("`Address` is missing in the request"));
         };
-        // Nothing is allocated if the network is deleted or the pool was only reserved.
+        // There is nothing to release if no network has this pool: the network was deleted, or was
+        // never created.
         let Some(definition) = self.controller.definition_with(id.pool).await? else {
             return Ok(());
         };
@@ -220,8 +222,9 @@ impl Plugin {
             None => return self.spare_gateway(&definition, id.pool, asked).await,
         };
         match asked {
-            // The requested gateway differs, but this engine's pool request has just created the
-            // network and nothing uses it yet. Recreate the network with that gateway.
+            // The requested gateway differs from the network's gateway. However, this engine's pool
+            // request has just created the network and nothing uses it yet, so recreate the network
+            // with the requested gateway.
             Some(asked)
                 if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? =>
             {
@@ -268,7 +271,8 @@ impl Plugin {
         taken
     }
 
-    /// Returns whether this engine's pool request created the network and it is still unused.
+    /// Returns whether the network was created by this engine's request for `pool`, and no engine
+    /// or node uses the network yet.
     pub(super) async fn is_new_and_unused(
         &self,
         definition: &Definition,

@@ -19,10 +19,11 @@ use weft_api::{Space, Write};
 
 /// Key prefix of address records.
 const ADDRESS: &[u8] = b"docker/given/";
-/// Key prefix of the records of a pool's networks.
+/// Key prefix of the records that list the Swarm networks that use a pool.
 const NETWORKS: &[u8] = b"docker/led/";
 
-/// Whether a leader registers a new network or one of its predecessor's.
+/// Whether the Swarm leader allocates a new network, or allocates again a network that a previous
+/// leader created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Registration {
     First,
@@ -37,18 +38,19 @@ pub(super) struct LeaderAddresses(BTreeMap<IpNetwork, Pool>);
 struct Pool {
     /// Swarm ids of the networks that the leader has registered.
     networks: BTreeSet<String>,
-    /// The granted addresses; a subset of the allocated ones.
+    /// The addresses that were granted to the current Swarm leader. The pool may have other
+    /// allocated addresses too.
     addresses: BTreeSet<IpAddr>,
 }
 
-/// The stored record of an address.
+/// The on-disk record of an address that was granted to the Swarm leader.
 #[derive(Debug, Serialize, Deserialize)]
 struct Address {
     pool: IpNetwork,
     address: IpAddr,
 }
 
-/// The stored record of a pool's networks.
+/// The on-disk record of the Swarm networks that use a pool.
 #[derive(Debug, Serialize, Deserialize)]
 struct Networks {
     pool: IpNetwork,
@@ -76,20 +78,21 @@ impl LeaderAddresses {
         Ok(())
     }
 
-    /// Marks an address as granted, or returns `false` if it already was. [`address_write`]
-    /// persists the mark.
+    /// Marks an address as granted to the Swarm leader, in memory. Returns `false` if the address
+    /// was already marked. [`address_write`] persists the mark.
     pub(super) fn give(&mut self, pool: IpNetwork, address: IpAddr) -> bool {
         self.0.entry(pool).or_default().addresses.insert(address)
     }
 
-    /// Unmarks an address after its release or a failed allocation.
+    /// Marks an address as no longer granted to the Swarm leader, after its release or a failed
+    /// allocation.
     #[must_use]
     pub(super) fn take_back(&mut self, pool: IpNetwork, address: IpAddr) -> Option<Write> {
         let given = self.0.get_mut(&pool)?;
         given.addresses.remove(&address).then(|| removal(address_key(pool, address)))
     }
 
-    /// Records that a leader has registered a network with these pools.
+    /// Records that the Swarm leader has allocated (`AllocateNetwork`) a network with these pools.
     #[must_use]
     pub(super) fn register_network(
         &mut self,
@@ -101,8 +104,9 @@ impl LeaderAddresses {
         for pool in pools.iter().copied() {
             let known = self.0.entry(pool).or_default();
             if registration == Registration::Again && known.networks.contains(network) {
-                // Only a new leader registers a known network again. That leader will request all
-                // addresses again, so clear the pool's granted addresses and networks.
+                // Only a newly elected leader allocates a known network again. That leader will
+                // also request all addresses again, which must succeed, so clear the pool's lists
+                // of granted addresses and networks.
                 let addresses = std::mem::take(&mut known.addresses);
                 writes.extend(addresses.into_iter().map(|a| removal(address_key(pool, a))));
                 known.networks.clear();
@@ -114,7 +118,8 @@ impl LeaderAddresses {
         writes
     }
 
-    /// Removes a Swarm network. A pool is removed with its last network.
+    /// Removes a Swarm network's record. If no other Swarm network uses one of its pools, removes
+    /// that pool's record too.
     #[must_use]
     pub(super) fn end(&mut self, network: &str) -> Vec<Write> {
         let mut writes = Vec::new();

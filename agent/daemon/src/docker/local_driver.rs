@@ -23,7 +23,8 @@ use crate::control::Answer;
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 impl Plugin {
-    /// Makes an engine load this driver, and starts the containers that failed without it.
+    /// Makes the Docker Engine load the host-local driver `weft`, and starts the containers that
+    /// failed to start because the driver was unavailable.
     pub(super) async fn activate_local_driver(&self, engine: &Engine) {
         if self.scope == Scope::Local
             && SWARM_PLUGIN.strip_suffix(":latest") == Some(&self.name)
@@ -41,9 +42,9 @@ impl Plugin {
         }
     }
 
-    /// Refuses a Swarm leader's request to the local driver `weft`. Once the engine has loaded the
-    /// local driver, the leader can call it too, but the other nodes would not accept its
-    /// addresses.
+    /// Refuses a Swarm leader's request to the host-local driver `weft` if the Swarm plugin
+    /// `weft:latest` is also installed. The leader can call any driver that its engine has loaded,
+    /// but the other nodes would not accept addresses from the host-local driver.
     pub(super) fn check_serves_swarm(&self) -> Answer<()> {
         if self.scope == Scope::Local && self.state.has_relay.load(Ordering::Relaxed) {
             let error = format!("IPAM driver `{}` serves only local networks", self.name);

@@ -34,14 +34,15 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// How long to wait for the initial inspection of all containers. This limits how long one
 /// inspection that hangs can delay DNS for all other containers.
 const LOADING_MAX: Duration = Duration::from_secs(10);
-/// The number of engine events after which all containers are listed again.
+/// The agent lists all containers again each time it has received this many engine events.
 ///
-/// The engine drops events only while 1,024 are queued for a reader. After a loss, the agent
-/// therefore still receives at least this many events, which triggers a listing that repairs the
-/// loss.
+/// This makes up for lost events. The engine drops events only while 1,024 are queued for a reader.
+/// After any loss, the agent therefore still receives more than this many events, which triggers a
+/// listing.
 const RESYNC_AFTER_EVENTS: u64 = 1000;
 
-/// Changes to apply, in order for each container.
+/// The queue of container changes from Docker's event stream. The changes of one container are
+/// applied in order.
 #[derive(Default)]
 struct ChangeQueue {
     waiting: VecDeque<(String, Change)>,
@@ -52,8 +53,9 @@ struct ChangeQueue {
 
 impl ChangeQueue {
     fn add(&mut self, id: String, change: Change) {
-        // An exit or an inspection replaces all data about the container, so it supersedes the
-        // container's queued changes. A disconnect supersedes only an identical change.
+        // Handling an exit or an inspection replaces all cached data about the container, so the
+        // container's queued changes can be dropped. A network disconnect replaces only an
+        // identical queued disconnect.
         let is_partial = matches!(change, Change::Disconnected(_));
         self.waiting.retain(|(other, queued)| *other != id || (is_partial && *queued != change));
         self.waiting.push_back((id, change));
@@ -161,15 +163,19 @@ impl Plugin {
                 event = events.next() => {
                     let Ok(Some((id, change))) = event else {
                         let error = event.err().map(|error| error.to_string());
-                        tracing::info!(error, "the engine's event stream ended; names are kept");
+                        tracing::info!(
+                            error,
+                            "the engine's event stream ended; keeping the known container names"
+                        );
                         return Ok(());
                     };
                     queue.add(id, change);
                     received += 1;
                     if received == RESYNC_AFTER_EVENTS {
                         received = 0;
-                        // Subscribe again to discard the queued events. They are older than the
-                        // container list that is read next, and must not overwrite it.
+                        // Open a new event stream to discard the events that are queued in the old
+                        // one. Those events are older than the container list that is read next,
+                        // and must not overwrite it.
                         events = engine.events().await?;
                         self.resync(engine, &mut queue).await?;
                     }
@@ -192,7 +198,8 @@ impl Plugin {
         }
     }
 
-    /// Queues all running containers for inspection, forgets the others, and returns the ids.
+    /// Lists the running containers, queues each for inspection, and returns their ids. Drops the
+    /// cached data of all other containers.
     async fn resync(
         &self,
         engine: &EngineApi,

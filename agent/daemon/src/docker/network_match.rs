@@ -19,7 +19,7 @@ pub(super) const DOCKER: &str = "docker";
 /// A network as an engine describes it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct NetworkSpec {
-    /// Its pools with gateway and auxiliary addresses, IPv4 first.
+    /// The network's pools, each with its gateway and auxiliary addresses. IPv4 pools come first.
     pub(super) data: Vec<IpamData>,
     pub(super) settings: Settings,
 }
@@ -104,9 +104,9 @@ impl NetworkSpec {
             Some(SubnetRequest {
                 pool: data.pool?,
                 gateway,
-                // If the Swarm's own IPAM driver allocates the addresses, Weft must assign none.
-                // Nodes of release 0.2.0 ignore the network option that says so. Therefore also
-                // limit the allocation range to the gateway's address, which is never free.
+                // If the Swarm's own IPAM driver allocates the addresses, Weft must allocate none.
+                // A network option states this, but nodes of release 0.2.0 ignore that option. For
+                // them, limit the allocation range to the gateway's address, which is never free.
                 range: gateway.filter(|_| has_swarm_ipam).map(Into::into),
                 auxiliary,
             })
@@ -132,7 +132,8 @@ impl NetworkSpec {
     }
 }
 
-/// Formats a network's VNIs as the option's value, with one per broadcast domain.
+/// Formats a network's VNIs as a comma-separated list, for the driver option. Subnets that share a
+/// VNI contribute it only once.
 pub(super) fn vnis_of(definition: &Definition) -> String {
     let mut vnis: Vec<String> = Vec::new();
     for subnet in &definition.subnets {
@@ -149,7 +150,8 @@ pub(super) fn is_created_by_docker(definition: &Definition) -> bool {
     definition.options.get(MADE_BY).is_some_and(|by| by == DOCKER)
 }
 
-/// Builds the error for a network that differs from its description.
+/// Builds the error for an existing Weft network whose settings differ from those that Docker
+/// requested.
 pub(super) fn mismatch_error(definition: &Definition, contradictions: &[String]) -> ControlError {
     let name = &definition.name;
     ControlError::conflict(format!(

@@ -166,8 +166,8 @@ impl Plugin {
         }
     }
 
-    /// Finds or creates the cluster network that an engine describes, and identifies the source of
-    /// its addresses.
+    /// Finds or creates the Weft network for a Docker network. Also returns which IPAM driver
+    /// allocated the network's pools.
     async fn resolve_network(
         &self,
         id: &str,
@@ -197,7 +197,8 @@ impl Plugin {
         Ok((definition, from))
     }
 
-    /// Returns the cluster network's name: the requested one, or one derived from the Docker id.
+    /// Returns the name of the Weft network behind a Docker network: the name that the user
+    /// requested, or else a name derived from the Docker network's id.
     async fn name_of(&self, id: &str, spec: &NetworkSpec, from: PoolsFrom) -> Answer<String> {
         let own = own_name(id);
         let asked = spec.settings.network.clone();
@@ -233,8 +234,9 @@ impl Plugin {
         Ok(names.into_iter().next().or(asked).unwrap_or(own))
     }
 
-    /// Fails if `-o network=NAME` names an existing network, given that no network has `pool`. The
-    /// engine sends the option only after the pool is chosen, so the option cannot select the pool.
+    /// Called when no network has the subnet `pool`. Fails if `-o network=NAME` names an existing
+    /// network, because `pool` then cannot be that network's subnet. The option cannot select the
+    /// subnet, because Docker sends the option only after the subnet is chosen.
     async fn check_network_option(&self, name: &str, pool: ipnetwork::IpNetwork) -> Answer<()> {
         let Some(definition) = self.controller.definition_named(name).await? else { return Ok(()) };
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
@@ -250,11 +252,11 @@ impl Plugin {
         )))
     }
 
-    /// Returns the network of this name if it matches `spec`, or creates the network.
+    /// Returns the network with this name if its settings match `spec`, or creates the network.
     ///
-    /// An unused network that was created for an engine with different settings is recreated.
-    /// `more` has additional options, which mark a Swarm network and give its id. A network that
-    /// belongs to a Swarm network with another id is neither reused nor recreated.
+    /// If an existing network has different settings, was created for Docker and is unused, it is
+    /// recreated. `more` has additional network options, such as the Swarm network's id. An
+    /// existing network that belongs to a different Swarm network is neither reused nor recreated.
     pub(super) async fn find_or_create(
         &self,
         name: &str,
@@ -280,7 +282,8 @@ impl Plugin {
             }
             match self.controller.get_or_create(spec.request(name, more.clone())).await {
                 Ok(definition) => return require_match(definition, spec),
-                // Another node created it first. Check that network on the next attempt.
+                // Another node created the network first. The next attempt compares that network
+                // with `spec`.
                 Err(error) if error.kind == ErrorKind::Conflict => refused = Some(error),
                 Err(error) => return Err(error),
             }
@@ -328,8 +331,9 @@ fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definitio
     Err(mismatch_error(&definition, &contradictions))
 }
 
-/// Fails if the cluster network belongs to a Swarm network other than `swarm`. That other Swarm
-/// network may already be removed, and keep the name only until its last tasks have stopped.
+/// Fails if the Weft network belongs to a Swarm network other than `swarm`. The Swarm may already
+/// have removed that other network, which then keeps its name only until its last tasks have
+/// stopped.
 pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
     match (swarm, swarm_network_id(definition)) {
         (Some(id), Some(theirs)) if id != theirs => Err(ControlError::unavailable(format!(
@@ -429,7 +433,8 @@ fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlErro
     )
 }
 
-/// Returns the hint on how to share a network that is local to one engine.
+/// Returns the hint that tells the user how to share, between hosts, a network that is local to one
+/// Docker Engine.
 fn engine_local_hint() -> String {
     format!(
         "that network is local to one engine: choose another subnet, or recreate it on both \

@@ -30,7 +30,8 @@ pub(super) enum Named {
     No,
 }
 
-/// Infers the purpose from the address space, the options and whether an address is specified.
+/// Infers what an address is requested for (a gateway, an endpoint, an auxiliary address or the
+/// Swarm) from the address space, the options, and whether the request specifies an address.
 pub(super) fn infer(
     space: AddressSpace,
     options: &BTreeMap<String, String>,
@@ -48,7 +49,8 @@ pub(super) fn infer(
     Ok(match (space, named) {
         (AddressSpace::Global, Named::Yes | Named::No) => Purpose::Swarm,
         (AddressSpace::Local, Named::Yes) => Purpose::Auxiliary,
-        // Docker sends the MAC because the driver requires it, but other clients may not.
+        // Docker includes the MAC address in an endpoint's request, because this driver asks for
+        // it. Other clients may omit it, so treat this request as an endpoint's too.
         (AddressSpace::Local, Named::No) => Purpose::Endpoint(None),
     })
 }

@@ -23,7 +23,7 @@ pub(super) const PREFIX: &[u8] = b"docker/";
 pub(super) enum Origin {
     /// A subnet of the network named by `--ipam-opt network=NAME`.
     Named(String),
-    /// A `--subnet` that equals a subnet of this network.
+    /// A `--subnet` that equals a subnet of an existing network. The value is that network's name.
     Found(String),
     /// A `--subnet` that belongs to no network yet.
     Asked,

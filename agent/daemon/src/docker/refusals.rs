@@ -28,7 +28,7 @@ impl Refusals {
         all
     }
 
-    /// Returns whether the refusal is new.
+    /// Stores a refusal. Returns `false` if an identical refusal was already stored.
     fn add(&self, refusal: Refusal) -> bool {
         let mut all = self.recent();
         let earlier = all.iter().position(|(_, other)| *other == refusal);
@@ -41,7 +41,8 @@ impl Refusals {
 }
 
 impl Plugin {
-    /// Records a refusal for `weft doctor`, and as an event unless the leader is only retrying.
+    /// Records a refused call of the Swarm leader for `weft doctor`. Also records an event, unless
+    /// the leader is retrying a call that was already refused.
     pub(super) fn report_refusal(&self, refused: Refused, error: &ControlError) {
         let network = match &refused {
             Refused::Network(name) => Some(name.clone()),

@@ -39,7 +39,8 @@ impl Plugin {
         if let Some(pool) = wanted.pool {
             validate_subnet(&SubnetRequest::of(pool))?;
         }
-        // Default pools avoid all hosts' routes, and this host's may have just changed.
+        // Publish this host's routes first. Automatically chosen subnets avoid the published routes
+        // of all hosts, and this host's routes may have just changed.
         self.controller.publish_host_routes().await;
         let (pool, origin) = match (&wanted.network, wanted.pool) {
             (Some(name), _) => {
@@ -84,7 +85,7 @@ impl Plugin {
             Origin::Named(name) => {
                 if let Some(definition) = self.controller.definition_named(&name).await?
                     && is_created_by_docker(&definition)
-                    // A failed creation on one node must not delete a Swarm network.
+                    // Never delete a Swarm network just because its creation failed on one node.
                     && swarm_network_id(&definition).is_none()
                     && !self.controller.is_held(definition.id).await?
                 {
@@ -117,7 +118,8 @@ impl Plugin {
                     let request = self.first_request(name, wanted).await?;
                     match self.controller.get_or_create(request).await {
                         Ok(definition) => definition,
-                        // Another engine created it first, with different settings. Check it again.
+                        // Another engine created the network first, with different settings. The
+                        // next attempt looks up that network.
                         Err(error) if error.kind == crate::control::ErrorKind::Conflict => continue,
                         Err(error) => return Err(error),
                     }
@@ -181,8 +183,8 @@ impl Plugin {
                 let pool = self.default_pool(true).await?;
                 request.subnets.push(SubnetRequest::of(pool));
             }
-            // No subnet is needed. Creating the network allocates an IPv4 subnet, or reuses an
-            // existing network of the same name.
+            // The request needs no subnet. Either a new network gets an IPv4 subnet automatically,
+            // or an existing network of the same name is reused.
             None => {}
         }
         Ok(request)
@@ -218,7 +220,8 @@ impl Plugin {
         Ok(request)
     }
 
-    /// Returns whether a pool was requested recently enough to belong to the same command.
+    /// Returns whether a pool was requested recently enough to belong to the
+    /// `docker network create` command that is in progress.
     fn is_from_current_command(&self, pool: IpNetwork) -> bool {
         let asked_s = self.records().reservation(pool).map(|known| known.since_s);
         asked_s.is_some_and(|asked_s| now_s().saturating_sub(asked_s) <= COMMAND_S_MAX)
@@ -227,8 +230,8 @@ impl Plugin {
     /// Deletes an unused network that was created for Docker, so that it can be recreated with
     /// different settings. Returns `false` if the network is in use or was not created for Docker.
     ///
-    /// A Swarm network may be unused only temporarily, because nodes join and leave it over time.
-    /// It is therefore deleted only if its Swarm id equals `swarm`.
+    /// A Swarm network may be unused only temporarily, while it has no tasks. It is therefore
+    /// deleted only if the request is for that same Swarm network, whose id is `swarm`.
     pub(super) async fn replace(
         &self,
         definition: &Definition,

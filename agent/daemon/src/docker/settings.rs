@@ -15,12 +15,14 @@ use weft_node::endpoints::EgressProvider;
 use crate::control::Answer;
 use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
 
-/// Driver option that names the cluster network. It arrives after the pool is chosen, so it needs a
-/// `--subnet`; `--ipam-opt network=NAME` does not.
+/// The driver option (`-o network=NAME`) that selects a Weft network by name. Docker sends this
+/// option only after the subnet is chosen, so the user must also pass `--subnet`. With
+/// `--ipam-opt network=NAME`, `--subnet` is not needed.
 pub(super) const NETWORK: &str = "network";
 /// Driver option that selects the egress gateway: `engine` (the default) or `weft`.
 const GATEWAY: &str = "gateway";
-/// Option with the cluster network's id. The Swarm leader receives it and passes it to all nodes.
+/// The driver option with the Weft network's id. This driver returns the option to the Swarm
+/// leader, which passes it to all nodes.
 pub(super) const CLUSTER_NETWORK: &str = "weft.network.id";
 /// The key under which libnetwork puts the driver options.
 const GENERIC: &str = "com.docker.network.generic";
@@ -174,7 +176,7 @@ pub(super) fn named_network(options: &BTreeMap<String, String>) -> Answer<Option
         if nearest(key, NETWORK_KEYS).is_some() {
             return Err(network_options::no_such(&format!("--ipam-opt {key}"), NETWORK));
         }
-        // Orchestrators add their own options to the user's.
+        // Only warn, because orchestrators add IPAM options of their own to those of the user.
         tracing::warn!(key, "ignoring unknown --ipam-opt; only `{NETWORK}` is supported");
     }
     match options.get(NETWORK) {
@@ -301,7 +303,8 @@ mod tests {
             let error_text = error_text(key, "x");
             assert!(error_text.contains(right) && error_text.contains(key), "{key}: {error_text}");
         }
-        // Engine labels, and options from recorded engine sessions.
+        // These keys are accepted: Docker's own labels, and options seen in recordings of real
+        // Docker sessions.
         for key in ["com.docker.network.enable_ipv4", "weft.network", "foo", "com.example.x"] {
             assert_eq!(error_text(key, "x"), "");
         }

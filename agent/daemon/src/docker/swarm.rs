@@ -29,7 +29,8 @@ use crate::control::Answer;
 use crate::controller::check_network_name;
 use crate::overlay_driver::options::VXLAN_IDS;
 
-/// How long a leader's call waits for the engine's API. The leader allocates nothing meanwhile.
+/// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
+/// short because the leader allocates nothing else until its call returns.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many characters of a Swarm id distinguish networks with the same name.
 const SUFFIX_LENGTH: usize = 5;
@@ -77,7 +78,9 @@ impl Plugin {
             spec.settings.check()?;
         }
         let definition = self.swarm_network(id, &spec).await?;
-        // A new leader allocates every network again, with the options returned to the last one.
+        // A newly elected Swarm leader allocates every existing network again. Its request includes
+        // the options that this driver returned to the previous leader, such as the Weft network's
+        // id.
         let registration = match spec.settings.cluster_network {
             Some(_) => Registration::Again,
             None => Registration::First,
@@ -109,8 +112,8 @@ impl Plugin {
             return Ok(definition.clone());
         }
         let pools: Vec<IpNetwork> = spec.data.iter().filter_map(|data| data.pool).collect();
-        // Weft's IPAM driver reserves every pool that it returns. If no pool has a reservation, the
-        // network therefore uses the Swarm's own IPAM driver.
+        // Weft's IPAM driver records a reservation for every pool that it returns. If none of these
+        // pools has a reservation, they came from the Swarm's own IPAM driver.
         let origins = pools
             .iter()
             .filter_map(|pool| self.records().reservation(*pool).map(|known| known.origin.clone()));
@@ -131,8 +134,9 @@ impl Plugin {
             (None, Some(existing)) => existing.name,
             (None, None) => self.default_name(id).await?,
         };
-        // If the network is being recreated, drop its old VNIs, because VNIs are never reused. The
-        // leader sends them as part of the options that this driver returned earlier.
+        // If the network is being recreated, ignore the VNIs in the request, because VNIs are never
+        // reused. They are the old network's VNIs: the Swarm leader sends back the options that
+        // this driver returned earlier.
         let mut spec = spec.clone();
         if known.is_some() {
             spec.settings.vnis = None;
@@ -176,8 +180,8 @@ impl Plugin {
         read.inspect_err(|error| tracing::debug!(%error, "cannot read the Swarm's objects")).ok()
     }
 
-    /// Allocates an address to the leader for a task or service on any node. A specific address is
-    /// granted only once until it is released.
+    /// Allocates an address at the Swarm leader's request, for a task or service on any node. A
+    /// second request for the same address fails until the address is released.
     pub(super) async fn grant(&self, id: &PoolId, want: Want) -> Answer<IpNetwork> {
         let definition = self.network_of(id).await?;
         let named = match want {
@@ -203,8 +207,8 @@ impl Plugin {
                 self.controller.keep([address_write(id.pool, allocated.ip())]).await?;
             }
             (Err(_), Some(address)) => {
-                // Unmark the address in memory only. The mark was not persisted yet, so there is no
-                // record to delete.
+                // The allocation failed, so remove the address from the set of granted addresses.
+                // The address was only added in memory, so there is no record on disk to delete.
                 drop(self.granted().take_back(id.pool, address));
             }
             (Err(_), None) => {}

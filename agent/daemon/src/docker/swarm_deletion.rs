@@ -1,8 +1,8 @@
 //! Deletes the networks that a Swarm has removed, so that their names and subnets are free again.
 //!
-//! The deletion waits for tasks that are stopping, but not for failed nodes. Once a new network
-//! needs the name or subnet, the deletion also stops waiting for hosts that are not ready nodes of
-//! the Swarm (ADR 39).
+//! The deletion waits for the network's tasks to stop, except on failed nodes. Once a new network
+//! needs the name or subnet, the deletion also stops waiting for hosts that the Swarm does not list
+//! as `Ready` (ADR 39).
 
 use std::time::Duration;
 
@@ -40,16 +40,17 @@ impl Plugin {
         let of_swarm =
             definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
-        // Stop exposing the network and publishing its services. Either would block the deletion,
-        // although the Swarm has already removed the network.
+        // Withdraw the network's exposure to hosts (`weft expose`) and its published services.
+        // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;
         let withdrawn = self.controller.node(move |node, now| withdraw_all(node, network, now));
         withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;
         self.retire(definition.id, RetryPolicy::Always).await
     }
 
-    /// Waits for the deletion of removed Swarm networks that have this name or subnet. The Swarm
-    /// does not wait for their last tasks, and the new network must not contain those tasks.
+    /// Waits until any removed Swarm network with this name or subnet has been deleted from Weft.
+    /// The Swarm reports a network as removed before its last tasks have stopped, and a new network
+    /// must not contain those tasks.
     pub(super) async fn await_deletion(
         &self,
         name: Option<&str>,
@@ -62,8 +63,8 @@ impl Plugin {
         self.await_users(name, pool, nodes).await
     }
 
-    /// Like `await_deletion`, but waits only for the members that are ready Swarm nodes in `nodes`.
-    /// If `nodes` is `None`, waits for all live members.
+    /// Like `await_deletion`, but waits only for the members that `nodes`, the Swarm's node list,
+    /// shows as `Ready`. If `nodes` is `None`, waits for all live members.
     pub(super) async fn await_users(
         &self,
         name: Option<&str>,

@@ -41,12 +41,14 @@ type Tasks = BTreeMap<Service, Vec<String>>;
 /// An update of `--endpoint-mode` adds or removes the service's virtual IPs (VIPs). The VIPs are
 /// therefore read again after each change of tasks, and then at growing intervals.
 struct ServiceState {
-    /// The VIPs that this engine resolves the name to; none with `--endpoint-mode dnsrr`.
+    /// The virtual IPs to which the local engine resolves the service's name. Empty with
+    /// `--endpoint-mode dnsrr`.
     addresses: BTreeSet<IpAddr>,
     /// The local tasks that were healthy when the VIP was read.
     read_for: BTreeSet<String>,
     read_again_at: Instant,
-    /// The local tasks, and the healthy tasks of all hosts.
+    /// The service's tasks as last seen: the endpoint ids of the local tasks, and the addresses of
+    /// the healthy tasks on all hosts.
     tasks: (BTreeSet<String>, BTreeSet<IpAddr>),
     changed_at: Instant,
 }
@@ -67,7 +69,8 @@ impl ServiceState {
     }
 }
 
-/// A service's local endpoints by engine id, and the addresses of its healthy tasks.
+/// A Swarm service's endpoints on this host, keyed by Docker's endpoint id, and the addresses of
+/// the service's healthy tasks.
 struct TaskHealth {
     here: BTreeMap<String, (Endpoint, Sandbox)>,
     healthy: Vec<IpAddr>,
@@ -183,8 +186,8 @@ impl Plugin {
             let is_first_read = known.read_for.is_empty();
             known.read_for = backends.clone();
             is_settled &= !is_early;
-            // If the engine returned no VIPs, keep the known ones. On the first read, as after an
-            // agent restart, keep the VIPs that the tasks already serve.
+            // If the engine returned no VIPs, keep the previously read ones. If there are none, as
+            // after an agent restart, use the VIPs for which the tasks are already backends.
             let served = || backends.iter().flat_map(|id| health.here[id].1.serves.clone());
             match resolved {
                 Some(addresses) => known.addresses = addresses,

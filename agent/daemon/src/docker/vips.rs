@@ -50,7 +50,7 @@ struct QuerySource {
     sandbox: String,
 }
 
-/// The VIPs that each task of a service serves.
+/// For each task of a service, the virtual IPs (VIPs) for which the task is a backend.
 type Served = BTreeMap<EndpointId, Vec<IpAddr>>;
 /// A service's name and one of its VIPs.
 type Vip = (String, IpAddr);
@@ -95,8 +95,9 @@ impl Plugin {
             Some((found, if may_be_alias { services(node, network) } else { BTreeMap::new() }))
         });
         let (mut vips, others) = vips.await.ok()??;
-        // If another service has this name as an alias, the answer includes that service's VIP.
-        // Resolve each other service by its own name, and remove its VIP from the result.
+        // If another service has this service's name as an alias, the DNS answer also includes the
+        // other service's VIP. Resolve each other service by its own name, and remove its VIP from
+        // the result.
         for other in others.keys().filter(|other| **other != service.name) {
             let theirs = resolve(sandbox, &format!("{other}.{}", service.network_name)).await;
             if let Ok([theirs]) = theirs.as_deref() {
@@ -120,16 +121,18 @@ impl Plugin {
         published.await
     }
 
-    /// Publishes the VIPs that this engine knows and some task does not serve, until `stop`.
+    /// Publishes to the cluster, until `stop`, each Swarm service VIP that this host's engine knows
+    /// but that some task of the service does not yet accept traffic for.
     pub(crate) async fn publish_vips(self: Arc<Self>, stop: CancellationToken) {
         let mut calls = self.state.engine_runs.subscribe();
         let mut read = BTreeMap::new();
         let publish = async {
             loop {
                 sleep(POLL_INTERVAL).await;
-                // Without a container in a Swarm network, wait for the engine's next plugin call.
-                // The loop then sleeps before it reads, because a new container is inspected only
-                // after that call.
+                // If this host has no container in a Swarm network, wait for the engine's next
+                // plugin call, which may announce such a container. The loop then still sleeps
+                // before the next update, because the agent inspects the new container only after
+                // that call.
                 if matches!(self.update_vips(&mut read).await, Ok(false)) {
                     drop(timeout(READ_INTERVAL, calls.changed()).await);
                 }
@@ -170,8 +173,8 @@ impl Plugin {
             let write = move |node: &mut Node, now| write(node, network, &services, &known, now);
             self.controller.node(write).await?;
         }
-        // Delete this node's VIP entries once the network has no local container. The entries would
-        // otherwise keep this node attached to the network.
+        // Delete this node's entries in a network's VIP table once the network has no local
+        // container. A node that owns table entries stays attached to the network.
         let used: BTreeSet<NetworkId> = sources.keys().copied().collect();
         let withdraw = self.controller.node(move |node, now| {
             for network in node.db().own_attachments() {
@@ -211,7 +214,8 @@ impl Plugin {
         engine.listed_vips().await.unwrap_or_default()
     }
 
-    /// Returns the VIPs that this engine resolves or lists for a service, or `None` on failure.
+    /// Returns a service's VIPs according to the local engine: those that its DNS server returns,
+    /// and those in `listed`, from its API. Returns `None` on failure.
     async fn known_vips(
         &self,
         network: NetworkId,
@@ -227,7 +231,8 @@ impl Plugin {
         };
         let its = listed.iter().filter(|vip| vip.service == name && vip.network == service.network);
         let mut vips: BTreeSet<IpAddr> = its.map(|vip| vip.address).collect();
-        // Without a healthy task, the engine would forward the queries upstream.
+        // Query the engine's DNS server only if the service has a healthy task. Otherwise the
+        // engine would forward the queries to the upstream DNS server.
         if tasks.values().any(|serves| !serves.is_empty()) {
             let healthy = healthy_tasks(&source.sandbox, &service).await.ok()?;
             let resolved = self.resolve_vips(&source.sandbox, network, &service, &healthy).await;
@@ -248,7 +253,8 @@ fn services(node: &Node, network: NetworkId) -> BTreeMap<String, Served> {
     services
 }
 
-/// Updates this node's entries. `known` has the VIPs of the services that were just read.
+/// Updates this node's entries in the table of published VIPs. `known` has the VIPs that the local
+/// engine has just reported, by service name.
 fn write(
     node: &mut Node,
     network: NetworkId,
@@ -270,7 +276,7 @@ fn write(
     }
     let key = |(service, address): &Vip| format!("{}/{service}/{address}", own.short());
     node.with_db(now, |db| {
-        // A write fails only if the network is deleted or full.
+        // Ignore errors: a write fails only if the network was deleted or its tables are full.
         for vip in published.difference(&wanted) {
             drop(db.delete_entry(network, TABLE, &key(vip), now));
         }
@@ -281,11 +287,11 @@ fn write(
     node.spare_network(network, now);
 }
 
-/// Returns the VIPs that this node should publish.
+/// Returns the virtual IPs (VIPs) that this node should publish to the cluster.
 ///
-/// A VIP is added if this engine knows it and some task does not serve it. The VIP then stays
-/// published for as long as the engine knows it, even once all tasks serve it, because they may
-/// serve it only as a result of the publication.
+/// A VIP is added if the local engine knows it and some task of the service is not yet a backend
+/// for it. The VIP then stays published for as long as the engine knows it, even once all tasks are
+/// backends for it, because they may be backends only as a result of the publication.
 fn to_publish(
     published: &BTreeSet<Vip>,
     services: &BTreeMap<String, Served>,

@@ -34,7 +34,8 @@ pub(crate) struct ContainerNetwork {
     pub(crate) service: Option<String>,
     /// The Weft service that the container's label requests: `NAME` or `NAME:PORT`.
     pub(crate) label: Option<String>,
-    /// The fixed addresses that a label requests for that service.
+    /// The value of the label `weft.service.ip`: fixed virtual addresses for the Weft service in
+    /// `label`.
     pub(crate) service_addresses: String,
     /// The labels that publish the container's service.
     pub(crate) publish: BTreeMap<String, String>,
@@ -46,11 +47,12 @@ impl ContainerNetwork {
         self.network_name != DEFAULT_BRIDGE
     }
 
-    /// Returns this network's sort key in the engine's DNS search order, lowest first.
+    /// Returns this network's sort key in the order in which Docker searches a container's networks
+    /// for a DNS name, lowest first.
     ///
-    /// The engine prefers networks with more gateways. By default Weft reports no gateway to the
-    /// engine, so Weft's networks sort after comparable other networks. Among themselves, Weft's
-    /// networks sort as bridge networks would.
+    /// Docker prefers networks with more gateways. By default Weft reports no gateway to Docker, so
+    /// Weft's networks sort after otherwise equal networks of other drivers. Among themselves,
+    /// Weft's networks sort as bridge networks would.
     pub(crate) fn search_order(&self, is_weft: bool) -> impl Ord + use<> {
         let has_two_gateways = self.is_dual_stack && !self.is_internal;
         let name = self.network_name.clone();

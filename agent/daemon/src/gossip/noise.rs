@@ -23,7 +23,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use weft_api::ClusterId;
 use weft_networkdb::{Fingerprint, Key, KeyRing};
 
-/// The version of the wire format above.
+/// The version of the wire format that this module's documentation describes.
 pub const VERSION: u8 = 1;
 /// The longest frame either side accepts, in bytes.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -98,14 +98,15 @@ impl Secrets {
         bytes
     }
 
-    /// Returns the keys to try for a hello, starting with the one that has `key_id`.
+    /// Returns the cluster keys to try on an incoming handshake, starting with the key that has
+    /// `key_id`.
     fn candidates(&self, key_id: u8) -> impl Iterator<Item = &Key> {
         let (named, others): (Vec<_>, Vec<_>) = self.keys.iter().partition(|(id, _)| *id == key_id);
         named.into_iter().chain(others).map(|(_, key)| key)
     }
 }
 
-/// Performs the handshake as initiator, with one key of the ring.
+/// Performs the handshake as initiator, with one of the cluster's keys.
 ///
 /// # Errors
 /// See [`NoiseError`]; the connection is closed.
@@ -194,7 +195,7 @@ async fn respond(
     Err(error)
 }
 
-/// Finds the key that authenticates a hello.
+/// Finds the cluster key that authenticates a client's first handshake message.
 fn find_key<'k>(
     secrets: &'k Secrets,
     preamble: &'k [u8],
@@ -301,7 +302,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns the fingerprint of the stream's key.
+    /// Returns the fingerprint of the cluster key that authenticated this stream.
     pub const fn key(&self) -> Fingerprint {
         self.key
     }

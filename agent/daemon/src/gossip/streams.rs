@@ -36,7 +36,8 @@ pub struct Streams {
 /// of streams, and an old instance's streams may still be open, so a stream id alone is ambiguous.
 pub type Generation = u64;
 
-/// The channel for one node's stream inputs.
+/// The channel that carries the events and frames of streams to one `Node` instance, identified by
+/// `life`.
 #[derive(Debug, Clone)]
 struct Events {
     life: Generation,
@@ -55,8 +56,8 @@ impl Events {
 pub struct SharedSecrets(Arc<watch::Sender<Option<Secrets>>>, Arc<ForeignHosts>);
 
 impl SharedSecrets {
-    /// Sets or clears the credentials. Open streams stay open unless their key was removed from the
-    /// ring.
+    /// Sets or clears the credentials. An open stream stays open unless its key is no longer one of
+    /// the cluster's keys.
     pub fn set(&self, secrets: Option<Secrets>) {
         self.0.send_replace(secrets);
         self.1.clear();
@@ -71,7 +72,7 @@ impl SharedSecrets {
         self.0.borrow().clone()
     }
 
-    /// Completes when `key` is removed from the ring.
+    /// Completes when `key` is no longer one of the cluster's keys.
     async fn retired(&self, key: Fingerprint) {
         let mut changes = self.0.subscribe();
         // `self` holds a sender, so the channel cannot close.
@@ -103,13 +104,15 @@ impl Streams {
         Self { secrets, events, writers: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
-    /// Starts a new node generation. Existing streams close after sending their queued frames.
+    /// Advances the [`Generation`], because the agent has replaced its `Node`. Existing streams
+    /// close after sending their queued frames.
     pub fn begin_life(&mut self) {
         self.writers.clear();
         self.events.life += 1;
     }
 
-    /// Returns the current generation. Inputs of other generations must be ignored.
+    /// Returns the [`Generation`] of the current `Node`. Stream inputs with another generation
+    /// belong to an earlier `Node`, and must be ignored.
     pub const fn life(&self) -> Generation {
         self.events.life
     }
@@ -183,7 +186,8 @@ impl Streams {
     pub async fn shutdown(mut self, limit: std::time::Duration) {
         self.writers.clear();
         let all = async { while self.tasks.join_next().await.is_some() {} };
-        // Anti-entropy repairs unsent data after the next start.
+        // Ignore a timeout. After the next start, the periodic sync with peers (anti-entropy)
+        // delivers any data that was not sent.
         let _ = tokio::time::timeout(limit, all).await;
     }
 }
@@ -251,8 +255,8 @@ async fn dial(to: SocketAddr, secrets: Option<Secrets>) -> Result<(Reader, Write
     Err(NoiseError::WrongKey)
 }
 
-/// Relays frames until either side closes or fails, or the stream's key is retired. Then reports
-/// the closure once.
+/// Relays frames until either side closes or fails, or until the cluster key that encrypts the
+/// stream is retired. Then sends one event to report that the stream is closed.
 async fn relay(
     stream: StreamId,
     (mut reader, mut writer): (Reader, Writer),

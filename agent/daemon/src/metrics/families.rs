@@ -3,7 +3,7 @@
 /// A metric's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A value that only increases, from the agent's start.
+    /// A value that starts at zero when the agent starts, and only increases.
     Counter,
     /// A value that can increase and decrease.
     Gauge,
@@ -46,11 +46,12 @@ families! {
     MEMBERS = Gauge "weft_members",
         "Cluster members known to this node, including itself.";
     PROBES = Counter "weft_probes_total",
-        "Probes sent to other members, one per second.";
+        "Failure detection probes sent to other members, one per second.";
     PROBES_FAILED = Counter "weft_probes_failed_total",
-        "Probes that received no direct or indirect acknowledgement in time.";
+        "Failure detection probes that were not acknowledged in time, either directly or through \
+         another member.";
     PROBE_ROUND_TRIP = Histogram "weft_probe_round_trip_seconds",
-        "Round-trip time of directly acknowledged probes.";
+        "Round-trip time of failure detection probes that the probed member acknowledged directly.";
     WRITE_SPREAD = Histogram "weft_write_spread_seconds",
         "Time from a local write until all members of its network confirmed it. Confirmation is \
          requested 0.1 s after the write.";
@@ -63,7 +64,7 @@ families! {
     RECORDS_RECEIVED = Counter "weft_records_received_total",
         "Table records received, including duplicates.";
     INCIDENTS = Counter "weft_incidents_total",
-        "Rejections, drops and delays, by `weft status` counter.";
+        "Rejections, drops and delays, labelled with the counter name that `weft status` shows.";
 
     NETWORKS = Gauge "weft_networks",
         "Networks in the cluster.";
@@ -73,9 +74,11 @@ families! {
         "This node's addresses in a pool: in use, in their reuse delay, or free to allocate \
          locally.";
     POOL_AVAILABLE = Gauge "weft_pool_available_ratio",
-        "Share of a subnet's addresses that live nodes can allocate. One node reports it.";
+        "Share of a subnet's addresses that live nodes can allocate. Only one node per network \
+         exports this metric.";
     SERVICE_BACKENDS = Gauge "weft_service_backends",
-        "Healthy and unhealthy backends of a service, on all hosts. One node reports it.";
+        "Healthy and unhealthy backends of a service, on all hosts. Only one node per network \
+         exports this metric.";
 
     TUNNEL_UP = Gauge "weft_tunnel_up",
         "Whether the tunnel to a live peer passed its last background check.";
@@ -114,7 +117,7 @@ families! {
     KERNEL_FAILURES = Counter "weft_kernel_operations_failed_total",
         "Kernel operations that failed.";
     CONFLICTS = Gauge "weft_address_conflicts",
-        "Addresses and MACs that two endpoints claim.";
+        "IP and MAC addresses that are assigned to more than one endpoint.";
 
     ENGINE_CALLS = Histogram "weft_engine_call_duration_seconds",
         "Duration of calls from the Docker Engine.";

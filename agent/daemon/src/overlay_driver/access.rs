@@ -11,7 +11,8 @@ use weft_overlay::netlink::executor::AccessStatus;
 use super::{OverlayDriver, Request};
 
 impl OverlayDriver {
-    /// Sets how hosts reach networks, and returns once the kernel has the new state.
+    /// Sets the exposed networks and published services, and returns once the kernel has the new
+    /// state.
     pub(crate) async fn set_access(&self, access: Access) -> Result<(), DriverError> {
         self.plan(move |task| {
             task.planner.set_access(access);

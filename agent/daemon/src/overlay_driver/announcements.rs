@@ -20,7 +20,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Time from the first announcement to the second.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// The queued announcements, ordered by due time. Only the newest per address is kept.
+/// The queued address announcements (ARP or neighbour advertisements), ordered by due time. Only
+/// the newest announcement for each address is kept.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     waiting: VecDeque<Waiting>,
@@ -101,7 +102,8 @@ impl Announcements {
     }
 }
 
-/// Returns an announcement's namespace and address, or `None` for any other operation.
+/// Returns the namespace and IP address of an address announcement, or `None` if `op` is another
+/// kind of kernel operation.
 fn subject(op: &KernelOp) -> Option<(&str, IpAddr)> {
     let KernelOp::Announce { namespace, entry, .. } = op else { return None };
     Some((namespace, entry.ip))

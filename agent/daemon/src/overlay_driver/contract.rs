@@ -28,7 +28,8 @@ impl Driver for OverlayDriver {
         _ipv4_data: &[IpamData],
         _ipv6_data: &[IpamData],
     ) -> Result<BTreeMap<String, String>, DriverError> {
-        // VNIs are part of the definition, so there is nothing more to allocate.
+        // A network's VNIs are allocated when the network is defined, so there is nothing to
+        // allocate here.
         Ok(BTreeMap::new())
     }
 
@@ -111,11 +112,13 @@ impl Driver for OverlayDriver {
         let handed = matches!(far, ContainerEnd::Handed(_));
         let record = self.enter(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
-            // The engine moves the interface itself. Set only the interface's names: the caller
-            // decides whether the endpoint gets a gateway, and which.
+            // The engine moves the interface into the container itself. Report only the interface's
+            // current name and its name prefix in the container. The caller decides whether the
+            // endpoint gets a gateway.
             info.interface_name().set_names(&names::handed(eid), HANDED_PREFIX)?;
         } else {
-            // The interface is in the sandbox under its final name, with gateways and routes set.
+            // This driver has already moved the interface into the sandbox and set its gateways and
+            // routes, so the caller must not add a gateway.
             info.disable_gateway_service();
         }
         info.add_table_entry(PEER_TABLE, &eid.to_string(), &record)?;
@@ -132,7 +135,8 @@ impl Driver for OverlayDriver {
         eid: EndpointId,
         options: &Options,
     ) -> Result<(), DriverError> {
-        // Egress is set up with the network, so only the endpoint's ports remain.
+        // Outbound NAT is set up when the network is created, so this call only has to publish the
+        // endpoint's ports.
         let bindings = portmap::bindings_from(options)?;
         self.publish(nid, eid, bindings).await
     }

@@ -1,5 +1,5 @@
-//! The overlay driver's options in the contract's option maps. Keys are libnetwork's labels where
-//! those exist.
+//! Encodes and decodes the overlay driver's settings as the option maps of libnetwork's `Driver`
+//! interface. The keys are libnetwork's labels where those exist.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,10 +22,12 @@ pub const DEFAULT_ROUTE: &str = "weft.endpoint.default_route";
 /// True if the caller moves the interface from the host's namespace into the sandbox itself, as
 /// container engines do. [`IFNAME`] and [`DEFAULT_ROUTE`] are then ignored.
 pub const HANDOVER: &str = "weft.endpoint.handover";
-/// True, with [`HANDOVER`], if the caller already took the interface. If the interface is gone, the
-/// join fails as not found instead of creating a new one.
+/// Used together with [`HANDOVER`]. True if the caller already moved the interface into the sandbox
+/// in an earlier join. If that interface no longer exists, the join fails as not found instead of
+/// creating a new interface.
 pub const ADOPT: &str = "weft.endpoint.adopt";
-/// When and by which node the addresses were allocated: `{"lamport": 7, "node": ".."}`.
+/// The option that records when, in Lamport time, and by which node the endpoint's addresses were
+/// allocated: `{"lamport": 7, "node": ".."}`.
 pub const STAMP: &str = "weft.endpoint.stamp";
 
 /// Rate limit towards an endpoint, in bits per second; 0 is unlimited.
@@ -37,7 +39,7 @@ pub const EGRESS_RATE: &str = "weft.endpoint.egress_rate";
 /// Burst size from an endpoint, in bits; 0 selects the driver's default.
 pub const EGRESS_BURST: &str = "weft.endpoint.egress_burst";
 
-/// Converts a definition to the contract's options and IPAM data.
+/// Converts a network's definition to the options and IPAM data of libnetwork's `Driver` interface.
 pub fn options_of(definition: &Definition) -> (Options, Vec<IpamData>, Vec<IpamData>) {
     let mut options: Options = definition
         .options
@@ -71,7 +73,8 @@ fn ipam_data(subnet: &Subnet) -> IpamData {
     }
 }
 
-/// Rebuilds a definition. Fields that the driver does not need (name, creator) are left empty.
+/// Rebuilds a network's definition from libnetwork's options and IPAM data. Fields that the driver
+/// does not need (name, creator) are left empty.
 ///
 /// # Errors
 /// Invalid parameter if the VNI list does not match the subnets, or the MTU is not a number.
@@ -137,7 +140,8 @@ pub fn definition_from(
     })
 }
 
-/// Reads where and how an endpoint joins.
+/// Reads from a join's options how the endpoint's interface gets into the sandbox: either the
+/// caller moves the interface, or this driver does.
 ///
 /// # Errors
 /// Invalid parameter when the interface is not handed over and has no name.
@@ -185,10 +189,10 @@ fn limits(option: impl Fn(&str) -> Option<String>) -> Result<Limits, Error> {
     })
 }
 
-/// Reads an allocation's stamp.
+/// Reads the option [`STAMP`]: when and by which node the endpoint's addresses were allocated.
 ///
 /// # Errors
-/// Invalid parameter if the stamp is malformed.
+/// Invalid parameter if the option is malformed.
 pub fn stamp_from(options: &Options) -> Result<Stamp, Error> {
     options.get(STAMP).map_or_else(
         || Ok(Stamp::default()),

@@ -11,7 +11,8 @@ use weft_overlay::{Conflict, Kind};
 pub struct DataPathStatus {
     /// Repairs since startup, by kind, such as `fdb_missing`.
     pub repairs: BTreeMap<String, u64>,
-    /// When a missing or wrong object was last repaired. Orphans of a previous run do not count.
+    /// When a missing or wrong kernel object was last repaired. The removal of objects left over
+    /// from before the agent's restart does not count.
     pub repaired_at: Option<Instant>,
     /// Kernel operations that failed since startup.
     pub failed_operations: u64,
@@ -19,13 +20,15 @@ pub struct DataPathStatus {
     pub last_failure: Option<String>,
     /// Announcements that failed since startup.
     pub failed_announcements: u64,
-    /// Announcements dropped since startup because the queue was full.
+    /// Address announcements (ARP or neighbour advertisements) that were dropped since startup
+    /// because their queue was full.
     pub dropped_announcements: u64,
     /// The last announcement error.
     pub last_announcement_failure: Option<String>,
-    /// Events that the planner rejected, by cause.
+    /// Counts, by cause, of the updates that the data path rejected, such as malformed records of
+    /// remote endpoints.
     pub refused: BTreeMap<String, u64>,
-    /// Addresses and MACs that two endpoints claim.
+    /// IP and MAC addresses that are assigned to more than one endpoint.
     pub conflicts: Vec<Conflict>,
     /// The eBPF fast path's status; `None` if it is not active.
     pub shortcut: Option<fast_path::Status>,
@@ -33,7 +36,8 @@ pub struct DataPathStatus {
     pub shortcut_failure: Option<String>,
 }
 
-/// Returns the name of a kind of drift in the counters of `weft status`, and in events.
+/// Returns two names for a kind of repaired kernel object: the name in the counters of
+/// `weft status`, and the name in event texts.
 pub(super) const fn kind_names(kind: Kind) -> (&'static str, &'static str) {
     match kind {
         Kind::Namespace => ("namespace", "network namespaces"),

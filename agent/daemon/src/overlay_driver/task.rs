@@ -47,11 +47,12 @@ pub struct Vanished {
     pub network: NetworkId,
     /// The endpoint's id.
     pub endpoint: EndpointId,
-    /// The key of the vanished sandbox. The endpoint may have joined another one since.
+    /// The key of the sandbox that no longer exists. The receiver needs the key because the
+    /// endpoint may have joined another sandbox in the meantime.
     pub sandbox_key: String,
 }
 
-/// The sandbox of a joined endpoint.
+/// The sandbox (network namespace) that an endpoint has joined.
 #[derive(Debug)]
 pub(super) struct Joined {
     network: NetworkId,
@@ -63,7 +64,8 @@ pub(super) struct Joined {
 /// The progress of restoring the previous run's endpoints.
 #[derive(Debug)]
 enum RestoreState {
-    /// Endpoints are being rejoined. Holds the kernel state from startup.
+    /// The agent has restarted, and endpoints are rejoining their sandboxes. The value is the
+    /// kernel state that was read at startup.
     Restoring(Box<Observed>),
     /// All endpoints are restored, so reconciliation may run.
     Restored,
@@ -79,13 +81,15 @@ pub struct OverlayTask {
     vanished: mpsc::Sender<Vanished>,
     pub(super) knowledge: Knowledge,
     pub(super) unreachable: unreachable::UnreachableHosts,
-    /// Holds the kernel state from startup until the previous run's endpoints are rejoined.
+    /// After an agent restart, keeps the kernel state that was read at startup until all endpoints
+    /// have rejoined their sandboxes.
     restore_state: RestoreState,
     pub(super) joined: BTreeMap<EndpointId, Joined>,
-    /// Vanished endpoints waiting for room in the channel. Bounded by the joined endpoints.
+    /// Endpoints whose sandbox is gone, waiting for room in the `vanished` channel. The queue
+    /// cannot grow beyond the number of endpoints that were in a sandbox.
     unreported: VecDeque<Vanished>,
-    /// When per-peer packet counting ends. Initially in the past, so that counters that a killed
-    /// agent left active are stopped.
+    /// When the per-peer packet counters are turned off. The initial value is in the past, so that
+    /// a starting agent turns off counters that a killed agent left on.
     counts_until: Option<Instant>,
     announcements: Announcements,
     status: DataPathStatus,
@@ -98,7 +102,7 @@ pub struct OverlayTask {
     /// scan.
     obstacles: BTreeSet<Obstacle>,
     /// Whether the kernel state for exposed networks and published services must be updated,
-    /// because its configuration or the networks' links have changed.
+    /// because their settings or the networks' interfaces have changed.
     pub(super) is_access_outdated: bool,
 }
 
@@ -112,8 +116,8 @@ struct Planned {
 /// The work that remains for a request after its operations are applied.
 pub(super) enum Completion {
     Answer(Answer<()>),
-    /// Retries publishing host ports that were in use. A container that no longer exists may still
-    /// hold them.
+    /// Retries publishing host ports that were in use. The ports may still be reserved for a
+    /// container that no longer exists.
     PublishAgain {
         network: NetworkId,
         endpoint: EndpointId,
@@ -138,7 +142,7 @@ pub(super) enum Completion {
     },
 }
 
-/// When a failed join is rolled back in the kernel.
+/// Selects when the kernel changes of a failed join are rolled back.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Undo {
     AtOnce,
@@ -239,7 +243,8 @@ impl OverlayTask {
         }
     }
 
-    /// Plans all queued requests, applies their operations as one batch, and then replies.
+    /// Computes the kernel operations for all queued requests, applies them as one batch, and then
+    /// replies to each request.
     async fn round(&mut self, first: Request) {
         let mut operations = Vec::new();
         let mut planned = Vec::new();
@@ -262,9 +267,9 @@ impl OverlayTask {
         let failures = self.apply(operations).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
-        // Do not update the source addresses that gateways accept from containers in several
-        // networks during a restore. The previous run's rules must stay until all endpoints are
-        // known again.
+        // A network's gateway also accepts the source addresses that its containers have in other
+        // networks. Do not update those firewall rules while endpoints are being restored after a
+        // restart: the existing rules must stay until all endpoints are known again.
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.allow_multihoming().await;
         }
@@ -273,7 +278,8 @@ impl OverlayTask {
         {
             self.executor.ensure_access(&self.planner, false).await;
         }
-        // Requests that observe the kernel must run after all others are complete.
+        // Complete the requests that read the kernel's state last, after all other requests of this
+        // batch.
         let looks = |then: &Completion| {
             matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..))
         };
@@ -316,7 +322,8 @@ impl OverlayTask {
         }
     }
 
-    /// Plans one request. Returns `None` if the reply is already sent or none is needed.
+    /// Computes the kernel operations for one request, and returns what to do once they are
+    /// applied. Returns `None` if the reply is already sent or none is needed.
     async fn take(&mut self, request: Request) -> Option<Completion> {
         match request {
             Request::Plan(plan) => plan(self),
@@ -356,9 +363,9 @@ impl OverlayTask {
         }
     }
 
-    /// Returns whether the join reuses an interface that the engine already took, but the
-    /// endpoint's bridge port no longer exists. Such a join is rejected before it creates anything
-    /// that would need a rollback.
+    /// Returns whether a join is meant to reuse an interface that is already in a Docker container,
+    /// but the bridge port of that veth pair no longer exists. Such a join is rejected before it
+    /// creates anything that would need a rollback.
     async fn lacks_port(
         &mut self,
         network: NetworkId,
@@ -371,8 +378,9 @@ impl OverlayTask {
         match self.executor.has_link(&names::namespace(network), &names::port(endpoint)).await {
             Ok(is_there) => !is_there,
             Err(error) => {
-                // The operation itself will report the error.
-                tracing::warn!(%error, "cannot check whether the port exists");
+                // Let the join proceed. If the bridge port is missing, the join's kernel operation
+                // fails and reports the error.
+                tracing::warn!(%error, "cannot check whether the endpoint's bridge port exists");
                 false
             }
         }
@@ -442,7 +450,8 @@ impl OverlayTask {
         self.is_access_outdated |= operations.iter().any(changes_links);
         self.executor.note_addresses(&self.planner, &operations);
         let failures = self.executor.apply(operations).await;
-        // Missing WireGuard support is reported to the caller, and not counted as a failure.
+        // Missing WireGuard support is returned to the requester, but does not count as a failed
+        // kernel operation in the status.
         let refused = failures.iter().filter(|(_, e)| !matches!(e, NetlinkError::NoWireguard));
         self.status.failed_operations += refused.clone().count() as u64;
         if let Some((_, error)) = refused.clone().next_back() {
@@ -493,7 +502,8 @@ fn changes_links(operation: &KernelOp) -> bool {
     )
 }
 
-/// Replies immediately if planning failed, and otherwise defers the reply.
+/// Sends the error to the requester at once if the change was rejected. Otherwise returns a
+/// `Completion` that replies after the kernel operations are applied.
 pub(super) fn complete_or_refuse(
     planned: Result<(), PlanError>,
     answer: Answer<()>,

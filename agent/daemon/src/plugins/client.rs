@@ -170,7 +170,8 @@ impl Call<'_> {
             }
             (status, None, _) => {
                 let text = String::from_utf8_lossy(body);
-                // The plugin responded, so a retry would not help.
+                // Report the error as `forbidden`, which is not retried: the plugin did respond, so
+                // a retry would get the same error.
                 Err(Error::forbidden(format!(
                     "plugin `{}` returned {status}: {}",
                     self.plugin,

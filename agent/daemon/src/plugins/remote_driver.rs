@@ -228,7 +228,11 @@ impl Driver for RemoteDriver {
         if applied.is_err()
             && let Err(error) = self.delete_endpoint(nid, eid).await
         {
-            tracing::warn!(endpoint = %eid, %error, "cannot roll back rejected endpoint");
+            tracing::warn!(
+                endpoint = %eid,
+                %error,
+                "cannot delete the endpoint after the plugin's invalid response"
+            );
         }
         Ok(applied?)
     }
@@ -266,7 +270,11 @@ impl Driver for RemoteDriver {
         if taken.is_err()
             && let Err(error) = self.leave(nid, eid).await
         {
-            tracing::warn!(endpoint = %eid, %error, "cannot roll back rejected join");
+            tracing::warn!(
+                endpoint = %eid,
+                %error,
+                "cannot undo the join after the plugin's invalid response"
+            );
         }
         Ok(taken?)
     }
@@ -306,7 +314,8 @@ impl Driver for RemoteDriver {
         _key: &str,
         _value: &[u8],
     ) {
-        // The protocol has no tables. A plugin distributes its state by its own means.
+        // Nothing to do: Docker's plugin protocol has no replicated tables. A plugin distributes
+        // its state between hosts by its own means.
     }
 
     fn decode_table_entry(
@@ -328,7 +337,8 @@ impl Driver for RemoteDriver {
 }
 
 impl RemoteDriver {
-    /// Sends node events to drivers with multi-host connectivity. Key events are never sent.
+    /// Notifies the plugin that a node joined or left, if the plugin's networks span several hosts.
+    /// Notifications about encryption keys are never sent.
     async fn discover(&self, call: &str, event: &Discovery) -> Result<(), DriverError> {
         let Discovery::Node(node) = event else { return Ok(()) };
         if self.capability.connectivity_scope == Scope::Local {

@@ -16,7 +16,7 @@ use crate::control::{Answer, ClusterViews};
 
 fn views(context: &Context) -> Answer<Arc<dyn ClusterViews>> {
     let missing =
-        || ControlError::new(ErrorKind::NotImplemented, "this agent has no cluster views");
+        || ControlError::new(ErrorKind::NotImplemented, "this agent cannot query other nodes");
     context.api.views().ok_or_else(missing)
 }
 

@@ -84,8 +84,9 @@ impl Controller {
         ended
     }
 
-    /// Runs the spooled DEL for this attachment, if there is one. The caller holds the attachment's
-    /// lock, so that the DEL cannot affect a later attachment with the same key.
+    /// Runs the CNI DEL that was queued on disk for this attachment while the agent was down, if
+    /// there is one. The caller holds the attachment's lock, so that the DEL cannot delete a later
+    /// attachment with the same key.
     pub(super) async fn end_if_detached(&self, one: &AttachmentRef) -> Answer<()> {
         let (spool, one) = (self.spool(), one.clone());
         if !spool.has(&one) {
@@ -97,8 +98,8 @@ impl Controller {
         spawn_blocking(move || spool.remove(&one)).await.map_err(internal)?.map_err(internal)
     }
 
-    /// Spools a DEL for each container from an earlier boot. No sandbox survives a reboot, and the
-    /// runtime may no longer know the container.
+    /// Queues a CNI DEL on disk for each container that was attached before the host last rebooted.
+    /// No sandbox survives a reboot, and the runtime may never send a DEL for such a container.
     pub(in crate::controller) async fn note_earlier_boot(&self, endpoints: &[Endpoint]) {
         let ended = of_earlier_boot(endpoints, host_boot().as_deref());
         let spool = self.spool();

@@ -71,7 +71,7 @@ impl Controller {
         .await
     }
 
-    /// Sets the virtual addresses for which the endpoint is a backend.
+    /// Sets the services' virtual addresses for which the endpoint is a load balancing backend.
     pub(crate) async fn serve(&self, endpoint: EndpointId, addresses: Vec<IpAddr>) -> Answer<()> {
         self.order(endpoint, EndpointCommand::Serve(addresses)).await.map(drop)
     }
@@ -120,8 +120,9 @@ impl Controller {
         self.ask_for_endpoint(move |node, call, now| node.make_endpoint(make, call, now)).await
     }
 
-    /// Joins an endpoint to a sandbox into which the engine moves the interface. A repeated call
-    /// returns the same result. A different sandbox replaces the current one.
+    /// Joins an endpoint to a Docker container's sandbox. The engine itself then moves the
+    /// interface into the sandbox. A repeated call returns the same result. If the endpoint is in a
+    /// different sandbox, it leaves that sandbox first.
     pub(crate) async fn hand_over(
         &self,
         endpoint: EndpointId,

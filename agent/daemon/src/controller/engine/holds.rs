@@ -37,24 +37,26 @@ impl Controller {
         self.endpoints(move |all| all.hold(&id).cloned()).await
     }
 
-    /// Returns whether this host's Docker Engine uses the network, as recorded by a hold.
+    /// Returns whether this node has recorded that this host's Docker Engine uses the network.
     pub(crate) async fn is_held(&self, network: NetworkId) -> Answer<bool> {
         self.endpoints(move |all| all.is_held(network)).await
     }
 
-    /// Attaches this node to a network until the engine releases it.
+    /// Records that the Docker Engine uses a network, which keeps this node attached to the network
+    /// until the engine deletes it.
     pub(crate) async fn hold_network(&self, definition: &Definition, hold: Hold) -> Answer<()> {
         only_built_in(definition)?;
         self.ask(move |node, call, now| node.hold_network(hold, call, now)).await.map(drop)
     }
 
-    /// Updates an existing hold with the engine's latest data.
+    /// Updates the record that the Docker Engine uses a network (the `Hold`) with the engine's
+    /// latest data.
     pub(crate) async fn renew_hold(&self, hold: Hold) -> Answer<()> {
         self.node(move |node, _| node.renew_hold(hold)).await
     }
 
-    /// Releases a hold, and detaches this node from the network if nothing else uses it. Returns
-    /// the network, or `None` if there was no hold.
+    /// Deletes the record that the Docker Engine uses a network, and detaches this node from the
+    /// network if nothing else uses it. Returns the network, or `None` if there was no such record.
     pub(crate) async fn release_hold(&self, engine_network: &str) -> Answer<Option<NetworkId>> {
         let Some(hold) = self.hold_of(engine_network).await? else { return Ok(None) };
         let id = engine_network.to_owned();
@@ -75,8 +77,8 @@ impl Controller {
             }
         }
         if !self.endpoints_of(network).await?.is_empty() {
-            // Keep the holds and return no error. Deleting the network will fail with its own error
-            // about the remaining endpoints.
+            // Endpoints remain, so keep the records that the engine uses the network. Return no
+            // error: the deletion of the network will fail with its own error about the endpoints.
             return Ok(());
         }
         let engines = self.endpoints(move |all| {
@@ -92,8 +94,8 @@ impl Controller {
     }
 }
 
-/// Refuses networks with a third-party network or IPAM driver. An engine can use such a plugin
-/// directly.
+/// Refuses to let Docker use a Weft network that has a third-party network or IPAM driver. Docker
+/// can use such a plugin directly, without Weft.
 pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
     let parts = [
         ("network", &definition.driver, Definition::is_built_in(&definition.driver)),

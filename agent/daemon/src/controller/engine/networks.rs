@@ -89,8 +89,8 @@ impl Controller {
         .await
     }
 
-    /// Deletes an unused network. Returns `false` if it is in use on any node, or for a Swarm
-    /// network, on any live node.
+    /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
+    /// network, only live nodes count.
     pub(crate) async fn retire_network(&self, network: NetworkId) -> Answer<bool> {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
@@ -144,7 +144,8 @@ impl Controller {
         .await
     }
 
-    /// Allocates an address that does not belong to an endpoint.
+    /// Allocates an address for something other than an endpoint, such as a gateway or an auxiliary
+    /// address.
     pub(crate) async fn allocate_held(
         &self,
         network: NetworkId,

@@ -16,8 +16,8 @@ use crate::controller::endpoints::fresh_endpoint;
 
 /// How long an address that a Swarm leader allocated stays reserved after its release, in seconds.
 ///
-/// The release may not come from the address's last requester, which may still create an endpoint
-/// with the address.
+/// Several containers may have requested the same address, and a release call does not identify its
+/// container. Another of them may therefore still create an endpoint with the address.
 pub(crate) const LINGERING_S_MAX: u64 = 30;
 /// Retry delay after a failure to expire reservations.
 const EXPIRY_RETRY: Duration = Duration::from_secs(30);
@@ -85,8 +85,8 @@ impl Controller {
         Ok(next_s)
     }
 
-    /// Expires unused reservations until `stop`. Runs only on nodes without the Docker plugin. On
-    /// other nodes, the plugin's garbage collection expires them.
+    /// Releases unused address reservations when they expire, until `stop`. Runs only on nodes
+    /// without the Docker plugin. On other nodes, the plugin's garbage collection does this.
     pub(crate) async fn expire_until(&self, stop: tokio_util::sync::CancellationToken) {
         loop {
             let pause = match self.expire_bookings(LINGERING_S_MAX, LINGERING_S_MAX).await {
@@ -110,7 +110,8 @@ impl Controller {
         }
     }
 
-    /// Waits until an address is reserved or an engine's sandbox disappears.
+    /// Waits until Docker's garbage collection may have new work: an address was reserved, a
+    /// sandbox disappeared, or a network was deleted.
     pub(crate) async fn engines_changed(&self) {
         self.engines.notified().await;
     }

@@ -24,9 +24,9 @@ impl Diagnostics {
         let mut containers = self.controller.list_containers(ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
         let mut checks = compose::projects(&containers);
-        // Compare only the networks that Weft named after Docker's network id. If the user chose
-        // the cluster network with the option `network`, the user intends any difference between
-        // hosts.
+        // Compare across hosts only the networks that Weft named after Docker's network id. If the
+        // user selected a Weft network with the option `network`, any difference between hosts is
+        // intentional.
         let mut own = self.networks_by_name().await?;
         own.retain(|_, id| networks.iter().any(|one| one.id == *id && is_engine_local(&one.name)));
         if !own.is_empty() {

@@ -1,4 +1,4 @@
-//! Describes addresses and MACs that two endpoints claim.
+//! Describes IP and MAC addresses that are assigned to more than one endpoint.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use weft_overlay::{Claimant, Conflict, Subject};
 use crate::diagnostics::Diagnostics;
 
 impl Diagnostics {
-    /// Describes each conflict and its claimants.
+    /// Describes each address conflict, and names the endpoints that have the address.
     pub(super) async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
         if conflicts.is_empty() {
             return Vec::new();

@@ -32,7 +32,8 @@ impl Diagnostics {
         if self.docker.as_ref().is_some_and(|plugin| plugin.engine_is_stopped()) {
             checks.push(engine::stopped());
         } else if let Some(docker) = &self.controller.settings().docker
-            // The package enables the plugin on every host, even on one without Docker.
+            // Skip this check on a host without Docker. Weft's package enables the Docker plugin on
+            // every host.
             && (docker.engine.exists() || !networks.is_empty())
         {
             let result =

@@ -80,7 +80,8 @@ fn version_of(node: &Node) -> Version {
     (node.db().lamport(), node.db().sync_counters().records_in, live.count())
 }
 
-/// Evaluates the networks that this node reports on. Returns `None` while tables are being fetched.
+/// Checks the services and address pools of the networks for which this node is the reporting node.
+/// Returns `None` while this node is still fetching a network's tables.
 #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
 fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
     let db = node.db();

@@ -28,7 +28,8 @@ impl AccessRecords {
         Self { node: node.id(), exposed, published }
     }
 
-    /// Returns the setting that keeps `client`, which runs on this node, from reaching a target.
+    /// Returns a trace step that names the access setting that blocks `client` from a target, such
+    /// as a network that is not exposed to the host. `client` runs on this node.
     pub(super) fn explain(
         &self,
         client: &TraceEnd,

@@ -1,5 +1,5 @@
-//! Supplies what only a running agent has to a [walk](super::walk), the probing of a path from a
-//! local container: the desired kernel state, the replicated tables and tunnel probes.
+//! The parts of a path trace from a local container ([`walk`](super::walk)) that need a running
+//! agent: the desired kernel state, the replicated tables and tunnel probes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -186,8 +186,9 @@ impl Diagnostics {
         Ok((plan, kernel))
     }
 
-    /// Resolves the destination's name in the source container. Only requesters that run release
-    /// 0.2.0 need this as part of a path request.
+    /// Resolves the destination's name in the source container, as part of a request to trace a
+    /// path. Only peers that run release 0.2.0 ask for this; later releases send a separate
+    /// request.
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let expected = Expected { name: name.to_owned(), addresses: plan.walk.to.clone() };
         let found = self.resolve_in(Some(plan.walk.endpoint.id), &expected).await.ok()??;
@@ -236,8 +237,8 @@ impl Diagnostics {
     }
 }
 
-/// Returns whether the other end is on another host, and its record has not yet reached this node's
-/// peer table or the overlay planner, which programs the kernel.
+/// Returns whether the traced remote endpoint is so new that its record has not yet arrived in this
+/// node's peer table, or has not yet been programmed into the kernel.
 fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
     let Location::Elsewhere(far) = &plan.far else { return false };
     let Some(record) = &far.record else { return true };

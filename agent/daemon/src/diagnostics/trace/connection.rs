@@ -215,8 +215,8 @@ impl Diagnostics {
 
     /// Returns the addresses to test for the destination `text`.
     ///
-    /// For a name, also returns the report's DNS step, and whether the name resolves to the
-    /// destination. If the name resolves wrongly, the destination's actual addresses are returned.
+    /// If `text` is a name, also returns the DNS step of the trace report, and whether the name
+    /// resolved correctly. If it did not, the returned addresses are the destination's real ones.
     async fn addresses_of(
         &self,
         text: &str,
@@ -265,7 +265,7 @@ impl Diagnostics {
         Ok((if is_usable { found.addresses } else { expected.addresses }, Some((hop, is_usable))))
     }
 
-    /// Connects to all targets, while their hosts observe.
+    /// Makes a test connection to each target, while the hosts involved capture the packets.
     async fn connect(
         &self,
         namespace: &Namespace,
@@ -343,7 +343,8 @@ impl Record<'_> {
         }
     }
 
-    /// Returns the backend to which the client translated a service's address.
+    /// Returns the backend that load balancing in the client's namespace chose for a connection to
+    /// a service's address.
     fn backend_of<'a>(&self, target: &Target<'a>, attempt: &Attempted) -> Option<Target<'a>> {
         let Server::Service(service) = target.server else { return None };
         let client = self.observation(self.client.node, self.client.end.endpoint)?;
@@ -388,8 +389,9 @@ impl Record<'_> {
         let is_readable = network.is_none_or(|id| !self.client.encrypted.contains(&id));
         let end = target.end();
         let observed = node.and_then(|node| self.observation(node, end.endpoint));
-        // Ignore the path trace if an address outside Weft's networks responded. The connection may
-        // have used a network that is not Weft's, which the path trace does not cover.
+        // Ignore the path trace if the destination is outside Weft's networks and responded. The
+        // connection may have used one of the container's other networks, such as a Docker bridge,
+        // which the path trace does not cover.
         let path = self.paths.get(&target.address).filter(|_| network.is_some() || time.is_none());
         Evidence {
             protocol: self.port.protocol,

@@ -49,8 +49,8 @@ pub(super) enum Paired {
 }
 
 impl Pair {
-    /// Pairs two ends, using the address families that both have. If `only` is not empty, only the
-    /// families of its addresses are used.
+    /// Pairs a trace's source and destination, with their addresses in the IP versions that both
+    /// have. If `only` is not empty, only the IP versions of its addresses are used.
     pub(super) fn new(from: End, to: End, only: &BTreeSet<IpAddr>) -> Self {
         let (from_addresses, to_addresses) = common(&from, &to, only);
         Self { from, to, from_addresses, to_addresses }
@@ -73,7 +73,7 @@ pub(super) fn matching<'a>(
     all.filter(|one| one.endpoint.to_string().starts_with(text)).cloned().collect()
 }
 
-/// Returns a name in the form in which the tables have it.
+/// Normalises a DNS name as the replicated tables store it: lower case, without a trailing dot.
 pub(super) fn dns_name(text: &str) -> String {
     text.trim_end_matches('.').to_ascii_lowercase()
 }
@@ -183,8 +183,9 @@ pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
     }
 }
 
-/// Returns the name of the network whose subnet contains `ip`. Returns `None` for a gateway
-/// address, and for a network in which containers may add addresses of their own.
+/// Returns the name of the network in which `ip` could only be a container's allocated address.
+/// Returns `None` if `ip` is in no network, is a gateway, or is in a network in which containers
+/// may add addresses of their own.
 fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
     let is_of = |subnet: &Subnet| subnet.pool.contains(ip) && subnet.gateway != Some(ip);
     let floats = |one: &Definition| one.is_multicast() || one.is_floating();
@@ -218,8 +219,8 @@ pub(super) fn single<'c>(
     Err(ControlError::conflict(error).with_hint("specify the container by IP address"))
 }
 
-/// Returns both ends' addresses in the families that they share. An address given as an argument
-/// restricts the trace to its family.
+/// Returns the source's and the destination's addresses in the IP versions that both have. If the
+/// user gave an address as an argument (`only`), only that address's IP version is used.
 fn common(from: &End, to: &End, only: &BTreeSet<IpAddr>) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let all = |end: &End| match end {
         End::Container(one) => one.addresses.clone(),

@@ -71,7 +71,8 @@ impl OfflineTracer {
             (false, false) => {
                 let shares =
                     |one: &ContainerResource| to.iter().any(|to| to.network_id == one.network_id);
-                // A remote container with the same name may share the network.
+                // If the local containers with the destination's name share no network with the
+                // source, look for a remote container of that name that does.
                 let remote = if from.iter().any(shares) {
                     None
                 } else {
@@ -137,7 +138,8 @@ impl OfflineTracer {
             let vtep = self.entries(network.id, *first).and_then(|(_, vtep)| vtep);
             let mut members = self.node.db().members().filter(|member| !member.state.is_gone());
             let host = members.find(|member| Some(member.addr.ip()) == vtep);
-            // The kernel does not store endpoint or node ids.
+            // The container is known only from kernel state, which has no endpoint or node ids, so
+            // use default ids.
             return Ok(Resolved::Containers(vec![ContainerResource {
                 name: text.to_owned(),
                 names: Vec::new(),

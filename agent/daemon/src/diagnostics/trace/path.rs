@@ -37,8 +37,9 @@ const PROBE_SIZE: usize = 128;
 enum NameCheck {
     /// The DNS step of the trace report, and whether the name resolves to the destination.
     Done(TraceHop, bool),
-    /// The source's agent did not respond to the request to resolve this name. It may run release
-    /// 0.2.0, which resolves names only as part of a path request.
+    /// The agent on the source's host did not respond when asked to resolve this name. That agent
+    /// may run release 0.2.0, which has no separate request for name resolution and resolves names
+    /// only while it traces a path.
     Unanswered(String),
     Skipped,
 }
@@ -54,7 +55,8 @@ impl NameCheck {
 }
 
 impl Diagnostics {
-    /// Traces the path to one end, or to each container that has the destination's name.
+    /// Traces the path to the destination. If several containers have the destination's name,
+    /// traces the path to each of them.
     pub(super) async fn trace_paths(
         &self,
         directory: &Directory,
@@ -117,7 +119,8 @@ impl Diagnostics {
         trace
     }
 
-    /// Traces the path to each of a network's `backends`, which come with their health.
+    /// Traces the path to each container in `backends`. Each container is paired with whether it is
+    /// healthy.
     async fn trace_each(
         &self,
         request: &TraceRequest,
@@ -182,7 +185,7 @@ impl Diagnostics {
         pair.report(self.observe(pair, None, false).await, None)
     }
 
-    /// Requests the observations of both ends' hosts.
+    /// Asks the source's host and the destination's host to inspect their parts of the path.
     async fn observe(
         &self,
         pair: &Pair,
@@ -224,8 +227,9 @@ impl Diagnostics {
             |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };
         let response =
             self.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
-        // Also probe the tunnel port. The request uses the gossip port, so a reply to the probe
-        // alone shows that the gossip port is blocked. Older releases respond to neither.
+        // Also probe the peer's tunnel port. The request uses the gossip port, so if the peer
+        // answers the probe but not the request, the gossip port is blocked. Older releases answer
+        // neither.
         let probed = async {
             let peer = Peer { asker: own, address: address.ip() };
             answers_probes && self.tunnels.ask(peer, PROBE_SIZE).await.is_ok()

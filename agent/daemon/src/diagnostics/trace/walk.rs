@@ -45,7 +45,8 @@ pub(super) struct Walk {
 /// The location of the other end.
 #[derive(Clone, Copy)]
 pub(super) enum Destination {
-    /// In the overlay network. Holds its host's address, if it is remote and the address is known.
+    /// The other end is in the overlay network. The value is the address of its host, if that is
+    /// another host and the address is known.
     Network(Option<IpAddr>),
     Outside,
 }
@@ -106,7 +107,7 @@ impl Walk {
             pings: sent.pings.clone(),
         };
         if let Ok(namespace) = &opened {
-            // The probes have filled the neighbour table by now.
+            // Inspect the container again, because the pings have filled its neighbour table.
             seen.inside = container::look(namespace, &placed, &self.to).await.0;
         }
         if let PeerLocation::Elsewhere(far) = &mut seen.far

@@ -21,8 +21,8 @@ const WATCHES_MAX: usize = 16;
 /// A packet capture ends after this time if the requester has not collected its results.
 const LIFETIME: Duration = Duration::from_secs(10);
 
-/// The observers of one trace, each with its endpoint's id. The id is `None` for the observer in
-/// the host's namespace.
+/// The packet captures of one trace, each with the id of the endpoint in whose namespace it runs.
+/// The id is `None` for the capture in the host's namespace.
 type Observers = Vec<(Option<EndpointId>, Observer)>;
 
 /// The running watches, by id.
@@ -36,7 +36,8 @@ impl Watches {
 }
 
 impl Diagnostics {
-    /// Starts observing in each namespace that can be opened.
+    /// Starts a packet capture for a trace in each requested namespace. Skips namespaces that
+    /// cannot be opened.
     pub(in crate::diagnostics) async fn start_watch(&self, request: WatchRequest) -> Answer<()> {
         let WatchRequest { id, flows, host, endpoints } = request;
         if flows.source_ports.len().max(endpoints.len()) > FLOWS_MAX {

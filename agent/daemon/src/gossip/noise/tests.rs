@@ -6,8 +6,9 @@ fn secrets(cluster: u8, keys: &[(u8, u8)]) -> Secrets {
     Secrets { cluster: ClusterId::from_bytes([cluster; 16]), keys: ring(keys) }
 }
 
-/// Builds a key ring directly from pairs of key id and key byte. A real cluster adds keys through
-/// proposals, and puts a join token's key last.
+/// Builds a key ring from pairs of a key id and the byte that fills the key. This bypasses the way
+/// in which a real cluster adds keys, which needs the members' agreement and puts a join token's
+/// key last.
 fn ring(keys: &[(u8, u8)]) -> KeyRing {
     let (id, byte) = keys[0];
     let mut ring = KeyRing::new(id, Key::from_bytes([byte; 32]));

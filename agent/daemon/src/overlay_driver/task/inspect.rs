@@ -1,4 +1,4 @@
-//! Compares one network's kernel state with the plan, for diagnostics.
+//! Compares one network's kernel state with the desired state, for diagnostics.
 
 use tokio::sync::oneshot;
 use weft_agent_diagnostics::trace::side::Kernel;
@@ -14,8 +14,8 @@ use super::{OverlayTask, RestoreState, netlink_error};
 pub(in crate::overlay_driver) type InspectReply = oneshot::Sender<Result<Kernel, DriverError>>;
 
 impl OverlayTask {
-    /// Reads the kernel without changing it. All earlier requests are applied, so any difference
-    /// from the plan is an external change.
+    /// Reads a network's kernel state without changing it. All earlier requests have been applied,
+    /// so any difference from the desired state was caused by another program.
     pub(super) async fn look(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
         if matches!(self.restore_state, RestoreState::Restoring(_)) {
             return Err(Error::unavailable("the agent is starting").into());

@@ -42,8 +42,8 @@ impl OverlayTask {
         }
     }
 
-    /// Removes the endpoints whose sandbox is gone, which may hold the ports, and then retries
-    /// publishing.
+    /// Removes the endpoints whose sandbox is gone, because they may still reserve the requested
+    /// host ports. Then tries again to publish the ports.
     ///
     /// If a container exits while no agent runs, the engine never reports the exit. The endpoint
     /// then keeps its ports, and its interface remains in the host's namespace.

@@ -1,4 +1,4 @@
-//! Repairs drift between the kernel and the plan.
+//! Repairs differences (drift) between the kernel's state and the desired state.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,7 +21,8 @@ const RULE_DELAY: Duration = Duration::from_millis(20);
 /// The delay before a scan after a link changed. It is longer because programs change a link in
 /// several steps: they set it down, modify it, and set it up.
 const LINK_DELAY: Duration = Duration::from_millis(300);
-/// The prefixes of `names::port` and `names::shaper`.
+/// The name prefixes of an endpoint's interfaces: its bridge port (`names::port`), and the `ifb`
+/// device that limits its bandwidth (`names::shaper`).
 const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
 
 impl OverlayTask {
@@ -41,7 +42,7 @@ impl OverlayTask {
         exists.then_some(LINK_DELAY)
     }
 
-    /// Compares the kernel with the plan and repairs it.
+    /// Compares the kernel's state with the desired state, and repairs the differences.
     pub(super) async fn reconcile(&mut self) -> Scan {
         let earlier_obstacles = std::mem::replace(&mut self.obstacles, obstacles().await);
         let start = Instant::now();

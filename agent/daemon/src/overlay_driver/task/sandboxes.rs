@@ -16,14 +16,15 @@ use super::{OverlayTask, Vanished};
 /// The engine needs a few hundred milliseconds to move a new interface into the container. The
 /// engine also moves the interface back to the host if the container exits while no agent runs.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Replaces `HANDOVER_TIMEOUT` for an interface that the engine received before the agent started.
+/// The shorter `HANDOVER_TIMEOUT` for an interface that was given to Docker before the agent
+/// restarted.
 const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to detect whether a sandbox still exists.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sandbox {
-    /// Weft manages the sandbox, and compares the inode of its namespace. `inode` is 0 if it could
-    /// not be read.
+    /// Weft configures the sandbox itself. The sandbox still exists if its namespace still has this
+    /// inode. `inode` is 0 if it could not be read.
     Managed { inode: u64 },
     /// The engine manages the namespace, so only the endpoint's bridge port is checked. The engine
     /// must move the port's veth peer into the container within this time.
@@ -48,8 +49,8 @@ impl Sandbox {
 pub(super) enum GracePeriod {
     /// The full timeout.
     Full,
-    /// Only as long as an engine typically needs, because another endpoint is waiting for this
-    /// endpoint's published ports.
+    /// Only as long as Docker typically needs to move an interface. Used when another endpoint is
+    /// waiting for the host ports that this endpoint has published.
     Short,
 }
 
@@ -57,7 +58,8 @@ impl GracePeriod {
     fn with(self, within: Duration) -> Duration {
         match self {
             Self::Full => within,
-            // An interface that was already waiting at startup has waited long enough.
+            // An interface that was given to Docker before the agent restarted gets no further time
+            // to be moved.
             Self::Short if within <= ADOPTED_HANDOVER_TIMEOUT => Duration::ZERO,
             Self::Short => within.min(ADOPTED_HANDOVER_TIMEOUT),
         }

@@ -1,4 +1,4 @@
-//! Schedules the scans that compare the kernel with the plan.
+//! Schedules the scans that compare the kernel's state with the desired state.
 
 use std::time::{Duration, Instant};
 
@@ -47,15 +47,15 @@ impl Schedule {
         self.pause = if scan.failed { self.period.min(self.pause * 2) } else { PAUSE_MIN };
         self.earliest = now + self.pause;
         self.due = now + self.period.max(PERIOD_MAX.min(scan.took * SCAN_SHARE));
-        // Retry soon after the first failed repairs. They may have failed only because the program
-        // that caused the drift was still making changes.
+        // After the first few failed repairs, scan again soon. The repairs may have failed only
+        // because the program that changed the kernel's state was still making changes.
         if scan.failed && self.pause < self.period {
             self.request(now);
         }
     }
 }
 
-/// Delays requested work so that it uses at most a tenth of the task's time.
+/// Delays requested work so that the work takes at most a tenth of the overlay task's time.
 #[derive(Debug)]
 pub(super) struct Throttle {
     due: Option<Instant>,
