@@ -74,7 +74,9 @@ impl TryFrom<Update> for Told {
             Update::Host(value) => Self::Host(value),
             Update::Sandbox(value) => Self::Sandbox(value),
             Update::SandboxRemoved(value) => Self::Left(value),
-            Update::Identity(..) | Update::View(..) => return Err(update),
+            Update::Identity(..) | Update::View(..) | Update::BalancedAtPort(_) => {
+                return Err(update);
+            }
         })
     }
 }

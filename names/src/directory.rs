@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use weft_api::NetworkId;
 
 use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond};
 use crate::clients::{Host, Sandbox};
@@ -22,6 +23,7 @@ pub struct Directory {
     views: BTreeMap<String, View>,
     identities: Identities,
     host: Host,
+    balanced_at_port: BTreeSet<NetworkId>,
     others: BTreeMap<String, BTreeSet<String>>,
     /// The sandboxes that were known before the current full synchronisation with the agent, and
     /// that the agent has not sent again yet. They are removed when the synchronisation ends.
@@ -29,6 +31,7 @@ pub struct Directory {
     /// Whether the resolver has received the complete state from the agent, in a full
     /// synchronisation.
     is_whole: bool,
+    is_syncing: bool,
 }
 
 impl Directory {
@@ -41,7 +44,8 @@ impl Directory {
         let identities = self.identities.all().map(|((network, endpoint), container)| {
             Update::Identity(*network, *endpoint, container.clone())
         });
-        views.chain(identities).chain(self.records())
+        let balanced = Update::BalancedAtPort(self.balanced_at_port.clone());
+        std::iter::once(balanced).chain(views).chain(identities).chain(self.records())
     }
 
     /// Applies an update. Returns whether the sandboxes or their DNS search settings (views) may
@@ -59,11 +63,12 @@ impl Directory {
                 self.identities.insert((network, endpoint), container);
             }
             Update::SyncStart => {
+                self.is_syncing = true;
                 self.zone.begin_anew();
                 self.unconfirmed = self.sandboxes.keys().cloned().collect();
             }
             Update::SyncEnd => {
-                self.is_whole = true;
+                (self.is_whole, self.is_syncing) = (true, false);
                 self.zone.drop_old();
                 for path in std::mem::take(&mut self.unconfirmed) {
                     self.sandboxes.remove(&path);
@@ -89,6 +94,10 @@ impl Directory {
                 self.identities.remove((network, endpoint));
             }
             Update::Services(all) => self.zone.set_services(all),
+            Update::BalancedAtPort(networks) => {
+                self.balanced_at_port = networks;
+                return true;
+            }
             Update::EngineNames { set, names } => drop(self.others.insert(set, names)),
             Update::Host(host) => {
                 self.host = host;
@@ -151,11 +160,16 @@ impl Directory {
         &self.zone
     }
 
-    /// Returns the backend addresses of each service virtual IP in the networks of the sandbox at
-    /// this path.
+    /// The backends of each virtual IP that needs load balancing rules in a sandbox.
     pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
-        let sandbox = self.sandboxes.get(sandbox);
-        sandbox.map(|sandbox| self.zone.behind(&sandbox.networks)).unwrap_or_default()
+        let networks = self.sandboxes.get(sandbox).into_iter().flat_map(|one| &one.networks);
+        let networks = networks.filter(|one| !self.balanced_at_port.contains(&one.network));
+        self.zone.behind(&networks.cloned().collect::<Vec<_>>())
+    }
+
+    /// Whether [`Directory::behind`] may return a virtual IP for some sandbox.
+    pub fn needs_rules(&self) -> bool {
+        self.zone.networks_with_backends().any(|id| !self.balanced_at_port.contains(&id))
     }
 
     /// A counter that changes whenever the backends of virtual IPs, as returned by
@@ -169,6 +183,11 @@ impl Directory {
     /// a record does not prove that a name does not exist.
     pub const fn is_whole(&self) -> bool {
         self.is_whole
+    }
+
+    /// Whether a full synchronisation has started and not ended.
+    pub const fn is_syncing(&self) -> bool {
+        self.is_syncing
     }
 
     /// The settings for the host.

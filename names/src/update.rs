@@ -73,6 +73,9 @@ pub enum Update {
     },
     /// Replaces all services whose names resolve to a virtual IP.
     Services(Vec<ServiceRecord>),
+    /// Replaces the networks whose services the agent translates at the bridge ports. Their
+    /// sandboxes need no load balancing rules.
+    BalancedAtPort(BTreeSet<NetworkId>),
     /// Replaces the settings for the host's own programs.
     Host(Host),
     /// A sandbox to serve.

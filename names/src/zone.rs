@@ -243,6 +243,10 @@ impl Zone {
         Some(Selection { endpoints, addresses })
     }
 
+    pub(crate) fn networks_with_backends(&self) -> impl Iterator<Item = NetworkId> {
+        self.networks.iter().filter(|(_, names)| !names.by_virtual.is_empty()).map(|(id, _)| *id)
+    }
+
     pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&ContainerRecord> {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
     }

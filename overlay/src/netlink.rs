@@ -14,6 +14,7 @@
 
 pub mod address;
 pub mod announce;
+mod balancer;
 pub mod blocking_routes;
 mod bpf;
 pub mod bridge;

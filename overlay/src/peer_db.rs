@@ -297,7 +297,7 @@ impl PeerDb {
     }
 
     /// The MAC of an address's owner, local or remote.
-    fn holder(&self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
+    pub(crate) fn holder(&self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
         self.addresses.get(&key).map(|holders| holders.winner().target)
     }
 

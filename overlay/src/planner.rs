@@ -1,6 +1,7 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
 mod hosts;
+mod next_hops;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;

@@ -26,6 +26,7 @@ mod announcements;
 mod contract;
 pub mod options;
 pub mod portmap;
+mod services;
 mod status;
 pub mod task;
 

@@ -14,10 +14,10 @@ pub mod merge;
 pub mod swarm;
 pub mod tunnels;
 
-pub use endpoints::reached_by;
 pub use endpoints::{
     added_addresses, endpoints, lookups, pools, service_health, services, unserved,
 };
+pub use endpoints::{load_balancer, reached_by};
 pub use host::{firewalld, neighbour_tables, open_forwarding};
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! The resolver: a process beside the agent that answers DNS queries in containers, and writes
-//! their load balancing rules (`services`).
+//! their load balancing rules (`services`) if the agent's eBPF load balancer does not serve them.
 //!
 //! The agent starts the resolver and sends it records as lines of JSON on standard input. If the
 //! agent exits, the resolver keeps serving the last records. The next agent starts a new resolver,
@@ -175,16 +175,27 @@ impl Shared {
 
     /// Applies an update. Returns whether the set of sandboxes may have changed.
     fn apply_update(&self, update: impl Into<Update>) -> bool {
-        let (moved, is_shift) = {
+        let update = update.into();
+        let ends_sync = update == Update::SyncEnd;
+        let (moved, concerns_rules) = {
             let mut directory = self.write();
-            let shifts = directory.shifts();
-            let moved = directory.apply(update.into());
-            (moved, moved || directory.shifts() != shifts)
+            let (shifts, needed_rules) = (directory.shifts(), directory.needs_rules());
+            let moved = directory.apply(update);
+            let has_changed = moved || directory.shifts() != shifts;
+            (moved, has_changed && (needed_rules || directory.needs_rules()))
         };
-        if is_shift {
+        // The end of a synchronisation also outdates the rules that an earlier resolver wrote.
+        if concerns_rules || ends_sync {
             self.updated.send_replace(());
         }
         moved
+    }
+
+    /// Notifies the sandboxes' tasks that the paths of a namespace have changed.
+    fn note_places_changed(&self) {
+        if self.read().needs_rules() {
+            self.updated.send_replace(());
+        }
     }
 
     /// Returns the backends of each service address that a namespace can reach. The flag is false

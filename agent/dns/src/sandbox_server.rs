@@ -206,7 +206,7 @@ impl Registration {
         drop(places);
         // Notify the other tasks, because one of them may serve the same namespace under another
         // path.
-        shared.updated.send_replace(());
+        shared.note_places_changed();
         Self { shared, namespace, path: path.to_owned() }
     }
 }
@@ -224,7 +224,7 @@ impl Drop for Registration {
             }
         }
         drop(places);
-        self.shared.updated.send_replace(());
+        self.shared.note_places_changed();
     }
 }
 

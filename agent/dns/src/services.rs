@@ -1,5 +1,6 @@
 //! Maintains the nftables rules that load balance service addresses in one container's network
-//! namespace. The rules stay when the resolver exits.
+//! namespace, for networks that the agent's eBPF load balancer does not serve. The rules stay when
+//! the resolver exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,6 +127,8 @@ impl Balancer {
         self.updated.mark_unchanged();
         let (behind, is_whole) = self.shared.behind(self.namespace.inode());
         let services = match &mut self.services {
+            // After an upgrade, the eBPF load balancer has all backends only once the sync ends.
+            Some(_) if behind.is_empty() && self.shared.read().is_syncing() => return Ok(()),
             Some(services) => services,
             None if self.is_clear && behind.is_empty() => return Ok(()),
             None => {

@@ -1,12 +1,14 @@
-//! Access to the programs and maps of a loaded eBPF object.
+//! Loads eBPF objects, and gives access to their programs and maps.
 
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::{fs, io};
 
-use aya::Ebpf;
-use aya::maps::{Map, MapError};
+use aya::maps::{Map, MapData, MapError};
 use aya::programs::SchedClassifier;
+use aya::{Ebpf, EbpfLoader};
 use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::error::NetlinkError;
 
@@ -45,4 +47,57 @@ pub(super) fn tolerate_absence(removed: Result<(), MapError>) -> Result<(), Netl
         }
         Err(error) => Err(failed("delete an eBPF map entry", error)),
     }
+}
+
+/// Concatenates the fields of a C structure.
+pub(super) fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    parts.concat().try_into().expect("the fields fill the C structure")
+}
+
+/// Loads an object. The maps named in `reused` come from the program with the id `previous`, which
+/// the previous agent loaded. `scratch` is an unused path for a temporary mount.
+pub(super) fn load(
+    object: &[u8],
+    previous: Option<u32>,
+    reused: &[&str],
+    scratch: &Path,
+) -> Result<Ebpf, NetlinkError> {
+    let warn = |error: &NetlinkError| {
+        tracing::warn!(%error, "cannot reuse the previous agent's flow tables; open connections to \
+             services may stall or be reset");
+    };
+    let inherited = previous
+        .and_then(|id| load_with_maps_of(object, id, reused, scratch).inspect_err(warn).ok());
+    let fresh = || EbpfLoader::new().load(object).map_err(|e| failed("load eBPF programs", e));
+    inherited.map_or_else(fresh, Ok)
+}
+
+/// The loader can share a map only through a BPF file system, so this mounts one temporarily.
+fn load_with_maps_of(
+    object: &[u8],
+    program: u32,
+    reused: &[&str],
+    directory: &Path,
+) -> Result<Ebpf, NetlinkError> {
+    const DOING: &str = "take over the previous agent's flow tables";
+    let mut programs = aya::programs::loaded_programs().flatten();
+    let maps = programs.find(|info| info.id() == program).and_then(|info| info.map_ids().ok()?);
+    fs::create_dir_all(directory).map_err(|error| NetlinkError::io(DOING, error))?;
+    let mounted = mount(Some("bpf"), directory, Some("bpf"), MsFlags::empty(), Some("mode=700"));
+    let loaded = mounted.map_err(|error| NetlinkError::io(DOING, error)).and_then(|()| {
+        let mut loader = EbpfLoader::new();
+        for id in maps.unwrap_or_default() {
+            let map = MapData::from_id(id).map_err(|error| failed(DOING, error))?;
+            let info = map.info().map_err(|error| failed(DOING, error))?;
+            if let Some(name) = reused.iter().find(|name| info.name_as_str() == Some(name)) {
+                map.pin(directory.join(name)).map_err(|error| failed(DOING, error))?;
+                loader.map_pin_path(name, directory.join(name));
+            }
+        }
+        loader.load(object).map_err(|error| failed(DOING, error))
+    });
+    // Ignore cleanup errors. A leftover mount would only keep the flow tables in memory.
+    let _ = umount2(directory, MntFlags::MNT_DETACH);
+    let _ = fs::remove_dir(directory);
+    loaded
 }

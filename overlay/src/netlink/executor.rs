@@ -13,6 +13,7 @@ mod multihoming;
 mod netfilter;
 mod peer_counters;
 mod repair;
+mod services;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ pub use access::AccessStatus;
 use connections::Connections;
 use entries::Entry;
 use nix::errno::Errno;
+pub use services::BalancerStatus;
 use weft_api::EndpointId;
 
 use super::connection::Connection;
@@ -61,6 +63,7 @@ pub struct Executor {
     floods: Floods,
     filtering: filtering::Filtering,
     access: access::AccessState,
+    services: services::ServiceState,
     /// Network namespaces whose gateway is known to accept only the network's own source addresses.
     /// Exceptions are needed only for containers that are attached to several networks.
     single_homed: BTreeSet<String>,
@@ -104,6 +107,7 @@ impl Executor {
             floods: Floods::default(),
             filtering: filtering::Filtering::default(),
             access: access::AccessState::default(),
+            services: services::ServiceState::default(),
             single_homed: BTreeSet::new(),
             standing_guard: None,
             counts: peer_counters::Counts::default(),
@@ -130,6 +134,7 @@ impl Executor {
     pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
         let mut failures = Vec::new();
         let mut position = 0;
+        self.services.note_operations();
         while position < ops.len() {
             let rest = &ops[position..];
             let entries = rest.iter().take_while(|op| Entry::of(op).is_some()).count();
@@ -141,6 +146,7 @@ impl Executor {
                 self.guard_by_entries(&rest[..entries], &failed).await;
                 self.filter_after_entries(&rest[..entries], &failed);
                 self.follow_entries(&rest[..entries], &failed).await;
+                self.answer_waiting(&rest[..entries], &failed).await;
                 position += entries;
                 continue;
             }
@@ -158,6 +164,7 @@ impl Executor {
             match done {
                 Ok(()) => {
                     self.filter_after(&ops[position]).await;
+                    self.balance_after(&ops[position]).await;
                     self.untrack(&ops[position]).await;
                     self.follow(&ops[position]).await;
                 }

@@ -19,7 +19,7 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 
-pub(crate) use self::hook::LinkUsage;
+pub(crate) use self::hook::{LinkUsage, TransitFilter};
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Programs, Settings, Use};
 pub(crate) use self::previous::{detach_from_host, detach_from_network, remove_transit_veths};
@@ -126,6 +126,8 @@ pub(crate) struct FastPath {
     /// these numbers.
     last: u16,
     repairs: u64,
+    /// The load balancer's filters for new transit veths, by namespace name.
+    pub(super) transit_filters: BTreeMap<String, TransitFilter>,
 }
 
 #[derive(Debug)]
@@ -175,6 +177,7 @@ impl FastPath {
             limited: BTreeSet::new(),
             last: 0,
             repairs: 0,
+            transit_filters: BTreeMap::new(),
         };
         fast_path.follow_host(host, host_conditions).await?;
         Ok(fast_path)
@@ -207,7 +210,7 @@ impl FastPath {
             Some(number) => number,
             None => self.free_number()?,
         };
-        let transit = match self.ensure_transit_veth(host, network, (number, vxlan)).await {
+        let transit = match self.ensure_transit_veth(host, (name, network), (number, vxlan)).await {
             Ok(transit) => transit,
             Err(error) => {
                 // The veth pair that carries fast path packets to the host's namespace could not be
@@ -249,7 +252,7 @@ impl FastPath {
     async fn ensure_transit_veth(
         &self,
         host: &mut Side<'_>,
-        network: &mut Side<'_>,
+        (namespace, network): (&str, &mut Side<'_>),
         (number, vxlan): (u16, &Vxlan),
     ) -> Result<maps::Segment, NetlinkError> {
         let (vni, mtu) = (u32::from(vxlan.vni), vxlan.mtu);
@@ -288,6 +291,9 @@ impl FastPath {
             &program,
         )
         .await?;
+        if let Some(filter) = self.transit_filters.get(namespace) {
+            filter.attach(network.connection, inner_index).await?;
+        }
         link::set_up(host.connection, &outer).await?;
         link::set_up(network.connection, &inner).await?;
         Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })

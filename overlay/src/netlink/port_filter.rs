@@ -14,12 +14,13 @@ use weft_api::Mac;
 
 use self::program::Program;
 use self::sources::{Owner, Sources};
+use super::announce::Announcement;
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::tc::{self, Qdisc};
 use super::{fdb, link, neigh};
 use crate::observed::ObservedNamespace;
-use crate::op::{Bridge, KernelOp, Vxlan};
+use crate::op::{Bridge, KernelOp, Neighbour, Vxlan};
 
 /// A MAC or IP address that a frame can carry as its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,6 +181,13 @@ impl PortFilter {
         let sources = ips.into_iter().map(Source::Ip).chain([Source::Mac(mac)]);
         network.sources.set(&mut self.program, &Owner::Port(index), sources)?;
         network.attach(connection, &self.program, self.qdisc).await
+    }
+
+    /// Returns the announcement of a new neighbour entry, if a local endpoint is waiting for it.
+    pub(crate) fn awaited(&mut self, namespace: &str, entry: Neighbour) -> Option<Announcement> {
+        let network = self.networks.get(namespace)?;
+        let is_awaited = self.program.take_unresolved(network.sources.network, entry.ip);
+        is_awaited.then(|| Announcement { ports: network.ports.keys().cloned().collect(), entry })
     }
 
     pub(crate) fn remove_port(&mut self, namespace: &str, name: &str) -> Result<(), NetlinkError> {

@@ -219,8 +219,8 @@ pub(crate) async fn previous_program(
     connection: &mut Connection,
 ) -> Result<Option<u32>, NetlinkError> {
     for link in link::list(connection).await?.iter().filter(|link| link.kind == "vxlan") {
-        if let Some(id) = tc::program_id(connection, link.index, tc::RETURN_PATH).await? {
-            return Ok(Some(id));
+        if let Some(program) = tc::program_in(connection, link.index, tc::RETURN_PATH).await? {
+            return Ok(Some(program.id));
         }
     }
     Ok(None)

@@ -56,6 +56,7 @@ pub(super) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(super) const PORT_FILTER: Slot = ingress(7900, 1);
 pub(super) const RETURN_PATH: Slot = ingress(7910, 1);
 pub(super) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
+pub(super) const BALANCER: Slot = ingress(7920, 1);
 /// The slot of the filter that redirects an endpoint's packets to its bandwidth-limiting `ifb`
 /// device. Redirected packets skip all later filters.
 pub(super) const LIMIT: Slot = ingress(7940, 0);
@@ -175,19 +176,29 @@ pub(super) async fn is_attached(
     Ok(filters_below(connection, link, slot.parent).await?.iter().any(|one| is_in(one, slot)))
 }
 
-/// The kernel's id of the program in a slot.
-pub(super) async fn program_id(
+/// A program that is attached to a link.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Attached {
+    /// The kernel's id of the program.
+    pub(super) id: u32,
+    pub(super) class: u16,
+}
+
+pub(super) async fn program_in(
     connection: &mut Connection,
     link: u32,
     slot: Slot,
-) -> Result<Option<u32>, NetlinkError> {
+) -> Result<Option<Attached>, NetlinkError> {
     let filters = filters_below(connection, link, slot.parent).await?;
     Ok(filters.iter().filter(|filter| is_in(filter, slot)).find_map(|filter| {
         let attributes = filter.attributes.as_slice();
         let mut bytes = vec![0; attributes.buffer_len()];
         attributes.emit(&mut bytes);
-        let id = find_attribute(find_attribute(&bytes, OPTIONS)?, PROGRAM_ID)?;
-        Some(u32::from_ne_bytes(*id.first_chunk()?))
+        let options = find_attribute(&bytes, OPTIONS)?;
+        let number =
+            |kind| Some(u32::from_ne_bytes(*find_attribute(options, kind)?.first_chunk()?));
+        let class = number(CLASS).and_then(|class| class.try_into().ok()).unwrap_or(0);
+        Some(Attached { id: number(PROGRAM_ID)?, class })
     }))
 }
 

@@ -219,3 +219,22 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
     let counters = testbed.hosts[0].client.status().await.expect("a status").counters;
     assert!(counters.keys().all(|name| !name.starts_with("shortcut")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_neighbour_lookup_is_answered_when_the_endpoint_appears() {
+    let testbed = Testbed::cluster(2).await;
+    let network = weft_tests::testbed::with_subnets("blue", &["10.84.0.0/24", "fd84::/64"]);
+    testbed.hosts[0].client.create_network(&network).await.expect("a network");
+    weft_tests::testbed::knows(&testbed.hosts[1].client, "blue").await;
+    let (client, _) = testbed.attach(0, "blue", "client").await;
+    // Each lookup sends a single request within the time of this test.
+    let rarely = ["ipv4", "ipv6"].map(|ip| (format!("{ip}/neigh/eth0/retrans_time_ms"), "600000"));
+    weft_overlay::netlink::sysctl::write_all(client.namespace(), &rarely).expect("settings");
+    let addresses = ["10.84.0.77", "fd84::77"];
+    let parsed = addresses.map(|address| address.parse().expect("an address"));
+    client.reaches_none_of(&parsed).await;
+    let (server, [v4, v6]) = (testbed.sandbox("server"), addresses);
+    let attach = ["attach", "blue", "--netns", server.text(), "--ip", v4, "--ip", v6];
+    testbed.hosts[1].weft(&attach).done();
+    client.reaches(&parsed).await;
+}

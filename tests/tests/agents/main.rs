@@ -27,6 +27,7 @@ mod forget;
 mod host;
 mod keys;
 mod limits;
+mod load_balancer;
 mod logging;
 mod membership;
 mod names;

@@ -13,6 +13,8 @@ use weft_tests::testbed::{
     with_subnets,
 };
 
+use crate::port_filter::launcher_without_bpf;
+
 const PORT: u16 = 80;
 const ANY_PORT: u16 = 0;
 
@@ -25,6 +27,16 @@ struct Fixture {
     testbed: Testbed,
 }
 
+/// How a host translates virtual IPs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Balancer {
+    Ebpf,
+    /// The fallback on hosts without eBPF.
+    Nftables,
+}
+
+const BALANCERS: [Balancer; 2] = [Balancer::Ebpf, Balancer::Nftables];
+
 struct Connection {
     client: TcpStream,
     server: TcpStream,
@@ -32,8 +44,12 @@ struct Connection {
 
 impl Fixture {
     /// `settings` are sysctls of the client, which shorten the kernel's timeouts.
-    async fn new(settings: &[(&str, &str)]) -> Self {
-        let testbed = Testbed::cluster(1).await;
+    async fn new(balancer: Balancer, settings: &[(&str, &str)]) -> Self {
+        let mut testbed = Testbed::cluster(1).await;
+        if balancer == Balancer::Nftables {
+            let launcher = launcher_without_bpf(&testbed);
+            testbed.upgrade_to(&launcher).await;
+        }
         let host = &testbed.hosts[0];
         let network = with_subnets("blue", &["10.81.0.0/24", "fd81::/64"]);
         host.client.create_network(&network).await.expect("a network");
@@ -117,25 +133,31 @@ fn assert_open(connections: &[Connection]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_survive_the_removal_of_their_service() {
-    let fixture = Fixture::new(&[]).await;
-    let connections = fixture.connect([ANY_PORT; 2]).await;
-    fixture.testbed.hosts[0].weft(&["service", "rm", "web", "--network", "blue"]).done();
-    fixture.has_no_backend().await;
-    assert_open(&connections);
+    for balancer in BALANCERS {
+        let fixture = Fixture::new(balancer, &[]).await;
+        let connections = fixture.connect([ANY_PORT; 2]).await;
+        fixture.testbed.hosts[0].weft(&["service", "rm", "web", "--network", "blue"]).done();
+        fixture.has_no_backend().await;
+        assert_open(&connections);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_survive_the_graceful_stop_of_the_last_backend() {
-    let fixture = Fixture::new(&[]).await;
-    let connections = fixture.connect([ANY_PORT; 2]).await;
-    socket2::SockRef::from(&fixture.listener).shutdown(Shutdown::Read).unwrap();
-    fixture.has_no_backend().await;
-    assert_open(&connections);
+    for balancer in BALANCERS {
+        let fixture = Fixture::new(balancer, &[]).await;
+        let connections = fixture.connect([ANY_PORT; 2]).await;
+        socket2::SockRef::from(&fixture.listener).shutdown(Shutdown::Read).unwrap();
+        fixture.has_no_backend().await;
+        assert_open(&connections);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn half_closed_connections_outlast_the_conntrack_timeout() {
-    let fixture = Fixture::new(&[("netfilter/nf_conntrack_tcp_timeout_close_wait", "1")]).await;
+    let fixture =
+        Fixture::new(Balancer::Nftables, &[("netfilter/nf_conntrack_tcp_timeout_close_wait", "1")])
+            .await;
     let downloads = fixture.connect([ANY_PORT; 2]).await;
     let uploads = fixture.connect([ANY_PORT; 2]).await;
     let downloads = downloads.iter().map(|one| (&one.server, &one.client));
@@ -152,7 +174,11 @@ async fn half_closed_connections_outlast_the_conntrack_timeout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_outlast_the_conntrack_timeout() {
-    let fixture = Fixture::new(&[("netfilter/nf_conntrack_tcp_timeout_established", "14")]).await;
+    let fixture = Fixture::new(
+        Balancer::Nftables,
+        &[("netfilter/nf_conntrack_tcp_timeout_established", "14")],
+    )
+    .await;
     let connections = fixture.connect([ANY_PORT; 2]).await;
     // Exchange data first. Until data has been acknowledged, conntrack may apply a timeout other
     // than the one for established connections.
@@ -163,52 +189,58 @@ async fn idle_connections_outlast_the_conntrack_timeout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_out_of_window_segment_does_not_reset_a_connection() {
-    let fixture = Fixture::new(&[]).await;
-    let connections = fixture.connect([ANY_PORT; 2]).await;
-    nft(
-        &fixture.server,
-        "add table inet test { chain out { type filter hook output priority 0; }; }",
-    );
-    for one in &connections {
-        // Corrupt the next segment's sequence number. One mask moves the segment far ahead of the
-        // TCP window, and the other moves it far behind.
-        for mask in ["0x40000000", "0xc0000000"] {
-            let next = "tcp flags psh numgen inc mod 1000000 == 0";
-            let rule = format!("{next} tcp sequence set tcp sequence ^ {mask}");
-            nft(&fixture.server, &format!("add rule inet test out {rule}"));
-            transfer(&one.server, &one.client);
+    for balancer in BALANCERS {
+        let fixture = Fixture::new(balancer, &[]).await;
+        let connections = fixture.connect([ANY_PORT; 2]).await;
+        nft(
+            &fixture.server,
+            "add table inet test { chain out { type filter hook output priority 0; }; }",
+        );
+        for one in &connections {
+            // Corrupt the next segment's sequence number. One mask moves the segment far ahead of the
+            // TCP window, and the other moves it far behind.
+            for mask in ["0x40000000", "0xc0000000"] {
+                let next = "tcp flags psh numgen inc mod 1000000 == 0";
+                let rule = format!("{next} tcp sequence set tcp sequence ^ {mask}");
+                nft(&fixture.server, &format!("add rule inet test out {rule}"));
+                transfer(&one.server, &one.client);
+            }
         }
+        assert_open(&connections);
     }
-    assert_open(&connections);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_abandoned_connection_does_not_pin_its_source_port_to_a_removed_backend() {
     const PORTS: [u16; 2] = [5004, 5006];
-    let mut fixture = Fixture::new(&[("ipv4/tcp_fin_timeout", "1")]).await;
-    // The client closes, and the server never does.
-    let connections = fixture.connect(PORTS).await;
-    let _stuck: Vec<TcpStream> = connections.into_iter().map(|one| one.server).collect();
-    let replacement = fixture.testbed.sandbox("replacement");
-    fixture.listener = listen(&replacement);
-    fixture.has_no_backend().await;
-    let host = &fixture.testbed.hosts[0];
-    host.detach("web").await;
-    host.attach("blue", "web", &replacement).await;
-    assert_open(&fixture.connect(PORTS).await);
+    for balancer in BALANCERS {
+        let mut fixture = Fixture::new(balancer, &[("ipv4/tcp_fin_timeout", "1")]).await;
+        // The client closes, and the server never does.
+        let connections = fixture.connect(PORTS).await;
+        let _stuck: Vec<TcpStream> = connections.into_iter().map(|one| one.server).collect();
+        let replacement = fixture.testbed.sandbox("replacement");
+        fixture.listener = listen(&replacement);
+        fixture.has_no_backend().await;
+        let host = &fixture.testbed.hosts[0];
+        host.detach("web").await;
+        host.attach("blue", "web", &replacement).await;
+        assert_open(&fixture.connect(PORTS).await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn services_return_after_a_container_flushes_its_ruleset() {
-    let fixture = Fixture::new(&[]).await;
-    assert_open(&fixture.connect([ANY_PORT; 2]).await);
-    nft(&fixture.client, "flush ruleset");
-    assert_open(&fixture.connect([ANY_PORT; 2]).await);
+    for balancer in BALANCERS {
+        let fixture = Fixture::new(balancer, &[]).await;
+        assert_open(&fixture.connect([ANY_PORT; 2]).await);
+        nft(&fixture.client, "flush ruleset");
+        assert_open(&fixture.connect([ANY_PORT; 2]).await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_survive_a_rollback_and_an_upgrade() {
-    let mut fixture = Fixture::new(&[]).await;
+    let mut fixture = Fixture::new(Balancer::Ebpf, &[]).await;
     let mut connections = Vec::new();
     for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
         connections.extend(fixture.connect([ANY_PORT; 2]).await);

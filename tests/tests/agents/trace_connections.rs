@@ -209,7 +209,9 @@ async fn a_service_with_a_failing_backend_is_degraded() {
         let trace = settles(&testbed, to, TraceStatus::Ok).await;
         assert!(trace.report.verdict.contains("3 of 3 backends respond"), "{trace:#?}");
     }
-    let rule = "type filter hook input priority 0; ct status dnat tcp sport 80 drop";
+    let ipv6 = created.lines().nth(1).unwrap();
+    let drops = format!("ip saddr {address} drop; ip6 saddr {ipv6} tcp sport 80 drop");
+    let rule = format!("type filter hook input priority 0; {drops}");
     nft(&testbed, &app, &format!("table inet wall {{ chain c {{ {rule}; }}; }}"));
     assert_eq!(testbed.hosts[0].trace("app", "web:80").status, TraceStatus::Failed);
     nft(&testbed, &app, "delete table inet wall");

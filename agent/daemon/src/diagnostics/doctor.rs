@@ -109,6 +109,8 @@ impl Diagnostics {
         let (sandboxes, ended) = self.controller.dns().state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(doctor::services(&self.controller.dns().service_errors()));
+        let balancer = self.controller.overlay().balancer_status().await;
+        checks.extend(balancer.as_ref().and_then(doctor::load_balancer));
         let health = self.controller.node(|node, _| {
             let local = Directory::local(node);
             let attached = node.db().own_attachments().into_iter();

@@ -6,6 +6,7 @@
 
 mod access;
 mod agent_state;
+mod backends;
 mod connection;
 mod container;
 mod dns;

@@ -1,5 +1,7 @@
-//! Sends DNS records, services and the list of sandboxes to the resolver process.
+//! Sends DNS records, services and the list of sandboxes to the resolver process, and the services'
+//! backends to the load balancer.
 
+mod balancing;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +16,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
+use weft_api::NetworkId;
 use weft_api::driver::Scope;
 use weft_names::{Host, InNetwork, Sandbox, Update, View};
 use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
+use self::balancing::Balancing;
 use self::views::Joined;
 use super::resolver_process::Resolver;
 use crate::control::Answer;
@@ -133,9 +137,11 @@ impl DnsSync {
                     .await;
                 continue;
             };
-            resolver.send(&self.with_identities(present).await).await?;
+            let mut balancing = Balancing::default();
+            balancing.built_in.clone_from(&served.built_in);
+            self.send_records(resolver, present, &mut balancing).await?;
             resolver.send(&changes).await?;
-            self.send_changes(resolver, &mut more, &mut served).await?;
+            self.send_changes(resolver, &mut more, (&mut served, &mut balancing)).await?;
         }
     }
 
@@ -144,33 +150,47 @@ impl DnsSync {
         &self,
         resolver: &mut Resolver,
         more: &mut mpsc::Receiver<Update>,
-        served: &mut Served,
+        (served, balancing): (&mut Served, &mut Balancing),
     ) -> io::Result<()> {
         let mut synced = self.controller.dns().synced.subscribe();
-        let mut is_synced = false;
         loop {
             tokio::select! {
                 update = more.recv() => {
                     // The node left its cluster, or this task fell behind.
                     let Some(update) = update else { return Ok(()) };
                     let records = [update].into_iter().chain(queued(more)).collect();
-                    resolver.send(&self.with_identities(records).await).await?;
+                    self.send_records(resolver, records, balancing).await?;
                 }
                 () = self.controller.dns().moved.notified() => {
                     let changes = self.changes(served).await;
+                    balancing.built_in.clone_from(&served.built_in);
                     // Send the records before the sandbox changes. Once the resolver has a
                     // sandbox's DNS view, it answers the waiting queries, which may ask for the
                     // container's own name.
-                    resolver.send(&self.with_identities(queued(more)).await).await?;
+                    self.send_records(resolver, queued(more), balancing).await?;
                     resolver.send(&changes).await?;
                 }
-                () = becomes_true(&mut synced), if !is_synced => {
+                () = becomes_true(&mut synced), if !balancing.is_complete => {
+                    balancing.is_complete = true;
+                    self.send_records(resolver, queued(more), balancing).await?;
                     resolver.send(&[Update::SyncEnd]).await?;
-                    is_synced = true;
                 }
                 report = resolver.report() => self.controller.dns().note(report?),
             }
         }
+    }
+
+    /// Applies container records to the load balancer, and then sends them to the resolver.
+    async fn send_records(
+        &self,
+        resolver: &mut Resolver,
+        records: Vec<Update>,
+        balancing: &mut Balancing,
+    ) -> io::Result<()> {
+        balancing.note(&records);
+        let mut updates = Vec::from_iter(balancing.apply(self.controller.overlay()).await);
+        updates.extend(self.with_identities(records).await);
+        resolver.send(&updates).await
     }
 
     /// Returns the DNS records, preceded by updates that give the container id for each record.
@@ -254,10 +274,11 @@ impl DnsSync {
         let joined = unless_stopping(joined).await;
         let (host, services) = (Some(self.host_names().await), Some(self.own_services().await));
         let containers = self.controller.dns().containers();
+        let built_in = joined.iter().filter_map(Joined::built_in_network).collect();
         let sandboxes = views::build(joined, &containers);
         let sets: BTreeSet<_> = sandboxes.values().flat_map(|(one, _)| &one.others).collect();
         let others = sets.into_iter().map(|set| (set.clone(), containers.names(set))).collect();
-        Served { host, services, sandboxes, others }
+        Served { host, services, sandboxes, others, built_in }
     }
 }
 
@@ -310,4 +331,6 @@ struct Served {
     services: Option<Vec<weft_names::ServiceRecord>>,
     sandboxes: BTreeMap<String, (Sandbox, View)>,
     others: BTreeMap<String, BTreeSet<String>>,
+    /// The sandboxes' networks that the built-in driver provides.
+    built_in: BTreeSet<NetworkId>,
 }

@@ -7,6 +7,7 @@ use weft_agent_client::views::ServiceView;
 use weft_api::control::{
     AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
 };
+use weft_overlay::netlink::executor::BalancerStatus;
 
 use crate::health::pools::PoolUsage;
 
@@ -54,6 +55,26 @@ pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     let detail = format!("load balancing fails in {} containers: `{path}`: {error}", faults.len());
     let hint = "the kernel needs nftables with `numgen` and `nat` (modules nft_numgen, nft_nat)";
     Some(Check::warn("services", detail, hint))
+}
+
+/// Reports a problem of the eBPF load balancer.
+pub fn load_balancer(status: &BalancerStatus) -> Option<Check> {
+    if let Some(error) = &status.error {
+        let detail = format!("the load balancer cannot be updated: {error}");
+        return Some(Check::warn("services", detail, "the agent retries; check its log"));
+    }
+    if let Some(cause) = &status.unavailable {
+        let detail = format!("services use nftables in each container instead of eBPF: {cause}");
+        return Some(Check::ok("services", detail));
+    }
+    let (evicted, overflows) = (status.evicted_connections, status.overflows);
+    (evicted + overflows > 0).then(|| {
+        let detail = format!(
+            "the table of TCP connections to services was full: {evicted} idle connections were \
+             deleted, and {overflows} packets found no room for their connection"
+        );
+        Check::warn("services", detail, "spread the clients of services over more hosts")
+    })
 }
 
 /// Reports services without a healthy backend.

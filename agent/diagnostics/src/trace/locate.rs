@@ -353,8 +353,8 @@ impl Evidence {
         let (name, address) = (&self.client.name, self.to.ip());
         let detail =
             format!("`{name}` does not translate the virtual address {address} to a backend");
-        let hint = "this needs the table `weft-services` and connection tracking: run `nft list \
-                    ruleset` in the client, and look for `notrack` rules";
+        let hint = "run `weft doctor` on the client's host; on a host without eBPF, also run `nft \
+                    list ruleset` in the client, and look for `notrack` rules";
         self.at_client().fault(SERVICE, detail, hint)
     }
 

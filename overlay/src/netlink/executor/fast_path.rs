@@ -22,7 +22,9 @@ impl Executor {
     /// The kernel is older than 5.10, lacks a feature, or denies its use. Packets then take the
     /// bridge path.
     pub async fn start_shortcut(&mut self, own: Option<LocalVtep>) -> Result<(), NetlinkError> {
+        self.adopt_balancer().await;
         let started = self.try_start_fast_path(own).await;
+        self.share_transit_filters();
         self.fast_path_failure = started.as_ref().err().map(ToString::to_string);
         started
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::Executor;
+use crate::netlink::announce;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::port_filter::PortFilter;
 use crate::netlink::tc::Qdisc;
@@ -97,6 +98,25 @@ impl Executor {
         let done = ops.iter().enumerate().filter(|(at, _)| !failed.contains(at));
         let outcome = done.map(|(_, op)| filter.follow_entry(op)).fold(Ok(()), Result::and);
         self.filtering.report(outcome);
+    }
+
+    /// Announces the new neighbours that local endpoints have tried to resolve in vain.
+    pub(super) async fn answer_waiting(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
+        let Some(filter) = &mut self.filtering.filter else { return };
+        let mut awaited: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (_, op) in ops.iter().enumerate().filter(|(at, _)| !failed.contains(at)) {
+            if let KernelOp::ReplaceNeighbour { namespace, entry, .. } = op
+                && let Some(announcement) = filter.awaited(namespace, entry.clone())
+            {
+                awaited.entry(namespace).or_default().push(announcement);
+            }
+        }
+        for (namespace, announcements) in awaited {
+            // A failure only delays the endpoints until their next request.
+            if let Ok(network) = self.connections.network(namespace).await {
+                drop(announce::send(&network.namespace, announcements).await);
+            }
+        }
     }
 
     pub(super) async fn reconcile_filter(&mut self, observed: &Observed) {

@@ -1,6 +1,7 @@
 //! Attaches the fast path's programs to links.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
@@ -33,4 +34,23 @@ pub(super) async fn attach<F: AsFd>(
     }
     tc::attach(connection, link, slot, program).await?;
     Ok(true)
+}
+
+/// The load balancer's filter for replies from other hosts. A transit veth must have the filter
+/// before it carries packets.
+#[derive(Debug)]
+pub(crate) struct TransitFilter {
+    pub(crate) program: Arc<OwnedFd>,
+    pub(crate) class: u16,
+}
+
+impl TransitFilter {
+    pub(super) async fn attach(
+        &self,
+        connection: &mut Connection,
+        link: u32,
+    ) -> Result<(), NetlinkError> {
+        let program = Program { name: "balance_tunnel", program: &self.program, class: self.class };
+        tc::attach(connection, link, tc::BALANCER, &program).await
+    }
 }

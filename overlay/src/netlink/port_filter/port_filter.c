@@ -4,6 +4,9 @@
 // gateway. It is the first tc filter at the ingress of each bridge port, and its class id is the
 // number of the port's network.
 //
+// It also records the unallocated addresses that endpoints try to resolve. When an endpoint on
+// another host gets such an address, the agent answers at once, instead of at the next retry.
+//
 // `scripts/ebpf` compiles this.
 
 #include <linux/bpf.h>
@@ -18,6 +21,8 @@
 #define BIG16(x) __builtin_bswap16(x)
 
 static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
+static long (*const update)(void *map, const void *key, const void *value,
+                            __u64 flags) = (void *)BPF_FUNC_map_update_elem;
 static long (*const load)(const struct __sk_buff *, __u32 at, void *to,
                           __u32 length) = (void *)BPF_FUNC_skb_load_bytes;
 
@@ -27,8 +32,10 @@ static long (*const load)(const struct __sk_buff *, __u32 at, void *to,
 
 #define ARP_SENDER_MAC 8
 #define ARP_SENDER_IP 14
+#define ARP_TARGET_IP 24
+#define NEIGHBOUR_SOLICITATION 135
 #define NEIGHBOUR_ADVERTISEMENT 136
-#define ADVERTISED_TARGET 8
+#define DISCOVERY_TARGET 8
 #define FRAGMENT_OFFSET BIG16(0xfff8)
 
 // With a port: that port may use the address. With port 0: the address is allocated.
@@ -46,6 +53,20 @@ struct {
   int (*max_entries)[131072];
   int (*map_flags)[BPF_F_NO_PREALLOC];
 } sources SECTION(".maps");
+
+struct {
+  int (*type)[BPF_MAP_TYPE_LRU_HASH];
+  struct source *key;
+  __u8 *value;
+  int (*max_entries)[4096];
+} unresolved SECTION(".maps");
+
+INLINE void note_target(struct __sk_buff *skb, __u32 at, __u16 length) {
+  struct source target = {.network = skb->tc_classid, .length = length};
+  __u8 nothing = 0;
+  if (!load(skb, at, target.address, length) && !lookup(&sources, &target))
+    update(&unresolved, &target, &nothing, BPF_ANY);
+}
 
 INLINE int may_use(struct __sk_buff *skb, struct source *source) {
   source->network = skb->tc_classid;
@@ -89,7 +110,8 @@ INLINE int ipv6_allowed(struct __sk_buff *skb, __u32 at) {
   }
   __u8 type;
   if (load(skb, at, &type, 1)) return 0;
-  return type != NEIGHBOUR_ADVERTISEMENT || address_allowed(skb, at + ADVERTISED_TARGET, 16);
+  if (type == NEIGHBOUR_SOLICITATION) note_target(skb, at + DISCOVERY_TARGET, 16);
+  return type != NEIGHBOUR_ADVERTISEMENT || address_allowed(skb, at + DISCOVERY_TARGET, 16);
 }
 
 INLINE int sources_allowed(struct __sk_buff *skb) {
@@ -103,9 +125,11 @@ INLINE int sources_allowed(struct __sk_buff *skb) {
   }
   if (protocol == BIG16(ETH_P_IP))
     return address_allowed(skb, at + __builtin_offsetof(struct iphdr, saddr), 4);
-  if (protocol == BIG16(ETH_P_ARP))
+  if (protocol == BIG16(ETH_P_ARP)) {
+    note_target(skb, at + ARP_TARGET_IP, 4);
     return address_allowed(skb, at + ARP_SENDER_MAC, ETH_ALEN) &&
            address_allowed(skb, at + ARP_SENDER_IP, 4);
+  }
   return protocol != BIG16(ETH_P_IPV6) || ipv6_allowed(skb, at);
 }
 

@@ -22,6 +22,7 @@ pub(super) const ALLOCATED: u32 = 0;
 pub(super) struct Program {
     pub(super) fd: OwnedFd,
     sources: HashMap<MapData, [u8; 24], u8>,
+    unresolved: HashMap<MapData, [u8; 24], u8>,
 }
 
 impl Program {
@@ -29,7 +30,14 @@ impl Program {
         let loaded = EbpfLoader::new().load(OBJECT);
         let mut loaded = loaded.map_err(|error| failed("load the port filter", error))?;
         let fd = bpf::program(&mut loaded, "port_filter")?;
-        Ok(Self { fd, sources: bpf::take(&mut loaded, "sources")? })
+        let sources = bpf::take(&mut loaded, "sources")?;
+        Ok(Self { fd, sources, unresolved: bpf::take(&mut loaded, "unresolved")? })
+    }
+
+    /// Whether an endpoint has tried to resolve this address while it was unallocated. Clears the
+    /// record.
+    pub(super) fn take_unresolved(&mut self, network: u16, ip: IpAddr) -> bool {
+        self.unresolved.remove(&encode((network, ALLOCATED, Source::Ip(ip)))).is_ok()
     }
 
     pub(super) fn insert(&mut self, key: Key) -> Result<(), NetlinkError> {

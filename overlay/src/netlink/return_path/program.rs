@@ -1,19 +1,17 @@
 //! Loads `return_path.c`, takes over the previous agent's flow tables, and encodes map entries.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::{fmt, fs};
 
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, HashMap, LpmTrie, MapData};
-use aya::{Ebpf, EbpfLoader};
 use ipnetwork::IpNetwork;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use weft_api::Mac;
 
-use crate::netlink::bpf::{self, failed};
+use crate::netlink::bpf::{self, failed, joined};
 use crate::netlink::error::NetlinkError;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!("return_path.o");
@@ -72,15 +70,7 @@ impl Program {
     /// Loads the eBPF programs. `previous` is the id of a program of the previous agent, whose flow
     /// tables are reused. `scratch` is an unused path for a temporary mount.
     pub(super) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
-        let inherited = previous.and_then(|id| {
-            let warn = |error: &NetlinkError| {
-                tracing::warn!(%error, "cannot reuse the eBPF flow tables from before the agent \
-                     restarted; each connection that another host forwards to a local container \
-                     pauses until its client sends the next packet");
-            };
-            load_with_flows_of(id, scratch).inspect_err(warn).ok()
-        });
-        let mut loaded = inherited.map_or_else(|| load(&mut EbpfLoader::new()), Ok)?;
+        let mut loaded = bpf::load(OBJECT, previous, &FLOW_TABLES, scratch)?;
         let filters = [FROM_HOST, TO_TUNNEL, FROM_TUNNEL, FROM_PORT]
             .map(|name| Ok((name, bpf::program(&mut loaded, name)?)));
         Ok(Self {
@@ -155,39 +145,4 @@ impl Program {
     pub(super) fn counters(&self) -> [u64; 2] {
         [0, 1].map(|index| self.counters.get(&index, 0).unwrap_or_default())
     }
-}
-
-fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
-    parts.concat().try_into().expect("the fields fill the C structure")
-}
-
-fn load(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, NetlinkError> {
-    loader.load(OBJECT).map_err(|error| failed("load the reply routing eBPF programs", error))
-}
-
-/// Loads the eBPF programs so that they reuse the flow tables (eBPF maps) of an already loaded
-/// `program`. The loader can reuse a map only through a BPF file system, so this function mounts
-/// one temporarily.
-fn load_with_flows_of(program: u32, directory: &Path) -> Result<Ebpf, NetlinkError> {
-    const DOING: &str = "reuse the eBPF flow tables from before the agent restarted";
-    let mut programs = aya::programs::loaded_programs().flatten();
-    let maps = programs.find(|info| info.id() == program).and_then(|info| info.map_ids().ok()?);
-    fs::create_dir_all(directory).map_err(|error| NetlinkError::io(DOING, error))?;
-    let mounted = mount(Some("bpf"), directory, Some("bpf"), MsFlags::empty(), Some("mode=700"));
-    let loaded = mounted.map_err(|error| NetlinkError::io(DOING, error)).and_then(|()| {
-        let mut loader = EbpfLoader::new();
-        for id in maps.unwrap_or_default() {
-            let map = MapData::from_id(id).map_err(|error| failed(DOING, error))?;
-            let info = map.info().map_err(|error| failed(DOING, error))?;
-            if let Some(name) = FLOW_TABLES.into_iter().find(|n| info.name_as_str() == Some(n)) {
-                map.pin(directory.join(name)).map_err(|error| failed(DOING, error))?;
-                loader.map_pin_path(name, directory.join(name));
-            }
-        }
-        load(&mut loader)
-    });
-    // Ignore cleanup errors. A leftover mount would only keep the flow tables in memory.
-    let _ = umount2(directory, MntFlags::MNT_DETACH);
-    let _ = fs::remove_dir(directory);
-    loaded
 }

@@ -8,32 +8,11 @@
 //
 // The class id of each filter is the number of its network. `scripts/ebpf` compiles this.
 
-#include <linux/bpf.h>
-#include <linux/if_ether.h>
-#include <linux/in.h>
-#include <linux/ip.h>
-#include <linux/ipv6.h>
-#include <linux/pkt_cls.h>
+#include "../packet.h"
 
-#define SECTION(name) __attribute__((section(name), used))
-#define INLINE static inline __attribute__((always_inline))
-#define BIG16(x) __builtin_bswap16(x)
-
-static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
-static long (*const update)(void *map, const void *key, const void *value,
-                            __u64 flags) = (void *)BPF_FUNC_map_update_elem;
-static long (*const delete)(void *map, const void *key) = (void *)BPF_FUNC_map_delete_elem;
-static long (*const load)(const struct __sk_buff *, __u32 at, void *to,
-                          __u32 length) = (void *)BPF_FUNC_skb_load_bytes;
-static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 length,
-                           __u64 flags) = (void *)BPF_FUNC_skb_store_bytes;
-static __u64 (*const now_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
-
-#define CONTINUE TC_ACT_UNSPEC
 // Makes the network's namespace route a packet to the host, even if it is for another container.
 #define TO_HOST_MARK 0x1000
 
-#define SECOND 1000000000ULL
 // For how long after its last packet a TCP connection keeps its client port against other hosts.
 #define ESTABLISHED_GUARD (300 * SECOND)
 #define OPENING_GUARD (2 * SECOND)
@@ -41,26 +20,6 @@ static __u64 (*const now_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
 #define HANDSHAKE_TIMEOUT (65 * SECOND)
 // Flows of protocols without connections. conntrack on the forwarding host expires them earlier.
 #define IDLE_TIMEOUT (180 * SECOND)
-
-#define IPV6_HEADERS_MAX 4
-#define TCP_FIN 0x01
-#define TCP_SYN 0x02
-#define TCP_RST 0x04
-#define TCP_ACK 0x10
-
-struct mac {
-  __u16 words[3];
-};
-
-struct frame {
-  struct mac to, from;
-  __u16 type;
-};
-
-// IPv4 addresses are stored as ::ffff:a.b.c.d.
-struct address {
-  __u32 words[4];
-};
 
 enum network_flags { EXPOSED = 1, KUBERNETES = 2 };
 
@@ -105,15 +64,6 @@ struct flow {
 
 enum counter { UNKNOWN_FLOWS, PORT_CONFLICTS, COUNTERS };
 
-#define MAP(name, kind, key_type, value_type, count, how) \
-  struct {                                                \
-    int (*type)[kind];                                    \
-    key_type *key;                                        \
-    value_type *value;                                    \
-    int (*max_entries)[count];                            \
-    int (*map_flags)[how];                                \
-  } name SECTION(".maps")
-
 MAP(networks, BPF_MAP_TYPE_HASH, __u32, struct network, 4096, BPF_F_NO_PREALLOC);
 MAP(hosts, BPF_MAP_TYPE_HASH, struct host_key, __u8, 65536, BPF_F_NO_PREALLOC);
 MAP(addresses, BPF_MAP_TYPE_LPM_TRIE, struct prefix, struct address_info, 131072,
@@ -123,19 +73,7 @@ MAP(connections_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 65536, 
 MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 32768, 0);
 MAP(counters, BPF_MAP_TYPE_ARRAY, __u32, __u64, COUNTERS, 0);
 
-enum packet_kind { IGNORED, COMPLETE, FIRST_FRAGMENT, LATER_FRAGMENT, ICMP_ERROR };
 enum direction { INBOUND, OUTBOUND };
-
-struct packet {
-  struct address from, to;
-  __u32 fragment_id, transport_at;
-  __u16 from_port, to_port;
-  __u8 protocol, tcp_flags;
-};
-
-INLINE int same_mac(const struct mac *a, const struct mac *b) {
-  return a->words[0] == b->words[0] && a->words[1] == b->words[1] && a->words[2] == b->words[2];
-}
 
 INLINE void count(__u32 which) {
   __u64 *counter = lookup(&counters, &which);
@@ -155,50 +93,6 @@ INLINE struct address_info *info_of(struct __sk_buff *skb, const struct address 
 INLINE int flags_of(struct __sk_buff *skb, const struct address *address) {
   struct address_info *info = info_of(skb, address);
   return info ? info->flags : 0;
-}
-
-INLINE enum packet_kind parse_ipv4(struct __sk_buff *skb, __u32 at, struct packet *packet) {
-  struct iphdr ip;
-  if (load(skb, at, &ip, sizeof ip) || ip.ihl < 5) return IGNORED;
-  packet->from.words[2] = packet->to.words[2] = __builtin_bswap32(0xffff);
-  packet->from.words[3] = ip.saddr;
-  packet->to.words[3] = ip.daddr;
-  packet->protocol = ip.protocol;
-  packet->fragment_id = ip.id;
-  packet->transport_at = at + ip.ihl * 4;
-  if (ip.frag_off & BIG16(0x1fff)) return LATER_FRAGMENT;
-  return ip.frag_off & BIG16(0x2000) ? FIRST_FRAGMENT : COMPLETE;
-}
-
-INLINE enum packet_kind parse_ipv6(struct __sk_buff *skb, __u32 at, struct packet *packet) {
-  struct ipv6hdr ip;
-  if (load(skb, at, &ip, sizeof ip)) return IGNORED;
-  __builtin_memcpy(&packet->from, &ip.saddr, sizeof packet->from);
-  __builtin_memcpy(&packet->to, &ip.daddr, sizeof packet->to);
-  enum packet_kind kind = COMPLETE;
-  __u8 next = ip.nexthdr;
-  at += sizeof ip;
-  for (int headers = 0; headers < IPV6_HEADERS_MAX; headers++) {
-    struct {
-      __u8 next, length;
-      __u16 offset;
-      __u32 id;
-    } header;
-    if (next != IPPROTO_HOPOPTS && next != IPPROTO_DSTOPTS && next != IPPROTO_ROUTING &&
-        next != IPPROTO_FRAGMENT)
-      break;
-    if (load(skb, at, &header, sizeof header)) return IGNORED;
-    if (next == IPPROTO_FRAGMENT) {
-      packet->fragment_id = header.id;
-      if (header.offset & BIG16(0xfff8)) return LATER_FRAGMENT;
-      kind = FIRST_FRAGMENT;
-    }
-    at += next == IPPROTO_FRAGMENT ? 8 : (header.length + 1) * 8;
-    next = header.next;
-  }
-  packet->protocol = next;
-  packet->transport_at = at;
-  return kind;
 }
 
 // An echo request counts only as inbound, and an echo reply only as outbound. Its id is the peer's

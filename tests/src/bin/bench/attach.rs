@@ -59,9 +59,9 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     Ok(vec![
         Row::judged(
             "attach on host A to first ping from host B",
-            "p50 <= 60 ms",
+            "p50 <= 12 ms",
             spread(&pings),
-            Quantiles::of(pings.clone()).p50 <= 60.0,
+            Quantiles::of(pings.clone()).p50 <= 12.0,
         ),
         Row::informational(
             "  of it, until the attach call returns",

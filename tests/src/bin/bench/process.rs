@@ -55,6 +55,12 @@ pub(crate) fn resident_with_resolver_kib(inode: u64) -> anyhow::Result<u64> {
     Ok(resident("weft")? + resident("weft-resolver")?)
 }
 
+/// CPU time of an agent and its resolver process.
+pub(crate) fn cpu_with_resolver(inode: u64) -> anyhow::Result<Duration> {
+    let cpu = |name: &str| anyhow::Ok(Usage::of(named_in(inode, name)?)?.cpu);
+    Ok(cpu("weft")? + cpu("weft-resolver")?)
+}
+
 impl Usage {
     /// Reads the usage of process `pid`.
     pub(crate) fn of(pid: i32) -> anyhow::Result<Self> {

@@ -1,28 +1,22 @@
-//! Measures virtual IPs: the cost of a connection, and how fast a backend change reaches all
-//! containers of a host.
+//! Measures services: the cost of a connection to a virtual IP, and the resources that a host with
+//! many endpoints and services uses.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket,
-};
 use nix::time::{ClockId, clock_gettime};
 use socket2::SockRef;
-use weft_agent::lab::Quantiles;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, NamedAttachmentAdd, NetworkCreate,
     ServiceCreate,
 };
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::{make_pinned, run_in};
-use weft_overlay::netlink::nft::services::{ServiceBackends, Services};
 
 use crate::bed::{Fixture, Fixtures, settle};
-use crate::table::{Row, short, spread};
+use crate::process;
+use crate::table::{Row, short};
 
 /// Backends per virtual IP.
 const FEW: usize = 2;
@@ -32,31 +26,32 @@ const CONNECTIONS: usize = 250;
 /// The number of measured rounds. Each round covers every kind of destination.
 const ROUNDS: usize = 21;
 const PORT: u16 = 80;
-/// Containers on one host that receive backend changes.
-const CONTAINERS: usize = 500;
-/// Only one container in this many is watched.
-const WATCHED_EVERY: usize = 20;
+/// The endpoints and services of the busy host.
+const ENDPOINTS: usize = 310;
+const SERVICES: usize = 100;
+/// The number of attaches and of new services whose CPU time is measured.
 const CHANGES: usize = 10;
-const SERVICE: &str = "web";
-/// Timeout for a connection or a backend change.
+/// The time after each change, in which the agent finishes its work for the change.
+const AFTER_CHANGE: Duration = Duration::from_millis(700);
+const IDLE: Duration = Duration::from_secs(30);
+/// Timeout for a connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The bit of the netlink group for ruleset changes (NFNLGRP_NFTABLES).
-const RULES: u32 = 1 << 6;
 
 pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(2).await?;
     settle(Duration::from_secs(1)).await;
     let mut rows = connections(&bed).await?;
-    rows.push(changes(&bed).await?);
+    beds.sweep().await;
+    rows.extend(busy_host(&beds.make(2).await?).await?);
     Ok(rows)
 }
 
-/// Attaches a new namespace as a container with this DNS name.
+/// Attaches a new namespace as a container with these DNS names.
 async fn attach(
     bed: &Fixture,
     host: usize,
     id: &str,
-    name: &str,
+    names: &[&str],
 ) -> anyhow::Result<(Namespace, IpAddr)> {
     let netns = bed.standing.directory.join("ns").join(id);
     let namespace = make_pinned(&netns)?;
@@ -69,7 +64,8 @@ async fn attach(
         mac: None,
         bandwidth: None,
     };
-    let request = NamedAttachmentAdd { attachment, names: vec![name.to_owned()] };
+    let request =
+        NamedAttachmentAdd { attachment, names: names.iter().map(ToString::to_string).collect() };
     let made = bed.clients[host].add_named_attachment(&request).await?;
     let address = made.endpoint.address.context("an endpoint has an address")?.ip();
     Ok((namespace, address))
@@ -77,10 +73,11 @@ async fn attach(
 
 /// Measures the CPU time to open and close a connection. One thread is both client and server.
 async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
-    let (client, _) = attach(bed, 0, "client", "client").await?;
+    let (client, _) = attach(bed, 0, "client", &["client"]).await?;
     let (mut servers, mut addresses) = (Vec::new(), Vec::new());
     for number in 0..MANY {
-        let (sandbox, address) = attach(bed, 1, &format!("server-{number}"), "server").await?;
+        let names: &[&str] = if number < FEW { &["many", "few"] } else { &["many"] };
+        let (sandbox, address) = attach(bed, 1, &format!("server-{number}"), names).await?;
         let listener = run_in(&sandbox, || TcpListener::bind(("0.0.0.0", PORT)))??;
         listener.set_nonblocking(true)?;
         // Use a large backlog, because connections are accepted only after each measurement.
@@ -88,11 +85,8 @@ async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
         servers.push(listener);
         addresses.push(address);
     }
-    let virtuals = [IpAddr::from([10, 255, 0, 1]), IpAddr::from([10, 255, 0, 2])];
-    let behind = |count: usize| addresses.iter().take(count).copied().collect();
-    let all: ServiceBackends =
-        BTreeMap::from([(virtuals[0], behind(FEW)), (virtuals[1], behind(MANY))]);
-    Services::open(&client).await?.serve(&all).await?;
+    let virtuals = [create_service(bed, "few").await?, create_service(bed, "many").await?];
+    settle(Duration::from_secs(3)).await;
     let measure = move || -> anyhow::Result<[Vec<f64>; 4]> {
         let mut costs = [const { Vec::new() }; 4];
         for round in 0..=ROUNDS {
@@ -140,69 +134,57 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// Adds backends on one host, and times each rule update from the first to the last container of
-/// another host.
-async fn changes(bed: &Fixture) -> anyhow::Result<Row> {
-    let mut watches = Vec::new();
-    for number in 0..CONTAINERS {
-        let (sandbox, _) = attach(bed, 0, &format!("many-{number}"), "many").await?;
-        // Watch only some containers, because each netlink listener makes every kernel notification
-        // more expensive.
-        if number % WATCHED_EVERY == 0 {
-            watches.push(watch(&sandbox)?);
-        }
-    }
-    let network = bed.network().to_owned();
-    let service = ServiceCreate { name: SERVICE.to_owned(), network, port: None };
-    bed.clients[1].create_service(&service).await?;
-    let mut times = Vec::new();
-    for number in 0..=CHANGES {
-        let name = format!("behind-{number}");
-        attach(bed, 1, &name, SERVICE).await?;
-        let watches: Vec<OwnedFd> =
-            watches.iter().map(OwnedFd::try_clone).collect::<std::io::Result<_>>()?;
-        let took = tokio::task::spawn_blocking(move || wait_for_all(&watches)).await??;
-        // Skip the first backend, which also creates the table.
-        times.extend((number > 0).then_some(took));
-        settle(Duration::from_millis(200)).await;
-    }
-    let p50 = Quantiles::of(times.clone()).p50;
-    let metric = format!(
-        "another one behind a virtual address, from the first of {CONTAINERS} \
-                          containers that knows it to the last"
-    );
-    Ok(Row::judged(&metric, "p50 <= 100 ms", spread(&times), p50 <= 100.0))
+/// Creates a service without a health check, and returns its address.
+async fn create_service(bed: &Fixture, name: &str) -> anyhow::Result<IpAddr> {
+    let (name, network) = (name.to_owned(), bed.network().to_owned());
+    let service =
+        bed.clients[0].create_service(&ServiceCreate { name, network, port: None }).await?;
+    service.addresses.first().copied().context("a service has an address")
 }
 
-/// Subscribes to nftables changes in a namespace.
-fn watch(namespace: &Namespace) -> anyhow::Result<OwnedFd> {
-    let open = || {
-        let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK);
-        socket(AddressFamily::Netlink, kind, flags, SockProtocol::NetlinkNetFilter)
+/// Measures the agent and the resolver of a host on which each service has three backends.
+async fn busy_host(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
+    let name = |number: usize| format!("service-{}", number % SERVICES);
+    let mut sandboxes = Vec::new();
+    for number in 0..ENDPOINTS - CHANGES {
+        sandboxes.push(attach(bed, 0, &format!("busy-{number}"), &[&name(number)]).await?);
+    }
+    for number in 0..SERVICES - CHANGES {
+        create_service(bed, &name(number)).await?;
+    }
+    settle(Duration::from_secs(5)).await;
+    let host = Namespace::open(&bed.standing.hosts[0].netns)?.inode();
+    let read = || anyhow::Ok((process::cpu_with_resolver(host)?, Instant::now()));
+    let start = read()?;
+    for number in SERVICES - CHANGES..SERVICES {
+        create_service(bed, &name(number)).await?;
+        settle(AFTER_CHANGE).await;
+    }
+    let created = read()?;
+    for number in ENDPOINTS - CHANGES..ENDPOINTS {
+        sandboxes.push(attach(bed, 0, &format!("busy-{number}"), &[&name(number)]).await?);
+        settle(AFTER_CHANGE).await;
+    }
+    let attached = read()?;
+    settle(IDLE).await;
+    let end = read()?;
+    let share = (end.0 - attached.0).as_secs_f64() / (end.1 - attached.1).as_secs_f64();
+    // The CPU time per change, in milliseconds, without what an idle host uses in the same time.
+    let each = |before: (Duration, Instant), after: (Duration, Instant)| {
+        let idle = share * (after.1 - before.1).as_secs_f64();
+        ((after.0 - before.0).as_secs_f64() - idle) * 1e3 / CHANGES as f64
     };
-    let socket = run_in(namespace, open)??;
-    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, RULES))?;
-    Ok(socket)
-}
-
-/// Waits for a notification on every socket. Returns the time from the first to the last.
-fn wait_for_all(watches: &[OwnedFd]) -> anyhow::Result<Duration> {
-    let begin = Instant::now();
-    let mut first = None;
-    let mut waiting: Vec<&OwnedFd> = watches.iter().collect();
-    while !waiting.is_empty() {
-        anyhow::ensure!(begin.elapsed() < TIMEOUT, "{} containers were not updated", waiting.len());
-        waiting.retain(|watch| {
-            let mut notified = false;
-            while recv(watch.as_raw_fd(), &mut [0; 8192], MsgFlags::empty()).is_ok() {
-                notified = true;
-            }
-            if notified {
-                first.get_or_insert_with(Instant::now);
-            }
-            !notified
-        });
-        std::thread::sleep(Duration::from_micros(500));
-    }
-    Ok(first.map(|first| first.elapsed()).unwrap_or_default())
+    let memory = process::resident_with_resolver_kib(host)? as f64 * 1024.0 / 1e6;
+    let rows = [
+        ("idle CPU", share * 100.0, 1.0, "% of a core"),
+        ("resident memory", memory, 70.0, "MB"),
+        ("CPU per attach", each(created, attached), 15.0, "ms"),
+        ("CPU per new service", each(start, created), 10.0, "ms"),
+    ];
+    let row = |(what, value, target, unit): (&str, f64, f64, &str)| {
+        let metric = format!("{ENDPOINTS} endpoints, {SERVICES} services: {what}");
+        let (bound, result) = (format!("<= {target} {unit}"), format!("{} {unit}", short(value)));
+        Row::judged(&metric, &bound, result, value <= target)
+    };
+    Ok(rows.map(row).into())
 }

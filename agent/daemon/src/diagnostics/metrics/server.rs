@@ -109,6 +109,7 @@ async fn answer(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
+        .half_close(true)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     drop(tokio::time::timeout(CONNECTION_MAX, drive(connection, stop)).await);
 }

@@ -310,7 +310,14 @@ impl Diagnostics {
             Some((node, self.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await.ok()?))
         };
         let observations = join_all(watching.into_iter().flatten().map(collect)).await;
-        Ok((attempts, observations.into_iter().flatten().collect()))
+        let mut observations: BTreeMap<NodeId, Observations> =
+            observations.into_iter().flatten().collect();
+        if let Some(own) = observations.get_mut(&client.node) {
+            let source_ports = attempts.iter().map(|attempt| attempt.source_port);
+            let flows = targets.iter().zip(source_ports).collect();
+            self.note_backends(own, client.end.endpoint, port, flows).await;
+        }
+        Ok((attempts, observations))
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
-use weft_api::Stamp;
+use weft_api::{Definition, NetworkId, Stamp};
 use weft_names::{Inspection, Sandbox, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
@@ -24,6 +24,7 @@ pub(super) struct Joined {
     network: ViewNetwork,
     is_internal: bool,
     is_swarms: bool,
+    is_built_in: bool,
     stamp: Stamp,
     engine_endpoint: Option<String>,
     netns: Option<String>,
@@ -67,10 +68,16 @@ impl Joined {
             network,
             is_internal: definition.is_none_or(|definition| definition.internal),
             is_swarms: behind == Upstream::Swarm,
+            is_built_in: definition.is_some_and(|one| Definition::is_built_in(&one.driver)),
             stamp: endpoint.stamp,
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             netns: netns.map(ToOwned::to_owned),
         })
+    }
+
+    /// The endpoint's network, unless a third-party driver provides it.
+    pub(super) fn built_in_network(&self) -> Option<NetworkId> {
+        self.network.id.filter(|_| self.is_built_in)
     }
 
     /// Returns the sort key for the DNS search order, which is the order of attachment. For an

@@ -1,0 +1,124 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// Tracks translated flows: their TCP state, their expiry and their client ports.
+
+#pragma once
+#include "maps.h"
+
+// After this time without a packet, a flow of a protocol other than TCP selects a new backend.
+#define IDLE_TIMEOUT (120 * SECOND)
+// For how long a server may keep the ports of a closed connection (TIME_WAIT).
+#define CLOSED_TIMEOUT (60 * SECOND)
+#define PORT_ATTEMPTS 8
+#define FIRST_UNPRIVILEGED_PORT 1024
+
+// Updates a flow's state with a packet. `entry` is the packet's direction, and `flow` its copy.
+INLINE void advance(const struct tuple *key, struct flow *entry, struct flow *flow,
+                    int is_established, __u8 tcp_flags, struct tuple *other_key) {
+  entry->seen_ns = flow->seen_ns = now_ns();
+  if (is_established && !(tcp_flags & (TCP_FIN | TCP_RST))) return;
+  invert(&flow->translated, other_key);
+  struct flow *other = lookup(is_established ? &established_v1 : lru_table(key), other_key);
+  if (other) other->seen_ns = flow->seen_ns;
+  if (key->protocol != IPPROTO_TCP) return;
+  if (tcp_flags & TCP_FIN) entry->state |= FIN_SEEN;
+  __u8 closed = tcp_flags & TCP_RST ? RESET : 0;
+  if (other && entry->state & other->state & FIN_SEEN) closed |= FINISHED;
+  if (closed) {
+    entry->state |= closed;
+    if (other) other->state |= closed;
+    if (!is_established) return;
+    flow->state = entry->state;
+    update(&transient_v1, key, flow, BPF_ANY);
+    if (other) update(&transient_v1, other_key, other, BPF_ANY);
+    delete(&established_v1, key);
+    delete(&established_v1, other_key);
+  } else if (!is_established && other && !flow->is_reply && !(tcp_flags & TCP_SYN)) {
+    // The client has completed the handshake, or has ignored a reset that was out of window.
+    other->state &= ~RESET;
+    flow->state = entry->state &= ~RESET;
+    if (update(&established_v1, other_key, other, BPF_ANY) ||
+        update(&established_v1, key, flow, BPF_ANY)) {
+      delete(&established_v1, other_key);
+      __u32 only = 0;
+      __u64 *counter = lookup(&overflows, &only);
+      if (counter) __sync_fetch_and_add(counter, 1);
+    }
+  }
+}
+
+// Deletes both directions of a flow.
+INLINE void forget(const struct tuple *key, const struct flow *flow, struct tuple *reply_key) {
+  invert(&flow->translated, reply_key);
+  int is_established;
+  struct flow *reply = find(reply_key, &is_established);
+  if (reply && belongs_to(reply, key)) {
+    delete(&established_v1, reply_key);
+    delete(lru_table(key), reply_key);
+  }
+  delete(&established_v1, key);
+  delete(lru_table(key), key);
+}
+
+// Whether another flow already receives the replies to `translated`.
+INLINE int is_taken(const struct tuple *key, const struct tuple *translated, int counts_closed,
+                    struct tuple *reply_key) {
+  invert(translated, reply_key);
+  int is_established;
+  struct flow *other = find(reply_key, &is_established);
+  if (!other || !other->is_reply || belongs_to(other, key)) return 0;
+  if (is_established) return 1;
+  if (other->state & CLOSED && !counts_closed) return 0;
+  return other->seen_ns + (key->protocol == IPPROTO_TCP ? CLOSED_TIMEOUT : IDLE_TIMEOUT) > now_ns();
+}
+
+INLINE int has_translatable_port(const struct tuple *key) {
+  return key->from_port &&
+         (key->protocol == IPPROTO_TCP || key->protocol == IPPROTO_UDP || is_icmp(key->protocol));
+}
+
+// A client can use one port towards two addresses that lead to the same server. The later flow then
+// gets another port. Returns 0 if none was found.
+INLINE int choose_port(const struct tuple *key, struct tuple *translated, struct tuple *scratch) {
+  if (!has_translatable_port(key)) return 1;
+#pragma nounroll
+  for (int attempt = 0; attempt < PORT_ATTEMPTS; attempt++) {
+    if (!is_taken(key, translated, attempt < PORT_ATTEMPTS / 2, scratch) &&
+        (key->protocol != IPPROTO_TCP || !lookup(&direct_v1, translated)))
+      return 1;
+    __u16 port = FIRST_UNPRIVILEGED_PORT + random() % (65536 - FIRST_UNPRIVILEGED_PORT);
+    translated->from_port = BIG16(port);
+  }
+  return 0;
+}
+
+FUNCTION void store_reply(const struct tuple *key, const struct flow *flow,
+                          struct tuple *reply_key) {
+  struct flow reply = {.seen_ns = flow->seen_ns, .is_reply = 1};
+  if (flow->delivery == TO_SENDER) reply.delivery = TO_SENDER;
+  invert(key, &reply.translated);
+  invert(&flow->translated, reply_key);
+  update(lru_table(key), reply_key, &reply, BPF_ANY);
+}
+
+// Whether a client's packet continues the flow that has its tuple. Also follows a backend whose MAC
+// has changed, and restores a reply direction that was evicted.
+INLINE int continues(const struct tuple *key, struct flow *flow, int is_established,
+                     const struct packet *packet, __u32 sequence, struct tuple *reply_key) {
+  struct backend_key backend_key = {{key->network, key->to}, flow->translated.to};
+  struct backend *backend = lookup(&backends_v1, &backend_key);
+  if (backend && flow->delivery == TO_NEXT_HOP) flow->next_hop = backend->next_hop;
+  int is_tcp = key->protocol == IPPROTO_TCP;
+  if (!is_tcp || is_syn(packet)) {
+    if (!backend && !same_address(&key->to, &flow->translated.to)) return 0;
+    if (is_tcp ? is_established || flow->state || flow->sequence != sequence
+               : flow->seen_ns + IDLE_TIMEOUT < now_ns())
+      return 0;
+  }
+  if (is_established || flow->state & CLOSED) return 1;
+  invert(&flow->translated, reply_key);
+  struct flow *reply = lookup(lru_table(key), reply_key);
+  if (reply) return belongs_to(reply, key);
+  store_reply(key, flow, reply_key);
+  return 1;
+}

@@ -1,0 +1,28 @@
+//! The MAC addresses through which the load balancer reaches a network's endpoints.
+
+#![cfg(feature = "netlink")]
+
+use std::net::IpAddr;
+
+use weft_api::Mac;
+
+use super::Planner;
+use crate::network::Network;
+
+impl Planner {
+    /// The networks that have their devices on this host.
+    pub(crate) fn built_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().filter(|network| network.is_built())
+    }
+}
+
+impl Network {
+    /// The MAC to which a client in the subnet of `from` sends packets for the endpoint at `to`.
+    /// `None` if no known endpoint has that address.
+    pub(crate) fn next_hop(&self, from: IpAddr, to: IpAddr) -> Option<Mac> {
+        let (segment, _) = self.place(to).ok()?;
+        let mac = self.peers.holder((segment, to))?;
+        let is_routed = self.place(from).is_ok_and(|(other, _)| other != segment);
+        Some(if is_routed { self.mac } else { mac })
+    }
+}

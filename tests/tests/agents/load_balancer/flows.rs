@@ -1,0 +1,93 @@
+//! Flows keep their backend, and do not disturb each other.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use socket2::SockRef;
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::{PATIENCE, eventually};
+
+use super::fixture::{Fixture, PORT, sh};
+
+/// More entries than any of the load balancer's LRU tables has, at two entries per flow.
+const FLOOD: usize = 40_000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_client_port_reaches_a_backend_directly_and_through_its_service() {
+    let fixture = Fixture::new().await;
+    let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+    for service in fixture.service() {
+        client.reaches(service, &["far"]).await;
+        let direct = SocketAddr::new(backend.address_like(service), PORT);
+        for (port, order) in [(5000, [service, direct]), (5001, [direct, service])] {
+            let streams = order.map(|to| client.connect(port, to));
+            for stream in streams.iter().chain(&streams) {
+                reporter::assert_echoes(stream, 3000);
+            }
+        }
+        let any: IpAddr = if service.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
+        let socket = run_in(client.sandbox.namespace(), || UdpSocket::bind((any, 0))).unwrap();
+        let socket = socket.expect("a socket");
+        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        for to in [direct, service, direct, service, direct] {
+            socket.send_to(b"request", to).expect("a route");
+            let (_, from) = socket.recv_from(&mut [0; 100]).expect("a reply");
+            assert_eq!(from, to);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_udp_flow_stays_with_its_backend_until_that_leaves_the_service() {
+    let fixture = Fixture::new().await;
+    let mut first = fixture.backend(1, "first");
+    let service = fixture.service()[0];
+    fixture.client.reaches(service, &["first"]).await;
+    let socket = reporter::udp_socket(fixture.client.sandbox.namespace(), service);
+    let ask = || reporter::udp(&socket, 64, ATTEMPT).ok().map(|report| report.server);
+    eventually("the flow starts", async || ask()).await;
+    let _second = fixture.backend(1, "second");
+    fixture.client.reaches(service, &["first", "second"]).await;
+    assert!((0..30).all(|_| ask().is_none_or(|server| server == "first")));
+    first.server = None;
+    eventually("the flow moves", async || ask().filter(|server| server == "second")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connecting_client_reaches_another_backend_when_it_retransmits() {
+    let fixture = Fixture::new().await;
+    let mut first = fixture.backend(1, "first");
+    let service = fixture.service()[0];
+    fixture.client.reaches(service, &["first"]).await;
+    let rule = "type filter hook input priority 0; iifname eth0 tcp dport 80 drop";
+    sh(&first.sandbox, &format!("nft 'table inet wall {{ chain c {{ {rule}; }}; }}'"));
+    let namespace = fixture.client.sandbox.namespace().try_clone().unwrap();
+    let connecting = std::thread::spawn(move || reporter::tcp(&namespace, service, PATIENCE * 2));
+    let _second = fixture.backend(1, "second");
+    first.server = None;
+    assert_eq!(connecting.join().unwrap().expect("a connection").server, "second");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_outlive_a_flood_of_other_flows() {
+    let fixture = Fixture::new().await;
+    let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+    let service = fixture.service()[0];
+    client.reaches(service, &["far"]).await;
+    let idle = client.connect(0, service);
+    let bind = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT + 1));
+    let listener = run_in(backend.sandbox.namespace(), bind).unwrap().expect("a free port");
+    let flood = || {
+        let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+        for number in 0..FLOOD {
+            socket.send_to(b"", (service.ip(), 1000 + number as u16)).expect("a route");
+            let to = SocketAddr::new(service.ip(), PORT + 1);
+            let stream = TcpStream::connect_timeout(&to, PATIENCE).expect("a connection");
+            drop(listener.accept().expect("a connection"));
+            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("a socket option");
+        }
+    };
+    run_in(client.sandbox.namespace(), flood).expect("the namespace");
+    reporter::assert_echoes(&idle, 3000);
+}
