@@ -24,6 +24,9 @@ pub struct Directory {
     identities: Identities,
     host: Host,
     balanced_at_port: BTreeSet<NetworkId>,
+    /// The networks that had load balancing rules when the current full synchronisation started.
+    /// They keep their rules until it ends, because the agent's load balancer may lack backends.
+    keeping_rules: BTreeSet<NetworkId>,
     others: BTreeMap<String, BTreeSet<String>>,
     /// The sandboxes that were known before the current full synchronisation with the agent, and
     /// that the agent has not sent again yet. They are removed when the synchronisation ends.
@@ -31,7 +34,6 @@ pub struct Directory {
     /// Whether the resolver has received the complete state from the agent, in a full
     /// synchronisation.
     is_whole: bool,
-    is_syncing: bool,
 }
 
 impl Directory {
@@ -44,7 +46,7 @@ impl Directory {
         let identities = self.identities.all().map(|((network, endpoint), container)| {
             Update::Identity(*network, *endpoint, container.clone())
         });
-        let balanced = Update::BalancedAtPort(self.balanced_at_port.clone());
+        let balanced = Update::BalancedAtPort(&self.balanced_at_port - &self.keeping_rules);
         std::iter::once(balanced).chain(views).chain(identities).chain(self.records())
     }
 
@@ -63,12 +65,13 @@ impl Directory {
                 self.identities.insert((network, endpoint), container);
             }
             Update::SyncStart => {
-                self.is_syncing = true;
+                self.keeping_rules = self.networks_with_rules().collect();
                 self.zone.begin_anew();
                 self.unconfirmed = self.sandboxes.keys().cloned().collect();
             }
             Update::SyncEnd => {
-                (self.is_whole, self.is_syncing) = (true, false);
+                self.is_whole = true;
+                self.keeping_rules.clear();
                 self.zone.drop_old();
                 for path in std::mem::take(&mut self.unconfirmed) {
                     self.sandboxes.remove(&path);
@@ -163,13 +166,21 @@ impl Directory {
     /// The backends of each virtual IP that needs load balancing rules in a sandbox.
     pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = self.sandboxes.get(sandbox).into_iter().flat_map(|one| &one.networks);
-        let networks = networks.filter(|one| !self.balanced_at_port.contains(&one.network));
+        let networks = networks.filter(|one| self.uses_rules(one.network));
         self.zone.behind(&networks.cloned().collect::<Vec<_>>())
     }
 
     /// Whether [`Directory::behind`] may return a virtual IP for some sandbox.
     pub fn needs_rules(&self) -> bool {
-        self.zone.networks_with_backends().any(|id| !self.balanced_at_port.contains(&id))
+        self.networks_with_rules().next().is_some()
+    }
+
+    fn networks_with_rules(&self) -> impl Iterator<Item = NetworkId> {
+        self.zone.networks_with_backends().filter(|network| self.uses_rules(*network))
+    }
+
+    fn uses_rules(&self, network: NetworkId) -> bool {
+        !self.balanced_at_port.contains(&network) || self.keeping_rules.contains(&network)
     }
 
     /// A counter that changes whenever the backends of virtual IPs, as returned by
@@ -183,11 +194,6 @@ impl Directory {
     /// a record does not prove that a name does not exist.
     pub const fn is_whole(&self) -> bool {
         self.is_whole
-    }
-
-    /// Whether a full synchronisation has started and not ended.
-    pub const fn is_syncing(&self) -> bool {
-        self.is_syncing
     }
 
     /// The settings for the host.
@@ -412,6 +418,26 @@ mod tests {
         assert_eq!(code("web.blue"), (RCODE::NoError, 1));
         assert_eq!(code("db.blue.weft"), (RCODE::NameError, 0));
         assert_eq!(code("example.com"), (RCODE::Refused, 0));
+    }
+
+    #[test]
+    fn inherited_rules_stay_until_the_agents_load_balancer_is_complete() {
+        let Update::Container { network, endpoint, mut record, .. } = container(1, "web") else {
+            unreachable!("a container")
+        };
+        record.serves.push([10, 1, 0, 9].into());
+        let backend = Update::Container { network, endpoint, record, is_unreachable: false };
+        let sync = [Update::SyncStart, Update::BalancedAtPort([BLUE].into())];
+        for is_inherited in [false, true] {
+            let (mut directory, state) = (Directory::default(), [backend.clone(), sandbox("/a")]);
+            let inherited = state.iter().filter(|_| is_inherited);
+            for update in inherited.chain(&sync).chain(&state) {
+                directory.apply(update.clone());
+            }
+            assert_eq!(directory.behind("/a").len(), usize::from(is_inherited));
+            directory.apply(Update::SyncEnd);
+            assert!(directory.behind("/a").is_empty() && !directory.needs_rules());
+        }
     }
 
     #[test]

@@ -127,8 +127,6 @@ impl Balancer {
         self.updated.mark_unchanged();
         let (behind, is_whole) = self.shared.behind(self.namespace.inode());
         let services = match &mut self.services {
-            // After an upgrade, the eBPF load balancer has all backends only once the sync ends.
-            Some(_) if behind.is_empty() && self.shared.read().is_syncing() => return Ok(()),
             Some(services) => services,
             None if self.is_clear && behind.is_empty() => return Ok(()),
             None => {

@@ -31,6 +31,8 @@ pub(crate) struct Balancer {
     program: Program,
     /// The networks that have services, by namespace name.
     networks: BTreeMap<String, Installed>,
+    /// The most recently assigned network number.
+    last_number: u16,
     evicted: u64,
 }
 
@@ -107,7 +109,8 @@ impl Balancer {
                 None => service.remove(&mut program, key)?,
             }
         }
-        Ok(Self { program, networks, evicted: 0 })
+        let last_number = networks.values().map(|network| network.number).max().unwrap_or(0);
+        Ok(Self { program, networks, last_number, evicted: 0 })
     }
 
     /// The namespaces of the networks that have filters.
@@ -125,20 +128,22 @@ impl Balancer {
         self.networks.iter().map(|(name, one)| (name.clone(), filter(one.number))).collect()
     }
 
-    /// Assigns a number to a network.
+    /// Assigns a number to a network. A number is not reused soon, because its flows may remain.
     pub(crate) fn add(&mut self, namespace: &str) {
         let taken: BTreeSet<u16> = self.networks.values().map(|other| other.number).collect();
-        let number = (1..u16::MAX).find(|number| !taken.contains(number)).unwrap_or(u16::MAX);
+        let mut numbers = (self.last_number..u16::MAX).chain(0..self.last_number).map(|n| n + 1);
+        let number = numbers.find(|number| !taken.contains(number)).unwrap_or(u16::MAX);
+        self.last_number = number;
         let entry = self.networks.entry(namespace.to_owned());
         entry.or_insert_with(|| Installed { number, ..Installed::default() });
     }
 
-    /// Writes a network's services. Unless `is_complete`, no backend is removed.
+    /// Writes a network's services. A backend that `is_unconfirmed` is not removed.
     pub(crate) fn update(
         &mut self,
         network: &Network,
         wanted: &ServiceBackends,
-        is_complete: bool,
+        is_unconfirmed: impl Fn(IpAddr) -> bool,
     ) -> Result<(), NetlinkError> {
         let Some(installed) = self.networks.get_mut(&network.namespace) else { return Ok(()) };
         // Clients get an answer to ARP only once a service has a backend that they can reach.
@@ -150,7 +155,7 @@ impl Balancer {
         }
         let updates = installed.services.iter_mut().map(|(address, service)| {
             let place = ((installed.number, *address), network);
-            service.update(&mut self.program, place, wanted.get(address), !is_complete)
+            service.update(&mut self.program, place, wanted.get(address), &is_unconfirmed)
         });
         updates.fold(Ok(()), Result::and)
     }
@@ -201,10 +206,14 @@ impl Balancer {
     }
 
     /// Frees room in the table of connections, and deletes the services that two successive sweeps
-    /// found without backends and connections. Returns the namespaces that have no service left.
-    pub(crate) fn sweep(&mut self) -> Result<Vec<String>, NetlinkError> {
-        let numbers = self.networks.values().map(|network| network.number).collect();
-        let sweep = self.program.flows.sweep(&numbers)?;
+    /// found without backends and connections. Returns the namespaces that need no filters.
+    pub(crate) fn sweep<'a>(
+        &mut self,
+        built: impl Iterator<Item = &'a Network>,
+    ) -> Result<Vec<String>, NetlinkError> {
+        let numbered =
+            built.filter_map(|one| Some((self.networks.get(&one.namespace)?.number, one)));
+        let sweep = self.program.flows.sweep(&numbered.collect())?;
         self.evicted += sweep.evicted;
         for Installed { number, services } in self.networks.values_mut() {
             let is_over = |address: &IpAddr, service: &mut Service| {
@@ -215,7 +224,11 @@ impl Balancer {
                 service.remove(&mut self.program, (*number, address))?;
             }
         }
-        let empty = self.networks.iter().filter(|(_, network)| network.services.is_empty());
+        // A direct connection needs the filters too, if its port was translated.
+        let busy: BTreeSet<u16> = sweep.in_use.iter().map(|(number, _)| *number).collect();
+        let is_idle =
+            |network: &Installed| network.services.is_empty() && !busy.contains(&network.number);
+        let empty = self.networks.iter().filter(|(_, network)| is_idle(network));
         Ok(empty.map(|(name, _)| name.clone()).collect())
     }
 

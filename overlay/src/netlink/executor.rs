@@ -23,7 +23,7 @@ pub use access::AccessStatus;
 use connections::Connections;
 use entries::Entry;
 use nix::errno::Errno;
-pub use services::BalancerStatus;
+pub use services::{BalancerStatus, DesiredServices};
 use weft_api::EndpointId;
 
 use super::connection::Connection;
@@ -134,7 +134,7 @@ impl Executor {
     pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
         let mut failures = Vec::new();
         let mut position = 0;
-        self.services.note_operations();
+        self.services.note_operations(&ops);
         while position < ops.len() {
             let rest = &ops[position..];
             let entries = rest.iter().take_while(|op| Entry::of(op).is_some()).count();

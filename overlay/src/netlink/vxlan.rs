@@ -59,6 +59,10 @@ pub(crate) async fn ensure_from(
     }
     if found.is_none() {
         create(origin, namespace, wanted).await?;
+        // Adding the qdisc for eBPF filters later would drop packets. The device also works on a
+        // kernel that lacks the qdisc.
+        let index = link::get(network, &wanted.name).await?.index;
+        drop(super::tc::ensure_qdisc(network, index, super::tc::Qdisc::Clsact).await);
     }
     let bridge = link::get(network, &wanted.bridge).await?;
     if let Some(present) = found

@@ -17,6 +17,14 @@ impl Planner {
 }
 
 impl Network {
+    /// Whether an address is in the network's pools, and no container can have it.
+    pub(crate) fn is_vacant(&self, ip: IpAddr) -> bool {
+        self.place(ip).is_ok_and(|(segment, _)| {
+            !self.segments[segment].vxlan.is_flooding()
+                && self.peers.holder((segment, ip)).is_none()
+        })
+    }
+
     /// The MAC to which a client in the subnet of `from` sends packets for the endpoint at `to`.
     /// `None` if no known endpoint has that address.
     pub(crate) fn next_hop(&self, from: IpAddr, to: IpAddr) -> Option<Mac> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_api::NetworkId;
@@ -39,6 +39,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(250);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Interval for checking whether this node is in a cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for checking that the eBPF load balancer has not given up in the background.
+const BALANCER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the DNS server process, and keeps its records current.
 #[derive(Debug)]
@@ -152,6 +154,8 @@ impl DnsSync {
         more: &mut mpsc::Receiver<Update>,
         (served, balancing): (&mut Served, &mut Balancing),
     ) -> io::Result<()> {
+        let mut balancer_check = tokio::time::interval(BALANCER_CHECK_INTERVAL);
+        balancer_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut synced = self.controller.dns().synced.subscribe();
         loop {
             tokio::select! {
@@ -170,10 +174,14 @@ impl DnsSync {
                     self.send_records(resolver, queued(more), balancing).await?;
                     resolver.send(&changes).await?;
                 }
-                () = becomes_true(&mut synced), if !balancing.is_complete => {
-                    balancing.is_complete = true;
+                () = becomes_true(&mut synced), if !balancing.is_complete() => {
+                    balancing.complete();
                     self.send_records(resolver, queued(more), balancing).await?;
                     resolver.send(&[Update::SyncEnd]).await?;
+                }
+                _ = balancer_check.tick(), if balancing.is_relied_on() => {
+                    let update = balancing.announce(self.controller.overlay()).await;
+                    resolver.send(update.as_slice()).await?;
                 }
                 report = resolver.report() => self.controller.dns().note(report?),
             }

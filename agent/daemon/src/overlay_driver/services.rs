@@ -1,26 +1,19 @@
 //! The overlay driver's calls for the eBPF load balancer.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use tokio::sync::oneshot;
 use weft_api::NetworkId;
-use weft_overlay::netlink::executor::BalancerStatus;
-use weft_overlay::netlink::nft::services::ServiceBackends;
+use weft_overlay::netlink::executor::{BalancerStatus, DesiredServices};
 use weft_overlay::publish::Protocol;
 
 use super::OverlayDriver;
 
 impl OverlayDriver {
-    /// Sets the backends of all services, and returns once the kernel has them. Unless
-    /// `is_complete`, the backends that the previous agent wrote are kept too.
-    pub(crate) async fn set_services(
-        &self,
-        all: BTreeMap<NetworkId, ServiceBackends>,
-        is_complete: bool,
-    ) {
+    /// Sets the backends of all services, and returns once the kernel has them.
+    pub(crate) async fn set_services(&self, services: DesiredServices) {
         let planned = self.plan(move |task| {
-            task.executor.set_services(all, is_complete);
+            task.executor.set_services(services);
             Ok(())
         });
         // This fails only if the agent is stopping.

@@ -9,6 +9,7 @@
 //
 // The class id of each filter is the number of its network. `scripts/ebpf` compiles this.
 
+#include "bypass.h"
 #include "flows.h"
 #include "responses.h"
 #include "rewrite.h"
@@ -24,12 +25,16 @@ INLINE int translate(struct __sk_buff *skb, const struct packet *packet, enum pa
   return deliver(skb, flow);
 }
 
+// With a `key`, the flow's next packets bypass the load balancer.
 INLINE int leave_untranslated(struct __sk_buff *skb, const struct packet *packet,
-                              enum packet_kind kind, struct tuple *scratch) {
+                              enum packet_kind kind, const struct tuple *key,
+                              struct tuple *scratch) {
   if (kind == FIRST_FRAGMENT) {
     // An earlier datagram with this id may have been translated.
     fragment_tuple_of(skb, packet, scratch);
     delete(&datagrams_v1, scratch);
+  } else if (key && (key->protocol == IPPROTO_TCP || key->protocol == IPPROTO_UDP)) {
+    set_bypass(key, 1);
   }
   return CONTINUE;
 }
@@ -91,14 +96,10 @@ INLINE int choose_backend(struct __sk_buff *skb, const struct service *service, 
 // already uses its tuple.
 INLINE int stays_direct(const struct tuple *key, const struct packet *packet,
                         struct tuple *scratch) {
-  int is_tcp = key->protocol == IPPROTO_TCP;
-  if (is_tcp && !is_syn(packet)) {
-    if (packet->tcp_flags & (TCP_FIN | TCP_RST)) delete(&direct_v1, key);
-    return 1;
-  }
-  if (has_translatable_port(key) && is_taken(key, key, 1, scratch)) return 0;
-  __u8 nothing = 0;
-  if (is_tcp) update(&direct_v1, key, &nothing, BPF_ANY);
+  if (!has_translatable_port(key)) return 1;
+  if (key->protocol == IPPROTO_TCP ? !is_syn(packet) : lookup(&direct_v1, key) != 0) return 1;
+  if (is_taken(key, key, 1, scratch)) return 0;
+  note_direct(key);
   return 1;
 }
 
@@ -134,11 +135,12 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   if (entry) flow = *entry;
   if (entry && flow.is_reply) {
     int is_expired = key.protocol != IPPROTO_TCP && flow.seen_ns + IDLE_TIMEOUT < now_ns();
-    if (is_expired || is_syn(&packet)) entry = 0;
+    if (is_expired || is_syn(&packet) || yields_to_direct(&key, entry, packet.tcp_flags, &scratch))
+      entry = 0;
   } else if (!is_from_port) {
     entry = 0;
   }
-  if (!entry && !is_from_port) return leave_untranslated(skb, &packet, kind, &scratch);
+  if (!entry && !is_from_port) return leave_untranslated(skb, &packet, kind, &key, &scratch);
   __u32 sequence = 0;
   if (is_from_port && is_syn(&packet)) load(skb, packet.transport_at + 4, &sequence, 4);
   if (is_from_port && entry && !flow.is_reply &&
@@ -151,18 +153,20 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
     return translate(skb, &packet, kind, &flow, &scratch);
   }
   struct service *service = service_at(skb, &key.to);
-  if (service && !is_zero(&service->owner)) {
+  int has_owner = service && !is_zero(&service->owner);
+  if (has_owner) {
     redirect_to_owner(skb, service);
     service = 0;
   }
   if (!service && stays_direct(&key, &packet, &scratch))
-    return leave_untranslated(skb, &packet, kind, &scratch);
+    return leave_untranslated(skb, &packet, kind, has_owner ? 0 : &key, &scratch);
   // A TCP segment without a flow goes to a backend too, which resets the connection.
   flow = (struct flow){.translated = key, .seen_ns = now_ns(), .sequence = sequence};
   if (service && !choose_backend(skb, service, &flow)) return NO_BACKEND;
   if (!choose_port(&key, &flow.translated, &scratch)) return TC_ACT_SHOT;
-  store_reply(&key, &flow, &scratch);
+  store_reply(&key, &flow, &packet, &scratch);
   update(lru_table(&key), &key, &flow, BPF_ANY);
+  set_bypass(&key, 0);
   return translate(skb, &packet, kind, &flow, &scratch);
 }
 
@@ -172,6 +176,7 @@ FUNCTION int handle_from_tunnel(struct __sk_buff *skb) { return handle(skb, 0); 
 
 SECTION("classifier") int from_port(struct __sk_buff *skb) {
   if (skb->protocol == BIG16(ETH_P_ARP)) return skb->vlan_present ? CONTINUE : answer_arp(skb);
+  if (is_bypassed(skb)) return CONTINUE;
   int verdict = handle_from_port(skb);
   if (verdict == DISCOVERY) return answer_solicitation(skb);
   if (verdict == NO_BACKEND) return reject(skb);
@@ -179,6 +184,7 @@ SECTION("classifier") int from_port(struct __sk_buff *skb) {
 }
 
 SECTION("classifier") int from_tunnel(struct __sk_buff *skb) {
+  if (is_bypassed(skb)) return CONTINUE;
   int verdict = handle_from_tunnel(skb);
   return verdict == ERROR ? translate_error(skb) : verdict;
 }

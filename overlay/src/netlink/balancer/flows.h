@@ -3,13 +3,13 @@
 // Tracks translated flows: their TCP state, their expiry and their client ports.
 
 #pragma once
-#include "maps.h"
+#include "bypass.h"
 
 // After this time without a packet, a flow of a protocol other than TCP selects a new backend.
 #define IDLE_TIMEOUT (120 * SECOND)
 // For how long a server may keep the ports of a closed connection (TIME_WAIT).
 #define CLOSED_TIMEOUT (60 * SECOND)
-#define PORT_ATTEMPTS 8
+#define PORT_ATTEMPTS 16
 #define FIRST_UNPRIVILEGED_PORT 1024
 
 // Updates a flow's state with a packet. `entry` is the packet's direction, and `flow` its copy.
@@ -72,6 +72,28 @@ INLINE int is_taken(const struct tuple *key, const struct tuple *translated, int
   return other->seen_ns + (key->protocol == IPPROTO_TCP ? CLOSED_TIMEOUT : IDLE_TIMEOUT) > now_ns();
 }
 
+INLINE void note_direct(const struct tuple *key) {
+  __u8 nothing = 0;
+  update(&direct_v1, key, &nothing, BPF_ANY);
+}
+
+// Whether a backend's packet belongs to a direct connection that is too old for `direct_v1`. The
+// new flow is then deleted, so that the client's next SYN gets another port.
+INLINE int yields_to_direct(const struct tuple *key, struct flow *entry, __u8 tcp_flags,
+                            struct tuple *scratch) {
+  if (!(entry->state & AWAITS_SYN)) return 0;
+  if (tcp_flags & (TCP_SYN | TCP_RST) || entry->delivery == TO_SENDER) {
+    entry->state &= ~AWAITS_SYN;
+    return 0;
+  }
+  invert(&entry->translated, scratch);
+  delete(&transient_v1, scratch);
+  delete(&transient_v1, key);
+  invert(key, scratch);
+  note_direct(scratch);
+  return 1;
+}
+
 INLINE int has_translatable_port(const struct tuple *key) {
   return key->from_port &&
          (key->protocol == IPPROTO_TCP || key->protocol == IPPROTO_UDP || is_icmp(key->protocol));
@@ -81,10 +103,15 @@ INLINE int has_translatable_port(const struct tuple *key) {
 // gets another port. Returns 0 if none was found.
 INLINE int choose_port(const struct tuple *key, struct tuple *translated, struct tuple *scratch) {
   if (!has_translatable_port(key)) return 1;
+  int is_to_sender = same_address(&translated->from, &key->to);
 #pragma nounroll
   for (int attempt = 0; attempt < PORT_ATTEMPTS; attempt++) {
-    if (!is_taken(key, translated, attempt < PORT_ATTEMPTS / 2, scratch) &&
-        (key->protocol != IPPROTO_TCP || !lookup(&direct_v1, translated)))
+    // The last attempts accept a port whose TCP connection has probably ended.
+    int is_strict = attempt < PORT_ATTEMPTS / 2 || key->protocol != IPPROTO_TCP;
+    // With equal ports, both directions of a client's flow to itself would have the same key.
+    if (!(is_to_sender && translated->from_port == key->to_port) &&
+        !is_taken(key, translated, is_strict, scratch) &&
+        !(is_strict && lookup(&direct_v1, translated)))
       return 1;
     __u16 port = FIRST_UNPRIVILEGED_PORT + random() % (65536 - FIRST_UNPRIVILEGED_PORT);
     translated->from_port = BIG16(port);
@@ -93,12 +120,14 @@ INLINE int choose_port(const struct tuple *key, struct tuple *translated, struct
 }
 
 FUNCTION void store_reply(const struct tuple *key, const struct flow *flow,
-                          struct tuple *reply_key) {
+                          const struct packet *packet, struct tuple *reply_key) {
   struct flow reply = {.seen_ns = flow->seen_ns, .is_reply = 1};
+  if (is_syn(packet)) reply.state = AWAITS_SYN;
   if (flow->delivery == TO_SENDER) reply.delivery = TO_SENDER;
   invert(key, &reply.translated);
   invert(&flow->translated, reply_key);
   update(lru_table(key), reply_key, &reply, BPF_ANY);
+  set_bypass(reply_key, 0);
 }
 
 // Whether a client's packet continues the flow that has its tuple. Also follows a backend whose MAC
@@ -119,6 +148,6 @@ INLINE int continues(const struct tuple *key, struct flow *flow, int is_establis
   invert(&flow->translated, reply_key);
   struct flow *reply = lookup(lru_table(key), reply_key);
   if (reply) return belongs_to(reply, key);
-  store_reply(key, flow, reply_key);
+  store_reply(key, flow, packet, reply_key);
   return 1;
 }

@@ -1,6 +1,6 @@
 //! Reads the load balancer's flow tables, and frees room in the table of TCP connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use aya::Ebpf;
@@ -9,6 +9,7 @@ use aya::maps::{Array, HashMap, MapData};
 use super::program::{ServiceKey, decode_address, encode_address, field};
 use crate::netlink::bpf::{self, joined};
 use crate::netlink::error::NetlinkError;
+use crate::network::Network;
 use crate::publish::Protocol;
 
 /// The size of `established_v1`. A connection has two entries.
@@ -71,35 +72,49 @@ impl Flows {
         Some(decode_address(field(&flow, 16)))
     }
 
-    /// Deletes the connections of networks that are not in `networks`. A connection that ends
-    /// without a FIN or reset stays in the table, so if the table is three quarters full, the
-    /// connections that have been idle for longest are deleted until it is half full.
-    pub(super) fn sweep(&mut self, networks: &BTreeSet<u16>) -> Result<Sweep, NetlinkError> {
+    /// Deletes the connections whose network or client is gone. `networks` are by number. Other
+    /// connections can end without a FIN or reset too, so if the table is three quarters full, the
+    /// least valuable are deleted until it is half full.
+    pub(super) fn sweep(
+        &mut self,
+        networks: &BTreeMap<u16, &Network>,
+    ) -> Result<Sweep, NetlinkError> {
         let mut sweep = Sweep::default();
-        let mut connections = Vec::new();
         // The iteration restarts if its current entry is deleted, so it needs a bound.
-        let entries: Vec<_> = self.established.iter().take(2 * ENTRIES_MAX).flatten().collect();
-        for (key, flow) in entries {
-            let network = u16::from_ne_bytes(field(&key, 36));
-            if !networks.contains(&network) {
-                bpf::tolerate_absence(self.established.remove(&key))?;
-            } else if !is_reply(&flow) {
-                sweep.in_use.insert((network, decode_address(field(&key, 16))));
-                connections.push((seen_ns(&flow), key, reply_key(&flow)));
-            }
+        let entries = self.established.iter().take(2 * ENTRIES_MAX).flatten();
+        let requests: BTreeMap<Tuple, Flow> = entries.filter(|(_, flow)| !is_reply(flow)).collect();
+        let mut connections = Vec::new();
+        for (key, flow) in &requests {
+            let number = u16::from_ne_bytes(field(key, 36));
+            let [client, service, backend] =
+                [field(key, 0), field(key, 16), field(flow, 16)].map(decode_address);
+            let Some(network) = networks.get(&number).filter(|one| !one.is_vacant(client)) else {
+                self.remove(key, flow)?;
+                continue;
+            };
+            sweep.in_use.insert((number, service));
+            let seems_open = !network.is_vacant(backend) && !has_seen_fin(flow);
+            connections.push((seems_open, seen_ns(flow), key, flow));
         }
-        connections.sort_unstable();
-        connections.dedup_by_key(|(_, key, _)| *key);
         if connections.len() * 2 < ENTRIES_MAX / 4 * 3 {
             return Ok(sweep);
         }
-        for (_, key, reply) in &connections[..connections.len() - ENTRIES_MAX / 4] {
-            bpf::tolerate_absence(self.established.remove(key))?;
-            bpf::tolerate_absence(self.established.remove(reply))?;
+        connections.sort_unstable();
+        for (_, _, key, flow) in &connections[..connections.len() - ENTRIES_MAX / 4] {
+            self.remove(key, flow)?;
             sweep.evicted += 1;
         }
         Ok(sweep)
     }
+
+    fn remove(&mut self, key: &Tuple, flow: &Flow) -> Result<(), NetlinkError> {
+        bpf::tolerate_absence(self.established.remove(key))?;
+        bpf::tolerate_absence(self.established.remove(&reply_key(flow)))
+    }
+}
+
+fn has_seen_fin(flow: &Flow) -> bool {
+    flow[60] & 1 != 0
 }
 
 fn seen_ns(flow: &Flow) -> u64 {

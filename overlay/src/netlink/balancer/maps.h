@@ -65,7 +65,13 @@ enum delivery {
   TO_SENDER, // the client is its own backend
 };
 
-enum tcp_state { FIN_SEEN = 1, FINISHED = 2, RESET = 4, CLOSED = FINISHED | RESET };
+enum tcp_state {
+  FIN_SEEN = 1,
+  FINISHED = 2,
+  RESET = 4,
+  CLOSED = FINISHED | RESET,
+  AWAITS_SYN = 8, // only in the reply direction
+};
 
 // One direction of a flow. Its key is the tuple of its packets before translation, and the key of
 // the other direction is the inverse of `translated`.
@@ -87,7 +93,7 @@ MAP(established_v1, BPF_MAP_TYPE_HASH, struct tuple, struct flow, 262144, BPF_F_
 MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 32768, 0);
 // Flows of other protocols, and fragments.
 MAP(datagrams_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 65536, 0);
-// TCP connections that are not translated. A connection to a service must not get the same tuple.
+// The tuples of recent flows that are not translated, which a flow to a service must avoid.
 MAP(direct_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, __u8, 32768, 0);
 // The number of packets whose connection found no room in `established_v1`.
 MAP(overflows, BPF_MAP_TYPE_ARRAY, __u32, __u64, 1, 0);

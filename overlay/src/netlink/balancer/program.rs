@@ -17,7 +17,7 @@ use crate::netlink::error::NetlinkError;
 static OBJECT: &[u8] = aya::include_bytes_aligned!("balancer.o");
 
 /// The maps that the next agent reuses.
-const REUSED: [&str; 7] = [
+const REUSED: [&str; 8] = [
     "services_v1",
     "slots_v1",
     "backends_v1",
@@ -25,6 +25,7 @@ const REUSED: [&str; 7] = [
     "transient_v1",
     "datagrams_v1",
     "direct_v1",
+    "bypass_v1",
 ];
 
 /// A network's number and a virtual IP.

@@ -29,18 +29,19 @@ impl Service {
         self.slots.is_empty()
     }
 
-    /// Sets the backends. One whose MAC is not known yet is left out. With `keeps_others`, current
-    /// backends stay even if they are not in `wanted`.
+    /// Sets the backends. One whose MAC is not known yet is left out. A current backend that is
+    /// not in `wanted` stays if it `is_unconfirmed`.
     pub(super) fn update(
         &mut self,
         program: &mut Program,
         (key, network): (ServiceKey, &Network),
         wanted: Option<&BTreeSet<IpAddr>>,
-        keeps_others: bool,
+        is_unconfirmed: impl Fn(IpAddr) -> bool,
     ) -> Result<(), NetlinkError> {
         let (_, address) = key;
-        let is_wanted = |ip| keeps_others || wanted.is_some_and(|wanted| wanted.contains(ip));
-        let kept = self.slots.iter().filter(|one| is_wanted(&one.address));
+        let is_wanted =
+            |ip| is_unconfirmed(ip) || wanted.is_some_and(|wanted| wanted.contains(&ip));
+        let kept = self.slots.iter().filter(|one| is_wanted(one.address));
         let mut next_hops: BTreeMap<IpAddr, Mac> =
             kept.map(|one| (one.address, one.next_hop)).collect();
         let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());

@@ -1,6 +1,6 @@
 //! Keeps the eBPF load balancer in step with the services and with kernel operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,19 @@ use crate::{Planner, names};
 /// flow, which needs its service's entry but does not show in a sweep.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The desired state of the eBPF load balancer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DesiredServices {
+    /// The services of each network.
+    pub backends: BTreeMap<NetworkId, ServiceBackends>,
+    /// Whether the records of all containers have arrived. Until then, a backend that the previous
+    /// agent wrote stays, unless its address is in `recorded`.
+    pub is_complete: bool,
+    /// The addresses of the containers whose records have arrived.
+    pub recorded: BTreeSet<(NetworkId, IpAddr)>,
+}
+
 /// The state of the eBPF load balancer on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -39,8 +52,7 @@ pub struct BalancerStatus {
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
     balancer: Option<Balancer>,
-    wanted: BTreeMap<NetworkId, ServiceBackends>,
-    is_complete: bool,
+    wanted: DesiredServices,
     /// The backends or their MACs may have changed.
     is_outdated: bool,
     /// Some network has had working filters, so the kernel supports them.
@@ -50,8 +62,8 @@ pub(super) struct ServiceState {
 }
 
 impl ServiceState {
-    pub(super) fn note_operations(&mut self) {
-        self.is_outdated = true;
+    pub(super) fn note_operations(&mut self, ops: &[KernelOp]) {
+        self.is_outdated |= !ops.is_empty();
     }
 
     fn report(&mut self, outcome: Result<(), NetlinkError>) {
@@ -63,11 +75,9 @@ impl ServiceState {
 }
 
 impl Executor {
-    /// Sets the backends of all services. [`Self::ensure_services`] applies them. Unless
-    /// `is_complete`, the backends that the previous agent wrote are kept too.
-    pub fn set_services(&mut self, all: BTreeMap<NetworkId, ServiceBackends>, is_complete: bool) {
-        let state = &mut self.services;
-        (state.wanted, state.is_complete, state.is_outdated) = (all, is_complete, true);
+    /// Sets the services, which [`Self::ensure_services`] applies.
+    pub fn set_services(&mut self, services: DesiredServices) {
+        (self.services.wanted, self.services.is_outdated) = (services, true);
     }
 
     /// Applies the services to the kernel. Call it after executing the planner's operations. With
@@ -82,7 +92,7 @@ impl Executor {
             outcome = outcome.and(self.ensure_network_services(network, verify).await);
         }
         if verify {
-            outcome = outcome.and(self.sweep_services().await);
+            outcome = outcome.and(self.sweep_services(planner).await);
         }
         match outcome {
             Ok(()) if verify => self.services.status.error = None,
@@ -123,7 +133,7 @@ impl Executor {
         let is_new = !self.services.balancer.as_ref().is_some_and(|all| all.has(namespace));
         if is_new {
             // The namespace is missing if its creation failed. The reconciler creates it later.
-            if !self.services.wanted.contains_key(&id)
+            if !self.services.wanted.backends.contains_key(&id)
                 || !namespace::is_pinned(self.pin_path(namespace))
             {
                 return Ok(());
@@ -133,15 +143,16 @@ impl Executor {
             }
         }
         let qdisc = self.port_qdisc();
-        let ServiceState { balancer: Some(balancer), wanted, is_complete, .. } = &mut self.services
-        else {
+        let ServiceState { balancer: Some(balancer), wanted, .. } = &mut self.services else {
             return Ok(());
         };
         if is_new {
             balancer.add(namespace);
         }
         let none = ServiceBackends::new();
-        let updated = balancer.update(network, wanted.get(&id).unwrap_or(&none), *is_complete);
+        let is_unconfirmed = |ip| !wanted.is_complete && !wanted.recorded.contains(&(id, ip));
+        let updated =
+            balancer.update(network, wanted.backends.get(&id).unwrap_or(&none), is_unconfirmed);
         if is_new || verify {
             let connection = &mut self.connections.network(namespace).await?.connection;
             let attached = balancer.attach((namespace, connection), None, qdisc).await;
@@ -203,7 +214,7 @@ impl Executor {
         }
     }
 
-    async fn sweep_services(&mut self) -> Result<(), NetlinkError> {
+    async fn sweep_services(&mut self, planner: &Planner) -> Result<(), NetlinkError> {
         let ServiceState { balancer: Some(balancer), swept, .. } = &mut self.services else {
             return Ok(());
         };
@@ -211,7 +222,7 @@ impl Executor {
             return Ok(());
         }
         *swept = Some(Instant::now());
-        for namespace in balancer.sweep()? {
+        for namespace in balancer.sweep(planner.built_networks())? {
             self.detach_balancer(&namespace).await?;
             self.forget_services(&namespace)?;
         }
@@ -223,7 +234,7 @@ impl Executor {
         let forgotten = balancer.forget(namespace);
         if balancer.namespaces().next().is_none() {
             // Dropping the programs frees their flow tables.
-            self.services.balancer = None;
+            (self.services.balancer, self.services.has_worked) = (None, false);
         }
         self.share_transit_filters();
         forgotten

@@ -24,7 +24,7 @@ async fn assert_reaches(client: &Host, to: SocketAddr) {
 }
 
 /// Checks that a host without containers and a client outside the cluster both reach a container on
-/// an encrypted network.
+/// an encrypted network, and that another container reaches it through its service.
 pub(crate) async fn hosts_and_outside_clients_reach_a_container() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.add_host().await;
@@ -42,6 +42,11 @@ pub(crate) async fn hosts_and_outside_clients_reach_a_container() {
     first.weft(&[&["service", "create", "web", "--network", SECRET][..], &ports].concat()).done();
     for address in [first, second].into_iter().flat_map(Host::addresses) {
         assert_reaches(outside, (address, PUBLISHED).into()).await;
+    }
+    let (client, _) = testbed.attach(0, SECRET, "client").await;
+    for address in &first.client.services(&Default::default()).await.expect("services")[0].addresses
+    {
+        reporter::reaches(client.namespace(), (*address, PORT).into()).await;
     }
     let seen = capture.end();
     assert_eq!(seen.plain, 0, "cleartext packets of an encrypted network");

@@ -8,7 +8,7 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{PATIENCE, eventually};
 
-use super::fixture::{Fixture, PORT, sh};
+use super::fixture::{Container, Fixture, PORT, sh};
 
 /// More entries than any of the load balancer's LRU tables has, at two entries per flow.
 const FLOOD: usize = 40_000;
@@ -90,4 +90,40 @@ async fn idle_connections_outlive_a_flood_of_other_flows() {
     };
     run_in(client.sandbox.namespace(), flood).expect("the namespace");
     reporter::assert_echoes(&idle, 3000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_direct_connection_that_is_older_than_the_service_keeps_its_port() {
+    let fixture = Fixture::new().await;
+    let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+    let direct = client.connect(5000, (backend.addresses[0], PORT).into());
+    let service = fixture.service()[0];
+    client.reaches(service, &["far"]).await;
+    let balanced = client.connect(5000, service);
+    for stream in [&direct, &balanced] {
+        reporter::assert_echoes(stream, 3000);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overlapping_udp_requests_get_replies_from_the_addresses_that_they_went_to() {
+    let fixture = Fixture::new().await;
+    let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+    let service = fixture.service()[0];
+    client.reaches(service, &["far"]).await;
+    let bind = |at: &Container| run_in(at.sandbox.namespace(), || UdpSocket::bind("0.0.0.0:7946"));
+    let [near, far] = [client, &backend].map(|at| bind(at).unwrap().expect("a free port"));
+    let targets = [backend.addresses[0], service.ip()].map(|ip| SocketAddr::new(ip, 7946));
+    let receive = |socket: &UdpSocket| {
+        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        socket.recv_from(&mut [0; 8]).expect("a datagram").1
+    };
+    let sources = targets.map(|to| {
+        near.send_to(b"request", to).expect("a route");
+        receive(&far)
+    });
+    for (source, to) in sources.into_iter().zip(targets) {
+        far.send_to(b"reply", source).expect("a route");
+        assert_eq!(receive(&near), to);
+    }
 }

@@ -72,3 +72,24 @@ async fn connections_through_nftables_continue_after_an_upgrade() {
     work.join().expect("no connection failed");
     reporter::assert_echoes(&idle, 100);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn services_work_after_the_documented_rollback_and_an_upgrade() {
+    let mut fixture = Fixture::new().await;
+    let _backend = fixture.backend(1, "far");
+    let service = fixture.service()[0];
+    fixture.client.reaches(service, &["far"]).await;
+    fixture.testbed.upgrade_to(&released_binary()).await;
+    let guide = include_str!("../../../../docs/guides/upgrade.md");
+    let step = guide.lines().find(|line| line.contains("prio 7920")).expect("the step");
+    for host in &fixture.testbed.hosts {
+        let run_dir = host.run_dir();
+        host.run("bash", &["-c", &step.replace("/run/weft", run_dir.to_str().expect("a path"))]);
+    }
+    // Without `WEFT_BEFORE` this release runs, and restores its filters when it restarts.
+    fixture.testbed.upgrade_to(&released_binary()).await;
+    let _second = fixture.backend(0, "near");
+    fixture.client.reaches(service, &["near", "far"]).await;
+    fixture.testbed.upgrade_to(&weft_binary()).await;
+    fixture.client.reaches(service, &["near", "far"]).await;
+}
