@@ -54,6 +54,14 @@ pub(super) fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     parts.concat().try_into().expect("the fields fill the C structure")
 }
 
+/// A loader without the kernel's type information (BTF), which Weft's programs do not use. Freeing
+/// it before anything else is allocated lets the allocator return its memory to the system.
+pub(super) fn loader<'a>() -> EbpfLoader<'a> {
+    let mut loader = EbpfLoader::new();
+    loader.btf(None);
+    loader
+}
+
 /// Loads an object. The maps named in `reused` come from the program with the id `previous`, which
 /// the previous agent loaded. `scratch` is an unused path for a temporary mount.
 pub(super) fn load(
@@ -68,7 +76,7 @@ pub(super) fn load(
     };
     let inherited = previous
         .and_then(|id| load_with_maps_of(object, id, reused, scratch).inspect_err(warn).ok());
-    let fresh = || EbpfLoader::new().load(object).map_err(|e| failed("load eBPF programs", e));
+    let fresh = || loader().load(object).map_err(|e| failed("load eBPF programs", e));
     inherited.map_or_else(fresh, Ok)
 }
 
@@ -85,7 +93,7 @@ fn load_with_maps_of(
     fs::create_dir_all(directory).map_err(|error| NetlinkError::io(DOING, error))?;
     let mounted = mount(Some("bpf"), directory, Some("bpf"), MsFlags::empty(), Some("mode=700"));
     let loaded = mounted.map_err(|error| NetlinkError::io(DOING, error)).and_then(|()| {
-        let mut loader = EbpfLoader::new();
+        let mut loader = loader();
         for id in maps.unwrap_or_default() {
             let map = MapData::from_id(id).map_err(|error| failed(DOING, error))?;
             let info = map.info().map_err(|error| failed(DOING, error))?;

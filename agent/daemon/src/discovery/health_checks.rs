@@ -1,7 +1,7 @@
 //! Health checks of this host's service backends. A backend is a container that has the service's
 //! name and accepts connections on its port. The results are replicated to all nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -120,15 +120,17 @@ impl HealthChecker {
 }
 
 fn candidates(node: &Node, services: &[Service]) -> Vec<Candidate> {
+    let mut by_name: BTreeMap<_, Vec<&Service>> = BTreeMap::new();
+    for service in services {
+        let key = (service.network, service.name.name.to_ascii_lowercase());
+        by_name.entry(key).or_default().push(service);
+    }
     let candidate = |endpoint: &Endpoint| {
         let sandbox = endpoint.sandbox.as_ref()?;
-        let names = endpoint.hostnames();
-        let is_of = |service: &&Service| {
-            service.network == endpoint.network
-                && names.iter().any(|name| name.eq_ignore_ascii_case(&service.name.name))
-        };
-        let its = services.iter().filter(is_of);
-        let its: Vec<_> = its.map(|one| (one.addresses.clone(), one.name.port)).collect();
+        let names: BTreeSet<_> =
+            endpoint.hostnames().iter().map(|n| n.to_ascii_lowercase()).collect();
+        let its = names.into_iter().filter_map(|name| by_name.get(&(endpoint.network, name)));
+        let its: Vec<_> = its.flatten().map(|one| (one.addresses.clone(), one.name.port)).collect();
         let is_relevant = !its.is_empty() || !sandbox.serves.is_empty();
         is_relevant.then(|| Candidate {
             endpoint: endpoint.id,

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-use aya::EbpfLoader;
 use aya::maps::{HashMap, MapData};
 
 use super::Source;
@@ -27,7 +26,7 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn load() -> Result<Self, NetlinkError> {
-        let loaded = EbpfLoader::new().load(OBJECT);
+        let loaded = bpf::loader().load(OBJECT);
         let mut loaded = loaded.map_err(|error| failed("load the port filter", error))?;
         let fd = bpf::program(&mut loaded, "port_filter")?;
         let sources = bpf::take(&mut loaded, "sources")?;
