@@ -76,11 +76,11 @@ pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
 pub fn obstacle(chain: &str, open: bool) -> Check {
     let name = format!("firewall {chain}");
     if open {
-        return Check::ok(name, "drops forwarded packets, but has Weft's accept rules");
+        return Check::ok(name, "this chain drops forwarded packets, but has Weft's accept rules");
     }
     Check::warn(
         name,
-        "drops forwarded packets, and Weft does not add accept rules to this chain's table",
+        "this chain drops forwarded packets, and Weft does not add accept rules to its table",
         "add rules that accept packets from and to the interfaces `weft-*`; without them, \
          containers have no egress",
     )
@@ -269,9 +269,10 @@ pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
     match holder {
         PortHolder::Us => Check::ok(check, format!("{number}, used by Weft")),
         PortHolder::Free => Check::ok(check, format!("{number}, free")),
-        PortHolder::Kernel => {
-            Check::ok(check, format!("{number}, shared with VXLAN devices of another program"))
-        }
+        PortHolder::Kernel => Check::ok(
+            check,
+            format!("port {number} is shared with VXLAN devices of another program"),
+        ),
         PortHolder::Another(error) => Check::fail(
             check,
             format!("{number} is in use: {error}"),
@@ -298,7 +299,10 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     if !too_large.is_empty() {
         return Check::fail(
             "mtu",
-            format!("{detail}; the MTU of {} is larger", too_large.join(", ")),
+            format!(
+                "{detail}; the MTU of {} is larger than the uplink allows",
+                too_large.join(", ")
+            ),
             "full-size packets are lost: raise the uplink's MTU, or recreate those networks",
         );
     }
@@ -440,8 +444,8 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
                 checks.push(Check::warn(
                     format!("network {}", network.name),
                     format!(
-                        "its subnet {} overlaps the route to {route} on {node}, which takes \
-                         precedence there",
+                        "the network's subnet {} overlaps the route to {route} on {node}, which \
+                         takes precedence there",
                         subnet.pool
                     ),
                     "that host cannot reach containers in the overlap, and containers cannot reach \

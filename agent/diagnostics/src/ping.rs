@@ -34,7 +34,7 @@ pub enum PingError {
     #[error(transparent)]
     Namespace(#[from] NetlinkError),
     /// The raw socket could not be created.
-    #[error("open a raw ICMP socket in `{namespace}`: {error}")]
+    #[error("cannot open a raw ICMP socket in `{namespace}`: {error}")]
     Socket {
         /// The namespace.
         namespace: String,

@@ -67,7 +67,8 @@ pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
     let misled = networks.iter().filter(asks).map(|network| {
         Check::warn(
             format!("network {}", network.name),
-            "it has the option `encrypted` but is not encrypted, because release 0.1.0 created it",
+            "the network has the option `encrypted` but is not encrypted, because release 0.1.0 \
+             created it",
             "create another network with `--encrypted`, and move the containers to it",
         )
     });

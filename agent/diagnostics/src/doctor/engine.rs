@@ -51,7 +51,7 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
         }
         return Check::warn(
             name,
-            "disabled, but a Docker Engine still has Weft networks",
+            "the Docker plugin is disabled, but a Docker Engine still has Weft networks",
             "set `docker_socket` again, or remove the networks with `weft network rm --force`",
         );
     };
@@ -70,7 +70,10 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
 pub fn names(engine: &Path, result: Result<(), String>) -> Check {
     let name = "docker names";
     match result {
-        Ok(()) => Check::ok(name, format!("read from the engine at `{}`", engine.display())),
+        Ok(()) => Check::ok(
+            name,
+            format!("container names are read from the engine at `{}`", engine.display()),
+        ),
         Err(error) => Check::warn(
             name,
             format!("cannot read container names from the engine: {error}"),
@@ -97,13 +100,14 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
         let Some(name) = &network.name else {
             checks.push(Check::warn(
                 format!("docker network {id}"),
-                "deleted in the cluster, but still present in the engine",
+                "the network was deleted in the cluster, but is still present in the engine",
                 format!("run `docker network rm {id}`, then create the network again if needed"),
             ));
             continue;
         };
         if is_engine_local(name) {
-            let detail = "local to this engine: containers on other hosts cannot join it";
+            let detail =
+                "the network is local to this engine: containers on other hosts cannot join it";
             checks.push(Check::ok(format!("docker network {name}"), detail));
         }
         if !network.gone.is_empty() {

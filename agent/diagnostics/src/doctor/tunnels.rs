@@ -156,13 +156,13 @@ fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, St
 
 fn blocked(port: u16, fault: Fault) -> String {
     let why = match fault {
-        Fault::Silence | Fault::TooLong => "probes get no reply on",
-        Fault::Closed => "the peer does not listen on",
-        Fault::Rejected => "a firewall rejects",
-        Fault::Forbidden => "this host's firewall blocks outgoing packets to",
-        Fault::Unreachable => "this host has no route to the peer's",
+        Fault::Silence | Fault::TooLong => "probes get no reply on the VXLAN port",
+        Fault::Closed => "the peer does not listen on the VXLAN port",
+        Fault::Rejected => "a firewall rejects packets to the VXLAN port",
+        Fault::Forbidden => "this host's firewall blocks outgoing packets to the VXLAN port",
+        Fault::Unreachable => "this host has no route to the peer's address",
     };
-    format!("the path is blocked: {why} UDP port {port}")
+    format!("the path is blocked: {why} (the tunnel uses UDP port {port})")
 }
 
 fn open(port: u16, fault: Fault) -> String {

@@ -279,7 +279,11 @@ fn part_of(
             vec![hops.fault(AGENT, detail, hint)]
         }
         HostResult::NoLocalAgent => {
-            vec![hops.unknown(AGENT, "not inspected, because the local agent is down", there)]
+            vec![hops.unknown(
+                AGENT,
+                "the host was not inspected, because the local agent is down",
+                there,
+            )]
         }
         HostResult::External => Vec::new(),
     }

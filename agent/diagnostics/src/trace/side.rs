@@ -209,7 +209,7 @@ pub fn judge_with_macs(seen: &HostObservation, macs: &Macs) -> Vec<TraceHop> {
         }
         None => judged.push(hops.unknown(
             "bridge",
-            "not inspected, because the agent is still restoring its state",
+            "the host was not inspected, because the agent is still restoring its state",
             "trace again in a few seconds",
         )),
     }
@@ -484,7 +484,10 @@ impl HostObservation {
             }
             judged.push(hops.ok(
                 "way out",
-                format!("the egress links, routes and rules are {}", kernel.ok_text()),
+                format!(
+                    "the egress links, routes and rules are {}, so this hop passes",
+                    kernel.ok_text()
+                ),
             ));
         }
         let to = listed(&self.to);
