@@ -209,7 +209,7 @@ pub fn judge_with_macs(seen: &HostObservation, macs: &Macs) -> Vec<TraceHop> {
         }
         None => judged.push(hops.unknown(
             "bridge",
-            "the host was not inspected, because the agent is still restoring its state",
+            "the bridge was not inspected, because the agent is still restoring its state",
             "trace again in a few seconds",
         )),
     }
