@@ -431,10 +431,11 @@ async fn join_at_start(
         tracing::warn!(%error, "cannot resolve seed");
     }
     if addresses.is_empty() && seeds.is_empty() {
-        return Err(ControlError::unavailable("no other node is known yet").with_hint(
-            "name a member with --join, or wait for the Docker Engine to report its Swarm's \
+        return Err(ControlError::unavailable("cannot join a cluster: no other node is known yet")
+            .with_hint(
+                "name a member with --join, or wait for the Docker Engine to report its Swarm's \
                  nodes",
-        ));
+            ));
     }
     let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
     let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {

@@ -72,7 +72,9 @@ impl Registry {
             RemoteDriver::connect(plugin).await.map_err(|error| Error::new(error.kind(), error))?;
         // A concurrent lookup may have registered the driver already. Either instance works.
         drop(self.register_driver(name, Arc::new(driver), capability));
-        self.registered_network(name).ok_or_else(|| Error::internal("a driver was not registered"))
+        self.registered_network(name).ok_or_else(|| {
+            Error::internal("the plugin was activated, but its driver was not registered")
+        })
     }
 
     /// Returns an IPAM driver, activating its plugin on first use.
@@ -88,7 +90,9 @@ impl Registry {
         // A concurrent lookup may have registered the driver already.
         drop(self.register_ipam_driver_with_capabilities(name, Arc::new(driver), capability));
         let registered = read(&self.ipams).get(name).cloned();
-        registered.ok_or_else(|| Error::internal("a driver was not registered"))
+        registered.ok_or_else(|| {
+            Error::internal("the plugin was activated, but its driver was not registered")
+        })
     }
 
     async fn plugin(

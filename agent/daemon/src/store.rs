@@ -152,10 +152,9 @@ impl Store {
                     true
                 }
                 Some(bytes) => {
-                    let bytes: [u8; 4] = bytes
-                        .as_slice()
-                        .try_into()
-                        .map_err(|_| damaged("its format record is malformed".to_owned()))?;
+                    let bytes: [u8; 4] = bytes.as_slice().try_into().map_err(|_| {
+                        damaged("the format version record is malformed".to_owned())
+                    })?;
                     let found = u32::from_le_bytes(bytes);
                     if found > FORMAT {
                         return Err(StoreError::Newer { path: path.to_owned(), found });

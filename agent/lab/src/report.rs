@@ -83,7 +83,7 @@ pub fn milliseconds(time: Duration) -> f64 {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let row = |f: &mut fmt::Formatter<'_>, good: bool, what: &str, found: String| {
-            writeln!(f, "  {} {what:<34} {found}", if good { "ok  " } else { "FAIL" })
+            writeln!(f, "  {} {what:<45} {found}", if good { "ok  " } else { "FAIL" })
         };
         let Self { nodes, networks, endpoints, .. } = self;
         writeln!(f, "{nodes} hosts, {networks} networks, {endpoints} endpoints")?;
@@ -92,7 +92,7 @@ impl fmt::Display for Report {
             if self.ipv6 { "pairs that answer (v4, v6, full)" } else { "pairs that answer" };
         row(f, self.reachable_pairs == self.expected_pairs, kinds, pairs)?;
         let leaked = self.leaked_pairs;
-        row(f, leaked == 0, "pairs across networks that answer", leaked.to_string())?;
+        row(f, leaked == 0, "pairs across networks that answer (must be 0)", leaked.to_string())?;
         let twice = self.duplicate_addresses;
         row(f, twice == 0, "addresses given twice", twice.to_string())?;
         row(f, self.first_ping_ms.samples > 0, "attach to first ping", spread(self.first_ping_ms))?;
@@ -101,10 +101,15 @@ impl fmt::Display for Report {
             Some(time) => format!("{time:.1} ms"),
             None => "never".to_owned(),
         };
-        row(f, self.recovery_ms.is_some(), "kill -9 to a new endpoint's reply", recovery)?;
+        row(
+            f,
+            self.recovery_ms.is_some(),
+            "time from agent kill to new endpoint's reply",
+            recovery,
+        )?;
         if let Some(gap) = self.kill_gap_ms {
             let lost = format!("{} lost, longest gap {gap:.1} ms", self.kill_lost);
-            row(f, self.kill_lost == 0, "pings while the agent was down", lost)?;
+            row(f, self.kill_lost == 0, "pings sent while the agent was down", lost)?;
         }
         for failure in &self.failures {
             writeln!(f, "  - {failure}")?;

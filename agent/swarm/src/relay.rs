@@ -103,8 +103,11 @@ pub(crate) async fn check_unused(node: &LocalNode) -> Result<(), Failure> {
     if names.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!("these networks use the plugin: {}", names.join(", ")))
-        .with_hint("move their services to other networks, and run `docker network rm` first"))
+    Err(Failure::failed(format!(
+        "these networks use the plugin `{SWARM_PLUGIN}`: {}",
+        names.join(", ")
+    ))
+    .with_hint("move their services to other networks, and run `docker network rm` first"))
 }
 
 fn config() -> Value {

@@ -35,7 +35,7 @@ impl Controller {
         let (member, severity, text) = match event {
             MemberEvent::Up(member) => (member.id, Severity::Info, "is reachable"),
             MemberEvent::Renamed(member) => {
-                (member.id, Severity::Info, "is the new name of a node")
+                (member.id, Severity::Info, "is the new name of a node that was renamed")
             }
             MemberEvent::Failed(id) => (*id, Severity::Error, "is unreachable"),
             MemberEvent::Left(id) => (*id, Severity::Info, "left the cluster"),

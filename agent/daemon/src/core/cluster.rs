@@ -425,8 +425,8 @@ impl Core {
 fn rollback_explanation(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> String {
     let node = format!("node `{name}` ({})", id.short());
     let known = match reason {
-        RolledBackBy::Boot(_) => "of another agent start with this node id",
-        RolledBackBy::Record => "of writes by this node that are missing from its disk",
+        RolledBackBy::Boot(_) => "other nodes saw another agent start with this node id",
+        RolledBackBy::Record => "other nodes have writes by this node that its disk lacks",
         RolledBackBy::Forgotten => {
             return format!(
                 "{node} was forgotten by the other members (`weft forget`), which may now reuse \
@@ -435,7 +435,7 @@ fn rollback_explanation(name: &str, id: weft_api::NodeId, reason: RolledBackBy) 
         }
     };
     format!(
-        "{node} was rolled back or cloned, since other nodes know {known}; unless the original \
+        "{node} was rolled back or cloned, since {known}; unless the original \
          host still runs, the old id is listed as a failed member until you run `weft forget`"
     )
 }

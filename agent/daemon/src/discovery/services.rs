@@ -122,7 +122,8 @@ impl Services {
             let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
             if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
                 return Err(ControlError::invalid(
-                    "use one of the container's names or aliases in this network",
+                    "as the service name, use one of the container's names or aliases in this \
+                     network",
                 ));
             }
             let addresses = addresses.split([',', ' ']).filter(|text| !text.is_empty());
@@ -161,7 +162,7 @@ impl Services {
             return Ok(());
         }
         let text = format!("`{}` has no service `{name}`", definition.name);
-        Err(ControlError::not_found(text).with_hint("`weft service ls` lists them"))
+        Err(ControlError::not_found(text).with_hint("`weft service ls` lists the services"))
     }
 
     /// Writes the record of a service's published ports. Returns whether they have changed.
@@ -244,7 +245,11 @@ fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Su
                 })?;
                 requests.push((subnet, Want::Exact(*address)));
             }
-            _ => return Err(ControlError::invalid("a service has one address of each family")),
+            _ => {
+                return Err(ControlError::invalid(
+                    "a service can have only one address of each family",
+                ));
+            }
         }
     }
     Ok(requests)

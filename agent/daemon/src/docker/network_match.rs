@@ -50,7 +50,10 @@ impl NetworkSpec {
             if let (Some(gateway), Some(theirs)) = (data.gateway, subnet.gateway)
                 && gateway.ip() != theirs
             {
-                found.push(format!("gateway {} differs from the existing {theirs}", gateway.ip()));
+                found.push(format!(
+                    "gateway {} differs from the existing gateway {theirs}",
+                    gateway.ip()
+                ));
             }
         }
         let settings = &self.settings;
@@ -83,12 +86,12 @@ impl NetworkSpec {
         {
             let theirs =
                 definition.mtu.map_or_else(|| "the per-host default".to_owned(), |m| m.to_string());
-            found.push(format!("MTU {mtu} differs from the existing {theirs}"));
+            found.push(format!("MTU {mtu} differs from the existing MTU ({theirs})"));
         }
         if let Some(vnis) = &settings.vnis {
             let theirs = vnis_of(definition);
             if vnis.replace(' ', "") != theirs {
-                found.push(format!("VNI {vnis} differs from the existing {theirs}"));
+                found.push(format!("VNI {vnis} differs from the existing VNI {theirs}"));
             }
         }
         found

@@ -87,7 +87,7 @@ impl RemoteDriver {
             }
             let address = parse_cidr(text).map_err(|error| bad(&error))?;
             if address.is_ipv6() != is_v6 {
-                return Err(bad(&format_args!("address `{address}` of the wrong family")));
+                return Err(bad(&format_args!("address `{address}` of the wrong IP version")));
             }
             interface.set_ip_address(address).map_err(|error| bad(&error))?;
         }

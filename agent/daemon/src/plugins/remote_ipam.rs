@@ -81,7 +81,7 @@ impl RemoteIpam {
                 return Err(self.unusable(format!("pool `{pool}` in place of `{asked}`")));
             }
             None if pool.is_ipv6() != request.v6 => {
-                return Err(self.unusable(format!("pool `{pool}` of the wrong family")));
+                return Err(self.unusable(format!("pool `{pool}` of the wrong IP version")));
             }
             Some(_) | None => {}
         }
@@ -118,7 +118,7 @@ impl Ipam for RemoteIpam {
         let answer: RequestPoolResponse = self.ask("RequestPool", &asked).await?;
         if answer.pool_id.is_empty() || answer.pool_id.len() > POOL_ID_BYTES_MAX {
             return Err(self.unusable(format!(
-                "a pool id of {} bytes, not 1 to {POOL_ID_BYTES_MAX}",
+                "a pool id of {} bytes; a pool id must have 1 to {POOL_ID_BYTES_MAX} bytes",
                 answer.pool_id.len()
             )));
         }

@@ -37,7 +37,7 @@ fn verify(copy: InMemoryBackend) -> Result<Database, String> {
         .map_err(|error| error.to_string())?;
     match db.check_integrity() {
         Ok(true) => Ok(db),
-        Ok(false) => Err("its page checksums do not match".to_owned()),
+        Ok(false) => Err("the file's page checksums do not match".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -65,7 +65,9 @@ impl FastPath {
         usage: LinkUsage,
     ) -> Result<Option<&'static str>, NetlinkError> {
         if uplink.bridged {
-            return Ok(Some("not used for incoming packets, because the uplink is a bridge"));
+            return Ok(Some(
+                "the fast path is not used for incoming packets, because the uplink is a bridge",
+            ));
         }
         let filters = tc::filters(host, uplink.index).await?;
         let is_present = |slot| filters.iter().any(|filter| tc::is_in(filter, slot));
@@ -85,7 +87,8 @@ impl FastPath {
         }
         if !self.attached {
             return Ok(Some(
-                "not used for incoming packets, because the uplink has no clsact qdisc",
+                "the fast path is not used for incoming packets, because the uplink has no clsact \
+                 qdisc",
             ));
         }
         let shared = filters.iter().any(|filter| !SLOTS.iter().any(|s| tc::is_in(filter, *s)));
