@@ -265,7 +265,7 @@ impl OverlayTask {
             }
         }
         let failures = self.apply(operations).await;
-        self.executor.ensure_services(&self.planner, false).await;
+        self.executor.ensure_services(&self.planner).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
         // A network's gateway also accepts the source addresses that its containers have in other

@@ -80,9 +80,18 @@ impl Executor {
         (self.services.wanted, self.services.is_outdated) = (services, true);
     }
 
-    /// Applies the services to the kernel. Call it after executing the planner's operations. With
-    /// `verify`, it also restores missing filters and deletes unused entries.
-    pub async fn ensure_services(&mut self, planner: &Planner, verify: bool) {
+    /// Applies the services to the kernel. Call it after executing the planner's operations.
+    pub async fn ensure_services(&mut self, planner: &Planner) {
+        self.update_services(planner, None).await;
+    }
+
+    /// Like [`Self::ensure_services`], but also restores filters and deletes unused entries.
+    pub async fn verify_services(&mut self, planner: &Planner, now: Instant) {
+        self.update_services(planner, Some(now)).await;
+    }
+
+    async fn update_services(&mut self, planner: &Planner, verify_at: Option<Instant>) {
+        let verify = verify_at.is_some();
         let is_due = std::mem::take(&mut self.services.is_outdated) || verify;
         if !is_due || self.services.status.unavailable.is_some() {
             return;
@@ -91,8 +100,8 @@ impl Executor {
         for network in planner.built_networks() {
             outcome = outcome.and(self.ensure_network_services(network, verify).await);
         }
-        if verify {
-            outcome = outcome.and(self.sweep_services(planner).await);
+        if let Some(now) = verify_at {
+            outcome = outcome.and(self.sweep_services(planner, now).await);
         }
         match outcome {
             Ok(()) if verify => self.services.status.error = None,
@@ -169,7 +178,6 @@ impl Executor {
         let loaded = tokio::task::spawn_blocking(move || Balancer::load(previous, &scratch));
         let aborted = |error| NetlinkError::io("load eBPF programs", std::io::Error::other(error));
         self.services.balancer = Some(loaded.await.map_err(aborted)??);
-        self.services.swept = Some(Instant::now());
         Ok(())
     }
 
@@ -214,14 +222,18 @@ impl Executor {
         }
     }
 
-    async fn sweep_services(&mut self, planner: &Planner) -> Result<(), NetlinkError> {
+    async fn sweep_services(
+        &mut self,
+        planner: &Planner,
+        now: Instant,
+    ) -> Result<(), NetlinkError> {
         let ServiceState { balancer: Some(balancer), swept, .. } = &mut self.services else {
             return Ok(());
         };
-        if swept.is_some_and(|swept| swept.elapsed() < SWEEP_INTERVAL) {
+        if now.saturating_duration_since(*swept.get_or_insert(now)) < SWEEP_INTERVAL {
             return Ok(());
         }
-        *swept = Some(Instant::now());
+        *swept = Some(now);
         for namespace in balancer.sweep(planner.built_networks())? {
             self.detach_balancer(&namespace).await?;
             self.forget_services(&namespace)?;

@@ -12,7 +12,7 @@ use super::fixture::{DUAL_STACK, Fixture, sh};
 /// Uses one connection and opens new ones, until the sender is dropped.
 fn keep_busy(fixture: &Fixture, stream: TcpStream) -> (mpsc::Sender<()>, JoinHandle<()>) {
     let (sender, stop) = mpsc::channel();
-    let namespace = fixture.client.sandbox.namespace().try_clone().unwrap();
+    let namespace = fixture.client.sandbox.namespace().try_clone().expect("a namespace");
     let service = stream.peer_addr().expect("a connection");
     let work = thread::spawn(move || {
         while stop.recv_timeout(Duration::from_millis(2)) == Err(mpsc::RecvTimeoutError::Timeout) {

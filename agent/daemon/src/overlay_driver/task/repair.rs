@@ -88,7 +88,7 @@ impl OverlayTask {
         let failed = !self.apply(operations).await.is_empty();
         self.allow_multihoming().await;
         self.executor.ensure_access(&self.planner, true).await;
-        self.executor.ensure_services(&self.planner, true).await;
+        self.executor.verify_services(&self.planner, start).await;
         self.note_conflicts();
         Scan { took, failed }
     }
