@@ -62,13 +62,17 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
     let hint = match &error {
         T::NotAttached(_) => "first attach an endpoint or create a table entry on this node",
         T::NotOwner { .. } => {
-            "delete the entry on the node that owns it; `weft table get --json` shows the owner"
+            "delete the entry on the node that owns it; `weft table get --json NETWORK TABLE KEY` \
+             shows the owner"
         }
         T::RolledBack(_) => "the node rejoins automatically with a new id; try again afterwards",
         T::Deleted(_) => "`weft network ls` lists the existing networks",
-        T::Exists { .. } => "`weft table update` rewrites an existing entry",
+        T::Exists { .. } => {
+            "`weft table update NETWORK TABLE KEY VALUE` rewrites an existing entry"
+        }
         T::Absent { .. } => {
-            "`weft table ls` lists the existing keys; `weft table create` creates one"
+            "`weft table ls NETWORK TABLE` lists the existing keys; `weft table create NETWORK \
+             TABLE KEY VALUE` creates one"
         }
         T::TooLarge { .. } => "store large values elsewhere, and only a reference in the table",
         T::Reserved(_) => "use another table name",

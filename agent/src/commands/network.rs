@@ -269,7 +269,7 @@ fn summary(network: &NetworkResource) -> Vec<(&'static str, String)> {
         ("id", network.id.to_string()),
         ("driver", network.driver.clone()),
         ("ipam", network.ipam.clone()),
-        ("made by", network.creator.to_string()),
+        ("created by", network.creator.to_string()),
         (
             "mtu",
             network.mtu.map_or_else(|| "derived from the uplink".to_owned(), |mtu| mtu.to_string()),
@@ -278,7 +278,7 @@ fn summary(network: &NetworkResource) -> Vec<(&'static str, String)> {
             "encrypted",
             if network.driver == Definition::ENCRYPTED_OVERLAY { "yes" } else { "no" }.to_owned(),
         ),
-        ("way out", if network.internal { "no (internal)" } else { "yes" }.to_owned()),
+        ("egress", if network.internal { "no (internal)" } else { "yes" }.to_owned()),
     ];
     if network.frozen {
         rows.push(("frozen", "yes: another network has its name or subnet".to_owned()));

@@ -179,7 +179,7 @@ impl Controller {
                 "endpoint `{}` is already joined to sandbox `{}`",
                 endpoint.name, sandbox.key
             ))
-            .with_hint("run `weft endpoint leave` first"));
+            .with_hint(format!("run `weft endpoint leave {}` first", endpoint.id)));
         }
         let (place, _lock) = self.prepare_join(request, endpoint.container.is_some()).await?;
         let (id, order) = (endpoint.id, EndpointCommand::Join(place));

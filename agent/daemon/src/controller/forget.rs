@@ -14,7 +14,7 @@ use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
 
 const FORCE: &str = "\
-    or run `weft forget --force` if all named members are permanently stopped; addresses that an \
+    or add --force if all named members are permanently stopped; addresses that an \
     unreachable member got from the named members may then be allocated twice";
 
 impl Controller {

@@ -141,7 +141,7 @@ fn not_retired(error: &RetireError, names: &Names) -> ControlError {
         ))
         .with_hint(
             "start the node and wait until `weft key ls` shows no pending nodes, remove it with \
-             `weft forget` if it is permanently gone, or run `weft key rm --force`; after \
+             `weft forget` if it is permanently gone, or repeat this command with --force; after \
              --force, the node must rejoin with a new token",
         ),
     }

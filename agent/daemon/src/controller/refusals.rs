@@ -185,7 +185,7 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
              `{holder}`",
             node.network_name(*network)
         ))
-        .with_hint("`weft network inspect --verbose` shows the endpoints"),
+        .with_hint("`weft ps` lists the containers and their addresses"),
         Refusal::Mac { network, mac, holder } => ControlError::forbidden(format!(
             "MAC address `{mac}` of network `{}` is in use by {holder}",
             node.network_name(*network)
@@ -193,7 +193,9 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
         .with_hint("choose another MAC address, or omit it to generate one"),
         Refusal::Joined(name, sandbox) => {
             ControlError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
-                .with_hint("run `weft endpoint leave` first, or `weft detach` to do both")
+                .with_hint(
+                    "first run `weft endpoint leave ENDPOINT`, or use `weft detach ENDPOINT`",
+                )
         }
         Refusal::NotJoined(name) => {
             ControlError::forbidden(format!("endpoint `{name}` is not joined to a sandbox"))

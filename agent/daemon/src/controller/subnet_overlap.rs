@@ -64,7 +64,7 @@ impl Controller {
                     "subnet `{subnet}` overlaps `{route}`, which is an on-link subnet or a name \
                      server of `{member}`"
                 ))
-                .with_hint(force_hint(subnet, &request.name)))
+                .with_hint(force_hint(&request.name)))
             }
         }
     }
@@ -168,18 +168,18 @@ async fn bypass_blocking_routes() {
     }
 }
 
-/// Builds the hint for creating the network despite the overlap.
-fn force_hint(subnet: IpNetwork, name: &str) -> String {
-    // In the suggested command, show the placeholder `NAME` instead of a name derived from Docker's
-    // network id, because that id changes with each `docker network create`.
-    let (name, then) = if is_engine_local(name) {
-        ("NAME", ", then repeat this command with `-o network=NAME`")
+/// Builds the hint for creating the network despite the overlap. The hint has no complete command,
+/// because a user who pasted it would lose options such as `--encrypted`.
+fn force_hint(name: &str) -> String {
+    // A name derived from Docker's network id changes with each `docker network create`.
+    let then = if is_engine_local(name) {
+        ", then repeat this command with `-o network=NAME`"
     } else {
-        (name, "")
+        ""
     };
     format!(
-        "choose another subnet, or create it anyway with --force: `weft network create --force \
-         --subnet {subnet} {name}`{then}"
+        "choose another subnet, or create the network anyway: run `weft network create` with \
+         --force and with all other options that the network needs{then}"
     )
 }
 

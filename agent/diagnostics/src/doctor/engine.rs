@@ -52,7 +52,7 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
         return Check::warn(
             name,
             "the Docker plugin is disabled, but a Docker Engine still has Weft networks",
-            "set `docker_socket` again, or remove the networks with `weft network rm --force`",
+            "set `docker_socket` again, or run `weft network rm --force NETWORK` for each network",
         );
     };
     let place = format!("`{}`, scope {scope}", socket.display());
@@ -115,8 +115,8 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
                 format!("docker network {name}"),
                 format!("endpoints without an interface: {}", list_names(&network.gone)),
                 "Weft deletes these endpoints two minutes after Docker next calls the plugin; \
-                 `weft endpoint rm` deletes one now, and `weft network rm --force` deletes a \
-                 whole network",
+                 `weft endpoint rm ENDPOINT` deletes one now, and `weft network rm --force \
+                 NETWORK` deletes a whole network",
             ));
         }
     }

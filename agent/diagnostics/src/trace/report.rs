@@ -342,8 +342,8 @@ fn lost(hops: Hops<'_>, other: &TraceEnd, Loss { lost, by_hosts }: Loss) -> Trac
             hint,
         );
     }
-    let hint = "run `weft ping` to the other host, and check `nft list ruleset` and `tc -s qdisc` \
-                in both containers";
+    let hint = "run `weft ping NODE` for the other host, and check `nft list ruleset` and `tc -s \
+                qdisc` in both containers";
     hops.fault(PACKETS, detail, hint)
 }
 
@@ -363,7 +363,7 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
     if let Some(ping) = pings.iter().find(|ping| !ping.is_well()) {
         let size = ping.size.unwrap_or_default();
         let detail = format!("small packets reach {}, but packets of {size} bytes do not", ping.to);
-        let hint = "check the MTU of both containers, and run `weft ping` to the other host";
+        let hint = "check the MTU of both containers, and run `weft ping NODE` for the other host";
         return Some(hops.fault(PACKETS, detail, hint));
     }
     let size = pings.iter().filter_map(|ping| ping.size).min();

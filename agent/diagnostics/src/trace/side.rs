@@ -230,8 +230,8 @@ impl HostObservation {
         let interface = match &self.inside {
             ContainerState::Nowhere => {
                 let detail = format!("endpoint `{name}` is not joined to a container");
-                let hint =
-                    "join it with `weft endpoint join`, or delete it with `weft endpoint rm`";
+                let hint = "join it with `weft endpoint join ENDPOINT --netns PATH`, or delete it \
+                            with `weft endpoint rm ENDPOINT`";
                 return vec![hops.fault("container", detail, hint)];
             }
             ContainerState::Gone => {
