@@ -160,6 +160,6 @@ mod tests {
         let nodes = [SwarmNode { is_ready: true, is_manager: true, ..SwarmNode::default() }];
         assert_eq!(plugins(&nodes, &[network("blue", "overlay", "10.0.1.0/24")]), []);
         let checks = plugins(&nodes, &[network("blue", SWARM_PLUGIN, "10.0.1.0/24")]);
-        assert!(checks[0].detail.contains("as the leader"), "{checks:?}");
+        assert!(checks[0].detail.contains("is elected leader"), "{checks:?}");
     }
 }
