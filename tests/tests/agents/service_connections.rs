@@ -197,8 +197,8 @@ async fn an_out_of_window_segment_does_not_reset_a_connection() {
             "add table inet test { chain out { type filter hook output priority 0; }; }",
         );
         for one in &connections {
-            // Corrupt the next segment's sequence number. One mask moves the segment far ahead of the
-            // TCP window, and the other moves it far behind.
+            // Corrupt the next segment's sequence number. One mask moves the segment far ahead of
+            // the TCP window, and the other moves it far behind.
             for mask in ["0x40000000", "0xc0000000"] {
                 let next = "tcp flags psh numgen inc mod 1000000 == 0";
                 let rule = format!("{next} tcp sequence set tcp sequence ^ {mask}");

@@ -22,8 +22,8 @@ pub(super) struct Balancing {
     recorded: BTreeSet<(NetworkId, IpAddr)>,
     /// The networks of the built-in driver that have a sandbox on this host.
     pub(super) built_in: BTreeSet<NetworkId>,
-    /// The zone's change counter, the size of `recorded` and `is_complete` at the last update of the
-    /// load balancer.
+    /// The zone's change counter, the size of `recorded` and `is_complete` at the last update of
+    /// the load balancer.
     applied: Option<(u64, usize, bool)>,
     /// The networks that the resolver knows to be balanced at the port.
     announced: Option<BTreeSet<NetworkId>>,
@@ -63,9 +63,9 @@ impl Balancing {
         }
     }
 
-    /// Updates the load balancer. Call it before the resolver gets the noted records, so that a name
-    /// never resolves to a virtual IP that does not work yet. Returns an update for the resolver if
-    /// the networks in which it must write nftables rules have changed.
+    /// Updates the load balancer. Call it before the resolver gets the noted records, so that a
+    /// name never resolves to a virtual IP that does not work yet. Returns an update for the
+    /// resolver if the networks in which it must write nftables rules have changed.
     pub(super) async fn apply(&mut self, driver: &OverlayDriver) -> Option<Update> {
         let state = (self.zone.shifts(), self.recorded.len(), self.is_complete);
         let has_changed = self.applied.replace(state) != Some(state);
