@@ -48,13 +48,16 @@ async fn vip_reaches_all_tasks_and_scaling_loses_no_connection() {
         tasks.iter().map(|(_, task)| name(task)).collect::<BTreeSet<String>>()
     };
     assert!(tasks.iter().all(|(_, task)| !task.addresses(NETWORK).contains(&address)));
-    // Each task reaches every task, including itself.
+    // Each task reaches every task, including itself. A task that calls itself sees the VIP.
     let clients = guests.iter().chain(tasks.iter().map(|(_, task)| task));
     for client in clients {
         let (caller, own) = (Caller::inside(client.sandbox().namespace()), own_address(client));
+        let is_task = names(&tasks).contains(&name(client));
+        let sources: BTreeSet<_> =
+            is_task.then(|| address.to_string()).into_iter().chain([own]).collect();
         eventually("all tasks answer", async || {
             let (by, seen) = caller.calls(address, 40).ok()?;
-            (by == names(&tasks) && seen == BTreeSet::from([own.clone()])).then_some(())
+            (by == names(&tasks) && seen == sources).then_some(())
         })
         .await;
     }
