@@ -85,7 +85,7 @@ async fn faults_in_the_client_and_the_server_are_located() {
     fixture.works(&format!("{}:8080", docker.testbed.hosts[1].address())).await;
     fixture.with_rule((srv, "input", "tcp dport 80 drop"), "srv:80", ("h2", "firewall")).await;
     fixture.with_rule((app, "output", "tcp dport 80 drop"), "srv:80", ("h1", "firewall")).await;
-    fixture.with_rule((app, "output", "tcp dport 80 notrack"), "web:80", ("h1", "service")).await;
+    fixture.with_rule((app, "output", "tcp dport 80 drop"), "web:80", ("h1", "firewall")).await;
 
     srv.exec(&["httpd", "-p", "127.0.0.1:81", "-h", "/www"]);
     fixture.fails("srv:81", ("h2", "listener"), "httpd on 127.0.0.1:81");
