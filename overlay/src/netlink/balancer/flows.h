@@ -99,20 +99,24 @@ INLINE int has_translatable_port(const struct tuple *key) {
          (key->protocol == IPPROTO_TCP || key->protocol == IPPROTO_UDP || is_icmp(key->protocol));
 }
 
+// Unless `is_strict`, a port whose TCP connection has probably ended counts as free.
+FUNCTION int is_port_free(const struct tuple *key, const struct tuple *translated, int is_strict,
+                          struct tuple *scratch) {
+  // With equal ports, both directions of a client's flow to itself would have the same key.
+  if (same_address(&translated->from, &key->to) && translated->from_port == key->to_port) return 0;
+  is_strict |= key->protocol != IPPROTO_TCP;
+  return !is_taken(key, translated, is_strict, scratch) &&
+         !(is_strict && lookup(&direct_v1, translated));
+}
+
 // A client can use one port towards two addresses that lead to the same server. The later flow then
 // gets another port. Returns 0 if none was found.
 INLINE int choose_port(const struct tuple *key, struct tuple *translated, struct tuple *scratch) {
   if (!has_translatable_port(key)) return 1;
-  int is_to_sender = same_address(&translated->from, &key->to);
-#pragma nounroll
+  // Linux 5.10 rejects the code that the compiler generates for a real loop here.
+#pragma unroll
   for (int attempt = 0; attempt < PORT_ATTEMPTS; attempt++) {
-    // The last attempts accept a port whose TCP connection has probably ended.
-    int is_strict = attempt < PORT_ATTEMPTS / 2 || key->protocol != IPPROTO_TCP;
-    // With equal ports, both directions of a client's flow to itself would have the same key.
-    if (!(is_to_sender && translated->from_port == key->to_port) &&
-        !is_taken(key, translated, is_strict, scratch) &&
-        !(is_strict && lookup(&direct_v1, translated)))
-      return 1;
+    if (is_port_free(key, translated, attempt < PORT_ATTEMPTS / 2, scratch)) return 1;
     __u16 port = FIRST_UNPRIVILEGED_PORT + random() % (65536 - FIRST_UNPRIVILEGED_PORT);
     translated->from_port = BIG16(port);
   }
