@@ -9,8 +9,10 @@ use aya::programs::SchedClassifier;
 use aya::{Ebpf, EbpfLoader};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
 
 use super::error::NetlinkError;
+use super::namespace::on_own_thread;
 
 pub(super) fn failed(
     doing: &str,
@@ -54,12 +56,25 @@ pub(super) fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     parts.concat().try_into().expect("the fields fill the C structure")
 }
 
-/// A loader without the kernel's type information (BTF), which Weft's programs do not use. Freeing
-/// it before anything else is allocated lets the allocator return its memory to the system.
+/// A loader without the kernel's type information (BTF), which Weft's programs do not use.
+///
+/// aya's only constructor parses the BTF if the file exists, which takes about 19 MB. glibc keeps
+/// that memory after it is freed, once in each thread's arena. So the constructor runs on a thread
+/// that does not see the file.
 pub(super) fn loader<'a>() -> EbpfLoader<'a> {
-    let mut loader = EbpfLoader::new();
+    let without_btf = on_own_thread(|| hide_kernel_btf().map(|()| EbpfLoader::new()));
+    let mut loader = without_btf.ok().and_then(Result::ok).unwrap_or_default();
     loader.btf(None);
     loader
+}
+
+/// Moves this thread into a new mount namespace, in which the directory of the BTF is empty.
+fn hide_kernel_btf() -> nix::Result<()> {
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    // Without this step, the next mount would propagate to the host.
+    mount(none, "/sys", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+    mount(Some("tmpfs"), "/sys/kernel/btf", Some("tmpfs"), MsFlags::MS_RDONLY, none)
 }
 
 /// Loads an object. The maps named in `reused` come from the program with the id `previous`, which

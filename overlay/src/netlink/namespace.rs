@@ -112,7 +112,7 @@ pub fn run_in<R: Send>(
 }
 
 /// Runs a closure on a new thread, so that it can change namespace, and waits for it.
-fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
+pub(super) fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
     thread::scope(|scope| {
         let thread =
             thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, closure)?;

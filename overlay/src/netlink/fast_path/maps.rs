@@ -7,13 +7,13 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
+use aya::Pod;
 use aya::maps::{Array, DevMap, HashMap, MapData, PerCpuArray, PerCpuHashMap, PerCpuValues};
 use aya::util::nr_cpus;
-use aya::{EbpfLoader, Pod};
 use nix::sys::utsname::uname;
 use weft_api::Mac;
 
-use crate::netlink::bpf::{failed, program, take, tolerate_absence};
+use crate::netlink::bpf::{failed, loader, program, take, tolerate_absence};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::peer_hosts::EndpointKey;
@@ -126,7 +126,7 @@ pub(super) fn load() -> Result<(Programs, Maps), NetlinkError> {
     if kernel()? < OLDEST {
         return Err(failed(doing, io::Error::other("Linux 5.10 or later is needed")));
     }
-    let mut loaded = EbpfLoader::new().load(OBJECT).map_err(|error| failed(doing, error))?;
+    let mut loaded = loader().load(OBJECT).map_err(|error| failed(doing, error))?;
     let programs = Programs {
         from_endpoint: program(&mut loaded, "from_endpoint")?,
         to_host: program(&mut loaded, "to_host")?,
