@@ -171,7 +171,7 @@ impl Balancer {
         let Some(class) = self.networks.get(namespace).map(|one| one.number) else { return Ok(()) };
         let mut links = match only {
             Some(name) => link::find(connection, name).await?.into_iter().collect(),
-            None => link::list(connection).await?,
+            None => link::list_cached(connection).await?,
         };
         links.sort_by_key(|link| Hook::of(link) == Some(Hook::Port));
         for link in links {

@@ -21,6 +21,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::error::{NetlinkError, Refusal};
 use super::namespace::{Namespace, run_in};
+use super::watch::Cache;
 
 /// The response timeout. The kernel responds in microseconds, but a lost acknowledgement (ENOBUFS)
 /// would otherwise block forever.
@@ -50,6 +51,8 @@ where
     handle: netlink_proto::ConnectionHandle<T>,
     unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
     port_id: u32,
+    /// Only the long-lived connections to networks' namespaces have a cache.
+    pub(super) cache: Option<Cache>,
 }
 
 /// A message and its flags beyond `NLM_F_REQUEST`.
@@ -106,7 +109,7 @@ where
             tracing::debug!(fd = socket.as_raw_fd(), "cannot enlarge netlink buffers");
         }
         let port_id = socket.bind_auto().map_err(failed)?.port_number();
-        Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited), port_id })
+        Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited), port_id, cache: None })
     }
 
     /// The ID that identifies this socket as the origin of a notification.

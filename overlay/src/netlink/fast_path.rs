@@ -522,12 +522,16 @@ impl FastPath {
         self.ensure_segment(host, (name, &mut *network), vxlan).await?;
         let now = self.segments.get(&vxlan.name).map(|segment| segment.transit.inner);
         self.repairs += u64::from(now != Some(transit));
+        let links = link::list_cached(network.connection).await?;
+        let links: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link)).collect();
         for (port, mac) in ports {
-            let Some(found) = link::find(network.connection, &port).await? else {
-                self.remove_port(name, &port)?;
+            if let Some(found) = links.get(&port)
+                && tc::is_attached(network.connection, found.index, tc::FAST_PATH).await?
+            {
                 continue;
-            };
-            if tc::is_attached(network.connection, found.index, tc::FAST_PATH).await? {
+            }
+            if link::find(network.connection, &port).await?.is_none() {
+                self.remove_port(name, &port)?;
                 continue;
             }
             self.repairs += 1;

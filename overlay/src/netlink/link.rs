@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{InfoData, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use netlink_packet_route::link::{
+    InfoData, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
+};
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use nix::errno::Errno;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
@@ -132,9 +134,28 @@ pub async fn get(connection: &mut Connection, name: &str) -> Result<Link, Netlin
 /// # Errors
 /// When the kernel refuses.
 pub async fn list(connection: &mut Connection) -> Result<Vec<Link>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetLink(LinkMessage::default());
-    let found = connection.dump(|| "list links".to_owned(), message).await?;
-    Ok(found.into_iter().filter_map(decode).collect())
+    if let Some(cache) = &mut connection.cache {
+        // Earlier notifications must not invalidate the new list.
+        cache.current();
+    }
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    let request = RouteNetlinkMessage::GetLink(message);
+    let found = connection.dump(|| "list links".to_owned(), request).await?;
+    let links: Vec<Link> = found.into_iter().filter_map(decode).collect();
+    if let Some(cache) = &mut connection.cache {
+        cache.entries_mut().links = Some(links.clone());
+    }
+    Ok(links)
+}
+
+/// Like [`list`], but reuses its last result if the kernel has reported no change since. The names,
+/// indexes and kinds are current. Other attributes can change without a notification.
+pub(crate) async fn list_cached(connection: &mut Connection) -> Result<Vec<Link>, NetlinkError> {
+    match connection.cache.as_mut().and_then(|cache| cache.current().links.clone()) {
+        Some(links) => Ok(links),
+        None => list(connection).await,
+    }
 }
 
 fn decode(message: RouteNetlinkMessage) -> Option<Link> {

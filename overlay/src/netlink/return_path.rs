@@ -90,7 +90,7 @@ impl ReturnPath {
         verify: bool,
     ) -> Result<(), NetlinkError> {
         let Wanted { network, access, .. } = wanted;
-        let links = link::list(connection).await?;
+        let links = link::list_cached(connection).await?;
         let egress = links.iter().find(|link| link.group == egress::GROUP).map(|link| link.index);
         let taken: BTreeSet<u16> = self.networks.values().map(|other| other.number).collect();
         let number = (1..u16::MAX).find(|number| !taken.contains(number)).unwrap_or(u16::MAX);

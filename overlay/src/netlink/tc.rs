@@ -173,7 +173,17 @@ pub(super) async fn is_attached(
     link: u32,
     slot: Slot,
 ) -> Result<bool, NetlinkError> {
-    Ok(filters_below(connection, link, slot.parent).await?.iter().any(|one| is_in(one, slot)))
+    let parent = u32::from(slot.parent);
+    let cache = connection.cache.as_mut();
+    if let Some(known) = cache.and_then(|cache| cache.current().filters.get(&link)?.get(&parent)) {
+        return Ok(known.contains(&slot.priority));
+    }
+    let filters = filters_below(connection, link, slot.parent).await?;
+    if let Some(cache) = connection.cache.as_mut().filter(|_| !filters.is_empty()) {
+        let priorities = filters.iter().map(|one| (one.header.info >> 16) as u16).collect();
+        cache.entries_mut().filters.entry(link).or_default().insert(parent, priorities);
+    }
+    Ok(filters.iter().any(|one| is_in(one, slot)))
 }
 
 /// A program that is attached to a link.

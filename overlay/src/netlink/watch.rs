@@ -1,9 +1,11 @@
 //! Notifications of changes to a host's addresses and routes, by any program.
 
+mod cache;
 mod drift;
 
 use std::fmt::{self, Debug, Formatter};
 
+pub(crate) use cache::Cache;
 pub use drift::Notification;
 pub(crate) use drift::{Monitor, Scope};
 use futures_util::FutureExt;

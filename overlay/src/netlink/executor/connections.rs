@@ -11,7 +11,7 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{self, Namespace};
 use crate::netlink::nft::Firewall;
 use crate::netlink::nft::claims::Claims;
-use crate::netlink::watch::{Monitor, Notification, Scope};
+use crate::netlink::watch::{Cache, Monitor, Notification, Scope};
 use crate::netlink::wireguard::Place;
 use crate::wireguard::NAMESPACE;
 
@@ -127,7 +127,8 @@ impl Connections {
         if !kept {
             self.networks.remove(name);
             let namespace = Namespace::open(&path)?;
-            let connection = Connection::open(&namespace).await?;
+            let mut connection = Connection::open(&namespace).await?;
+            connection.cache = Some(Cache::open(&namespace)?);
             let monitor = self.monitors.as_ref().map(|_| Monitor::open(&namespace, Scope::Network));
             let monitor = monitor.transpose()?;
             let network = Network { namespace, connection, claims: None, monitor };

@@ -154,7 +154,7 @@ fn was_set_down(link: &[u8]) -> Option<bool> {
 }
 
 /// Splits a datagram into the type, the requester's port ID and the body of each message.
-fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+pub(super) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     std::iter::from_fn(move || {
         let length = number(datagram, 0)? as usize;
         let body = datagram.get(HEADER_LEN..length)?;
@@ -164,7 +164,7 @@ fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     })
 }
 
-fn number(bytes: &[u8], offset: usize) -> Option<u32> {
+pub(super) fn number(bytes: &[u8], offset: usize) -> Option<u32> {
     bytes.get(offset..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
