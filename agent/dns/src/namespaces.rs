@@ -1,5 +1,7 @@
 //! Opens the network namespaces of sandboxes.
 
+use std::os::unix::fs::MetadataExt;
+
 use weft_overlay::netlink::Namespace;
 
 /// Where Docker keeps the namespaces, below /run or /var/run.
@@ -11,6 +13,13 @@ const HOST_ROOTS: [&str; 2] = ["", "/host"];
 /// Returns whether a namespace is the host's own.
 pub(super) fn is_host_namespace(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
+}
+
+/// Returns whether a sandbox's path still refers to `namespace`, which [`open`] returned for it.
+pub(super) fn is_at(namespace: &Namespace, path: &str) -> bool {
+    // The first check suffices for an unchanged sandbox, and takes only one system call.
+    std::fs::metadata(namespace.path()).is_ok_and(|there| there.ino() == namespace.inode())
+        || open(path).is_some_and(|there| there.inode() == namespace.inode())
 }
 
 /// Opens a sandbox's network namespace, given its path on the host. An agent that runs in a

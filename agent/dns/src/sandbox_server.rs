@@ -1,18 +1,18 @@
 //! Serves DNS and load balancing in one sandbox (a container's network namespace).
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tokio_util::sync::CancellationToken;
-use weft_names::Upstream;
+use weft_names::{Sandbox, Upstream};
 use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
-use super::namespaces::{is_host_namespace, open};
+use super::namespaces::{is_at, is_host_namespace, open};
 use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
@@ -29,6 +29,10 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Delay before the setup of DNS in a sandbox is retried after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// The common start of all sandboxes' periodic checks. Their timers expire together, so the process
+/// wakes once per interval, and not once per sandbox.
+static FIRST_CHECK: LazyLock<Instant> = LazyLock::new(Instant::now);
+
 /// The settings of a sandbox to serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SandboxConfig {
@@ -42,6 +46,24 @@ pub(super) struct SandboxConfig {
     pub(super) netns: Option<String>,
     /// This resolver's handover socket.
     pub(super) socket: PathBuf,
+}
+
+impl SandboxConfig {
+    pub(super) fn new(sandbox: &Sandbox, socket: &Path) -> Self {
+        Self {
+            path: sandbox.path.clone(),
+            id: sandbox.id.clone(),
+            behind: sandbox.behind,
+            netns: sandbox.netns.clone(),
+            socket: socket.to_owned(),
+        }
+    }
+
+    /// Returns whether these are still the sandbox's settings.
+    pub(super) fn is_for(&self, sandbox: &Sandbox) -> bool {
+        let Self { path, id, behind, netns, socket: _ } = self;
+        (path, id, behind, netns) == (&sandbox.path, &sandbox.id, &sandbox.behind, &sandbox.netns)
+    }
 }
 
 /// A change in a sandbox's status.
@@ -115,7 +137,7 @@ async fn serve(
     let answering = match place.behind {
         Upstream::Swarm => None,
         Upstream::Engine | Upstream::Host => {
-            Some(DnsListener::begin(place, namespace, shared).await)
+            Some(DnsListener::begin(place, namespace.clone(), shared).await)
         }
     };
     // Write the load balancing rules before returning any DNS setup error, so that service
@@ -125,13 +147,13 @@ async fn serve(
     report(events, place, None, services_fault).await;
     // Check periodically whether the container was deleted, because the open sockets would
     // otherwise keep its namespace alive.
-    let mut look = interval(POLL_INTERVAL_MAX.min(RENEW_EVERY));
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut look = interval_at(*FIRST_CHECK, POLL_INTERVAL_MAX.min(RENEW_EVERY));
+    look.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut has_ended = false;
     loop {
         tokio::select! {
             _ = look.tick() => {
-                if open(&place.path).map(|there| there.inode()) != Some(inode) {
+                if !is_at(&namespace, &place.path) {
                     return Ok(());
                 }
                 if let Some(answering) = &mut answering {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weft_names::Update;
+use weft_names::{Sandbox, Update};
 
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
 use super::{Report, Shared, host, namespaces, resolv_conf, services};
@@ -65,33 +65,26 @@ impl Sandboxes {
                 (at, task)
             });
         }
-        let places = directory.sandboxes().map(|sandbox| SandboxConfig {
-            path: sandbox.path.clone(),
-            id: sandbox.id.clone(),
-            behind: sandbox.behind,
-            netns: sandbox.netns.clone(),
-            socket: self.socket.clone(),
-        });
-        let wanted: BTreeMap<String, SandboxConfig> =
-            places.map(|place| (place.path.clone(), place)).collect();
+        let wanted: BTreeMap<&str, &Sandbox> =
+            directory.sandboxes().map(|sandbox| (sandbox.path.as_str(), sandbox)).collect();
         while self.cleanups.try_join_next().is_some() {}
-        for path in self.all.keys().filter(|path| !wanted.contains_key(*path)) {
-            self.cleanups.spawn(services::clear(self.shared.clone(), path.clone()));
-        }
-        self.all.retain(|path, (place, _)| wanted.get(path) == Some(place));
+        self.all.retain(|path, (place, _)| {
+            let sandbox = wanted.get(path.as_str());
+            if sandbox.is_none() {
+                self.cleanups.spawn(services::clear(self.shared.clone(), path.clone()));
+            }
+            sandbox.is_some_and(|sandbox| place.is_for(sandbox))
+        });
         self.settled.retain(|path| self.all.contains_key(path));
-        for (path, place) in wanted {
-            self.all.entry(path).or_insert_with(|| {
-                let (shared, ends) = (self.shared.clone(), self.ends.clone());
-                let mut task = JoinSet::new();
-                task.spawn(sandbox_server::run(
-                    place.clone(),
-                    shared,
-                    self.event_sender.clone(),
-                    ends,
-                ));
-                (place, task)
-            });
+        for sandbox in wanted.into_values() {
+            if self.all.contains_key(&sandbox.path) {
+                continue;
+            }
+            let place = SandboxConfig::new(sandbox, &self.socket);
+            let (shared, ends) = (self.shared.clone(), self.ends.clone());
+            let mut task = JoinSet::new();
+            task.spawn(sandbox_server::run(place.clone(), shared, self.event_sender.clone(), ends));
+            self.all.insert(place.path.clone(), (place, task));
         }
     }
 
