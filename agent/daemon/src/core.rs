@@ -111,6 +111,8 @@ pub struct Core {
     tunnel_keys: Option<TunnelKeys>,
     node: Option<Node>,
     writes: Vec<Write>,
+    /// The number of transactions that stored `writes`.
+    commits: u64,
     deferred: Vec<Deferred>,
     pending_events: Vec<CoreEvent>,
     event_sender: mpsc::Sender<Vec<CoreEvent>>,
@@ -139,6 +141,11 @@ pub struct Core {
     counters: BTreeMap<String, u64>,
     alarms: BTreeMap<String, u64>,
 }
+
+/// A value that changes with the local endpoints, the tables and the cluster-wide records. It can
+/// lag behind a change until the core has committed that change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Revision([u64; 3]);
 
 /// The other components' ends of the core's channels.
 #[derive(Debug)]
@@ -196,6 +203,7 @@ impl Core {
             tunnel_keys: None,
             node: None,
             writes: Vec::new(),
+            commits: 0,
             deferred: Vec::new(),
             pending_events: Vec::new(),
             event_sender,
@@ -258,6 +266,12 @@ impl Core {
         self.drain()?;
         self.streams.shutdown(FLUSH_TIMEOUT).await;
         Ok(())
+    }
+
+    /// Returns the current revision, or `None` outside a cluster.
+    pub(crate) fn revision(&self) -> Option<Revision> {
+        let db = self.node.as_ref()?.db();
+        Some(Revision([self.commits, db.lamport(), db.sync_counters().records_in]))
     }
 
     fn take_datagrams(&mut self, buffer: &mut [u8]) {
@@ -365,6 +379,7 @@ impl Core {
             return Ok(());
         }
         let writes = std::mem::take(&mut self.writes);
+        self.commits += 1;
         tokio::task::block_in_place(|| self.store.commit(&writes))
     }
 

@@ -17,6 +17,8 @@ use weft_overlay::netlink::namespace::run_in;
 
 use crate::control::Answer;
 use crate::controller::Controller;
+use crate::core::Revision;
+use crate::errors::no_cluster;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +30,10 @@ const CONCURRENT_CHECKS: usize = 16;
 /// The results of the previous round of checks.
 #[derive(Debug, Default)]
 struct LastRound {
+    /// The core's revision at which `services` and `candidates` were read.
+    revision: Option<Revision>,
     services: Vec<Service>,
+    candidates: Vec<Arc<Candidate>>,
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
@@ -75,29 +80,20 @@ impl HealthChecker {
     }
 
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
-        let look = |node: &mut Node, _| {
-            let services = services::here(node);
-            (candidates(node, &services), services)
-        };
-        let (candidates, services) = self.controller.node(look).await?;
-        if known.services != services {
-            known.services = services;
-            // The services' DNS records have changed.
-            self.controller.dns().moved.notify_one();
-        }
+        self.read_changes(known).await?;
         let ours = {
             let containers = self.controller.dns().containers();
             // Skip containers that the engine has not reported yet. Also skip Swarm tasks, because
             // the Swarm tracks their health.
-            let is_ours = |one: &Candidate| {
+            let is_ours = |one: &&Arc<Candidate>| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
             };
-            let mut ours: Vec<Candidate> = candidates.into_iter().filter(is_ours).collect();
+            let mut ours: Vec<_> = known.candidates.iter().filter(is_ours).cloned().collect();
             for one in &mut ours {
                 // Exclude containers that the engine reports as paused or unhealthy. The port check
                 // would miss a paused one, because the kernel still accepts its connections.
                 if one.engine_endpoint.as_ref().is_some_and(|id| containers.is_unhealthy(id)) {
-                    one.services.clear();
+                    Arc::make_mut(one).services.clear();
                 }
             }
             ours
@@ -117,9 +113,31 @@ impl HealthChecker {
         known.inconclusive = inconclusive;
         Ok(())
     }
+
+    /// Reads the services and candidates, if the core's state has changed since the last round.
+    async fn read_changes(&self, known: &mut LastRound) -> Answer<()> {
+        let before = known.revision;
+        let read = self.controller.core(move |core, _| {
+            let (node, revision) = (core.node()?, core.revision());
+            Some((revision != before).then(|| {
+                let services = services::here(node);
+                (revision, candidates(node, &services), services)
+            }))
+        });
+        let Some((revision, candidates, services)) = read.await?.ok_or_else(no_cluster)? else {
+            return Ok(());
+        };
+        (known.revision, known.candidates) = (revision, candidates);
+        if known.services != services {
+            known.services = services;
+            // The services' DNS records have changed.
+            self.controller.dns().moved.notify_one();
+        }
+        Ok(())
+    }
 }
 
-fn candidates(node: &Node, services: &[Service]) -> Vec<Candidate> {
+fn candidates(node: &Node, services: &[Service]) -> Vec<Arc<Candidate>> {
     let mut by_name: BTreeMap<_, Vec<&Service>> = BTreeMap::new();
     for service in services {
         let key = (service.network, service.name.name.to_ascii_lowercase());
@@ -141,7 +159,7 @@ fn candidates(node: &Node, services: &[Service]) -> Vec<Candidate> {
             published: sandbox.serves.clone(),
         })
     };
-    node.endpoints().all().filter_map(candidate).collect()
+    node.endpoints().all().filter_map(candidate).map(Arc::new).collect()
 }
 
 impl Candidate {
