@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
-use weft_names::{Host, InNetwork, Sandbox, Update, View};
+use weft_names::{Host, InNetwork, Update};
 use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
 use self::balancing::Balancing;
-use self::views::Joined;
+use self::views::{Joined, Views};
 use super::resolver_process::Resolver;
 use crate::control::Answer;
 use crate::controller::Controller;
@@ -114,7 +114,7 @@ impl DnsSync {
         // No earlier resolver is running. Remove the files that one may have left, as after a
         // reboot.
         weft_agent_dns::sweep(socket);
-        while self.sandboxes().await.sandboxes.is_empty() {
+        while self.joined().await.is_empty() {
             self.controller.dns().moved.notified().await;
         }
     }
@@ -215,30 +215,32 @@ impl DnsSync {
 
     /// Returns the changes to sandboxes, services and host settings since the last update.
     async fn changes(&self, served: &mut Served) -> Vec<Update> {
-        let now = self.sandboxes().await;
+        let joined = self.joined().await;
+        let (host, services) = (self.host_names().await, self.own_services().await);
         let mut changes = Vec::new();
-        if served.services != now.services {
-            changes.extend(now.services.clone().map(Update::Services));
+        if served.services.as_ref() != Some(&services) {
+            changes.push(Update::Services(served.services.insert(services).clone()));
         }
-        if served.host != now.host {
-            changes.extend(now.host.clone().map(Update::Host));
+        if served.host.as_ref() != Some(&host) {
+            changes.push(Update::Host(served.host.insert(host).clone()));
         }
-        for (set, names) in &now.others {
+        served.built_in = joined.iter().filter_map(Joined::built_in_network).collect();
+        let containers = self.controller.dns().containers();
+        let (views, removed) = served.sandboxes.update(joined, &containers);
+        let sets = served.sandboxes.engine_sets().into_iter();
+        let others: BTreeMap<_, _> = sets.map(|set| (set.clone(), containers.names(set))).collect();
+        drop(containers);
+        for (set, names) in &others {
             if served.others.get(set) != Some(names) {
                 changes.push(Update::EngineNames { set: set.clone(), names: names.clone() });
             }
         }
-        for (path, sandbox) in &now.sandboxes {
-            if served.sandboxes.get(path) != Some(sandbox) {
-                let (sandbox, view) = sandbox.clone();
-                changes.push(Update::View(sandbox, view));
-            }
+        served.others = others;
+        changes.extend(views);
+        for path in removed {
+            self.controller.dns().forget(&path);
+            changes.push(Update::SandboxRemoved(path));
         }
-        for path in served.sandboxes.keys().filter(|path| !now.sandboxes.contains_key(*path)) {
-            self.controller.dns().forget(path);
-            changes.push(Update::SandboxRemoved(path.clone()));
-        }
-        *served = now;
         changes
     }
 
@@ -272,21 +274,14 @@ impl DnsSync {
         unless_stopping(services).await
     }
 
-    /// Returns the sandboxes that have endpoints, with all their networks.
-    async fn sandboxes(&self) -> Served {
+    /// Returns the endpoints that are in a sandbox.
+    async fn joined(&self) -> Vec<Joined> {
         let joined = self.controller.core(move |core, _| {
             let Some(node) = core.node() else { return Vec::new() };
             let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one));
             joined.collect::<Vec<Joined>>()
         });
-        let joined = unless_stopping(joined).await;
-        let (host, services) = (Some(self.host_names().await), Some(self.own_services().await));
-        let containers = self.controller.dns().containers();
-        let built_in = joined.iter().filter_map(Joined::built_in_network).collect();
-        let sandboxes = views::build(joined, &containers);
-        let sets: BTreeSet<_> = sandboxes.values().flat_map(|(one, _)| &one.others).collect();
-        let others = sets.into_iter().map(|set| (set.clone(), containers.names(set))).collect();
-        Served { host, services, sandboxes, others, built_in }
+        unless_stopping(joined).await
     }
 }
 
@@ -337,7 +332,7 @@ struct Served {
     /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
     services: Option<Vec<weft_names::ServiceRecord>>,
-    sandboxes: BTreeMap<String, (Sandbox, View)>,
+    sandboxes: Views,
     others: BTreeMap<String, BTreeSet<String>>,
     /// The sandboxes' networks that the built-in driver provides.
     built_in: BTreeSet<NetworkId>,

@@ -7,7 +7,7 @@ use std::path::Path;
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::{Definition, NetworkId, Stamp};
-use weft_names::{Inspection, Sandbox, Upstream, View, ViewNetwork};
+use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
@@ -17,6 +17,7 @@ use crate::engine_api::{ContainerNetwork, Containers};
 const NAMED_NAMESPACES: &str = "/run/netns";
 
 /// One endpoint in its sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Joined {
     path: String,
     id: String,
@@ -89,41 +90,81 @@ impl Joined {
     }
 }
 
-/// Groups endpoints into sandboxes, by the path of the namespace.
-pub(super) fn build(
-    mut joined: Vec<Joined>,
-    containers: &Containers,
-) -> BTreeMap<String, (Sandbox, View)> {
-    // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's resolver
-    // must serve the container, to resolve the non-Swarm network's names.
-    let local = joined.iter().filter(|one| one.behind == Upstream::Engine);
-    let local: BTreeSet<String> = local.map(|one| one.path.clone()).collect();
-    for one in &mut joined {
-        if one.behind == Upstream::Swarm && local.contains(&one.path) {
-            one.behind = Upstream::Engine;
+/// The sandboxes as last sent to the resolver, by the path of the namespace.
+#[derive(Debug, Default)]
+pub(super) struct Views(BTreeMap<String, Built>);
+
+#[derive(Debug)]
+struct Built {
+    endpoints: Vec<Joined>,
+    sandbox: Sandbox,
+    view: View,
+}
+
+impl Views {
+    /// Groups endpoints into sandboxes. Returns the updates for new and changed sandboxes, and the
+    /// paths of the removed sandboxes.
+    pub(super) fn update(
+        &mut self,
+        mut joined: Vec<Joined>,
+        containers: &Containers,
+    ) -> (Vec<Update>, Vec<String>) {
+        // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's
+        // resolver must serve the container, to resolve the non-Swarm network's names.
+        let local = joined.iter().filter(|one| one.behind == Upstream::Engine);
+        let local: BTreeSet<String> = local.map(|one| one.path.clone()).collect();
+        for one in &mut joined {
+            if one.behind == Upstream::Swarm && local.contains(&one.path) {
+                one.behind = Upstream::Engine;
+            }
         }
+        joined.sort_by(|a, b| a.path.cmp(&b.path).then_with(|| a.order().cmp(&b.order())));
+        let mut updates = Vec::new();
+        for endpoints in joined.chunk_by(|one, other| one.path == other.path) {
+            let path = &endpoints[0].path;
+            let before = self.0.get(path);
+            // The view of an engine's container also depends on `containers`.
+            if !local.contains(path) && before.is_some_and(|built| built.endpoints == endpoints) {
+                continue;
+            }
+            let view = view(endpoints, containers);
+            let sandbox = sandbox(endpoints, &view);
+            if before.is_none_or(|built| built.sandbox != sandbox || built.view != view) {
+                updates.push(Update::View(sandbox.clone(), view.clone()));
+            }
+            self.0.insert(path.clone(), Built { endpoints: endpoints.to_vec(), sandbox, view });
+        }
+        let is_gone = |path: &&String| joined.binary_search_by(|one| one.path.cmp(path)).is_err();
+        let removed: Vec<String> = self.0.keys().filter(is_gone).cloned().collect();
+        for path in &removed {
+            self.0.remove(path);
+        }
+        (updates, removed)
     }
-    joined.sort_by_cached_key(|one| (one.path.clone(), one.order()));
-    let sandboxes = joined.chunk_by(|one, other| one.path == other.path).map(|endpoints| {
-        let (first, view) = (&endpoints[0], view(endpoints, containers));
-        let of_engine = view.networks.iter().filter(|network| network.id.is_none());
-        // Add the Swarm networks. The DNS view leaves their names to the engine, but the resolver
-        // process still needs these networks for its load balancing rules.
-        let is_left = |one: &&Joined| view.networks.iter().all(|other| other.id != one.network.id);
-        let of_swarm = endpoints.iter().filter(|one| one.is_swarms).filter(is_left);
-        let networks = view.networks.iter().chain(of_swarm.map(|one| &one.network));
-        let sandbox = Sandbox {
-            path: first.path.clone(),
-            id: first.id.clone(),
-            engine_told: view.inspection == Inspection::Done,
-            behind: first.behind,
-            networks: networks.flat_map(ViewNetwork::by_name).collect(),
-            others: of_engine.map(|network| network.engine_set.clone()).collect(),
-            netns: first.netns.clone(),
-        };
-        (first.path.clone(), (sandbox, view))
-    });
-    sandboxes.collect()
+
+    /// Returns the sets of the engine's own names that some sandbox searches.
+    pub(super) fn engine_sets(&self) -> BTreeSet<&String> {
+        self.0.values().flat_map(|built| &built.sandbox.others).collect()
+    }
+}
+
+fn sandbox(endpoints: &[Joined], view: &View) -> Sandbox {
+    let first = &endpoints[0];
+    let of_engine = view.networks.iter().filter(|network| network.id.is_none());
+    // Add the Swarm networks. The DNS view leaves their names to the engine, but the resolver
+    // process still needs these networks for its load balancing rules.
+    let is_left = |one: &&Joined| view.networks.iter().all(|other| other.id != one.network.id);
+    let of_swarm = endpoints.iter().filter(|one| one.is_swarms).filter(is_left);
+    let networks = view.networks.iter().chain(of_swarm.map(|one| &one.network));
+    Sandbox {
+        path: first.path.clone(),
+        id: first.id.clone(),
+        engine_told: view.inspection == Inspection::Done,
+        behind: first.behind,
+        networks: networks.flat_map(ViewNetwork::by_name).collect(),
+        others: of_engine.map(|network| network.engine_set.clone()).collect(),
+        netns: first.netns.clone(),
+    }
 }
 
 fn view(endpoints: &[Joined], containers: &Containers) -> View {
