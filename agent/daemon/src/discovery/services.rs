@@ -96,9 +96,15 @@ impl Services {
             self.controller
                 .note_network(&definition.name, &format!("has a new service `{}`", name.name));
         }
-        let query = ServiceQuery { network: Some(definition.id.to_string()) };
-        let mut made = self.list_services(query).await?.into_iter();
-        made.find(|service| service.name == name.name).ok_or_else(|| {
+        let made: Vec<ServiceResource> = if existing.is_empty() {
+            // A new service has no healthy backend yet, so the network's containers are not read.
+            let own = self.services_named(&definition, &name.name).await?;
+            let views = health::services::of_network(&definition, own, None);
+            views.into_iter().map(|view| view.service).collect()
+        } else {
+            self.list_services(ServiceQuery { network: Some(definition.id.to_string()) }).await?
+        };
+        made.into_iter().find(|service| service.name == name.name).ok_or_else(|| {
             ControlError::unavailable(format!("service `{}` was removed concurrently", name.name))
         })
     }
