@@ -17,6 +17,8 @@ if [[ ${is_new:-} ]]; then
   rm -rf usr/lib/systemd/system/*.wants usr/lib/systemd/system-generators etc/systemd/system/*.wants
   mkdir -p etc/docker etc/systemd/system/multi-user.target.wants var/lib/{docker,containerd}
   ln -s /usr/lib/systemd/system/docker.service etc/systemd/system/multi-user.target.wants/
+  # A tmpfs on /tmp would hide the shared directories of a checkout in /tmp.
+  ln -s /dev/null etc/systemd/system/tmp.mount
   echo '{"init": true, "exec-opts": ["native.cgroupdriver=cgroupfs"]}' >etc/docker/daemon.json
   # No DNS server listens there, so the engine's registry lookups fail immediately.
   echo 'nameserver 127.0.0.1' >etc/resolv.conf
