@@ -63,7 +63,7 @@ pub enum Alarm {
     /// Two ownership records for the same range have the same version but different owners. This
     /// happens only if two nodes share a node id.
     #[error(
-        "the range of {space:?} starting at {first} has two owners, nodes {one} and \
+        "the range of {space} starting at {first} has two owners, nodes {one} and \
          {other}, with the same ownership version {version}"
     )]
     TwoOwners {
@@ -84,7 +84,7 @@ pub enum Alarm {
     /// during the removal and could not report that. This node's endpoints keep their addresses in
     /// the range.
     #[error(
-        "the range of {space:?} starting at {first} was taken over by {heir}, which \
+        "the range of {space} starting at {first} was taken over by {heir}, which \
          inherited the ranges of a node removed with `weft forget`"
     )]
     TakenOver {
@@ -99,7 +99,7 @@ pub enum Alarm {
     /// disk was rolled back or cloned. This node has stopped allocating addresses and granting
     /// ranges.
     #[error(
-        "this node transferred the range of {space:?} starting at {first} to a peer, but \
+        "this node transferred the range of {space} starting at {first} to a peer, but \
          its disk has no record of the transfer"
     )]
     RolledBack {

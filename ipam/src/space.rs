@@ -46,6 +46,16 @@ pub enum Space {
     Blocks(BlockPool),
 }
 
+impl std::fmt::Display for Space {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Subnet { pool, .. } => write!(f, "subnet {pool}"),
+            Self::Vni => f.write_str("VNIs"),
+            Self::Blocks(_) => f.write_str("default subnets"),
+        }
+    }
+}
+
 impl Space {
     /// The space's encoding, which is the key (subject) of its replicated ownership record.
     pub fn subject(&self) -> Vec<u8> {
