@@ -15,6 +15,7 @@ mod lab;
 mod network;
 mod ping;
 mod pod;
+mod policy;
 mod service;
 mod swarm;
 mod table;
@@ -58,6 +59,10 @@ pub use pod::{
     Capabilities, CniPairs, PodAddArgs, PodArgs, PodCacheArgs, PodCheckArgs, PodCommand,
     PodDelArgs, PodGcArgs, PodLsArgs, PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs,
     PodValueArgs, SearchPath,
+};
+pub(crate) use policy::{
+    FlowsArgs, PolicyApplyArgs, PolicyArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
+    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 pub(crate) use service::{ServiceInspectArgs, ServiceOptions};
@@ -117,6 +122,8 @@ pub fn definition() -> clap::Command {
         .subcommand(BugreportArgs::augment_args(clap::Command::new("bugreport")))
         .subcommand(ExposeArgs::augment_args(clap::Command::new("expose")))
         .subcommand(UnexposeArgs::augment_args(clap::Command::new("unexpose")))
+        .subcommand(PolicyArgs::augment_args(clap::Command::new("policy")))
+        .subcommand(FlowsArgs::augment_args(clap::Command::new("flows")))
         .subcommand(SwarmArgs::augment_args(clap::Command::new("swarm")))
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
         .mut_subcommand("service", |service| {
@@ -149,8 +156,10 @@ pub(crate) enum Invocation {
     Doctor(DoctorArgs, DoctorScope),
     Evict(EvictArgs),
     Expose(ExposeArgs),
+    Flows(FlowsArgs),
     KubernetesInstall(CniInstallArgs, KubernetesArgs),
     NomadInstall(CniInstallArgs),
+    Policy(PolicyArgs),
     ServiceCreate(ServiceCreateArgs, ServiceOptions),
     ServiceInspect(ServiceInspectArgs),
     Swarm(SwarmArgs),
@@ -184,6 +193,8 @@ impl Invocation {
                 let kubernetes = KubernetesArgs::from_arg_matches(args)?;
                 Ok(Self::KubernetesInstall(CniInstallArgs::from_arg_matches(args)?, kubernetes))
             }
+            Some(("policy", args, _)) => PolicyArgs::from_arg_matches(args).map(Self::Policy),
+            Some(("flows", args, _)) => FlowsArgs::from_arg_matches(args).map(Self::Flows),
             Some(("swarm", args, _)) => SwarmArgs::from_arg_matches(args).map(Self::Swarm),
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),
             Some(("service", _, Some(("inspect", args)))) => {

@@ -13,6 +13,7 @@ mod endpoint;
 mod events;
 mod evict;
 mod expose;
+mod flows;
 mod forget;
 mod init;
 mod ipam;
@@ -29,6 +30,7 @@ mod output;
 mod paint;
 mod ping;
 mod pod;
+mod policy;
 mod progress;
 mod ps;
 mod resolve;
@@ -106,6 +108,8 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         | Invocation::Doctor(..)
         | Invocation::Evict(_)
         | Invocation::Expose(_)
+        | Invocation::Flows(_)
+        | Invocation::Policy(_)
         | Invocation::KubernetesInstall(..)
         | Invocation::NomadInstall(_)
         | Invocation::ServiceCreate(..)
@@ -131,6 +135,8 @@ where
         Invocation::Doctor(args, scope) => return doctor::exec(args, scope).await,
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::Expose(args) => return expose::exec(args).await,
+        Invocation::Flows(args) => return flows::exec(args).await,
+        Invocation::Policy(args) => return policy::exec(args).await,
         Invocation::Unexpose(args) => return expose::undo(args).await,
         Invocation::KubernetesInstall(args, pods) => {
             return cni::install_for_kubernetes(&args, &pods.subnet).await;

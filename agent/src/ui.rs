@@ -13,6 +13,7 @@ use futures_util::stream;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::policy::Policies;
 use weft_agent_client::views::Views;
 use weft_agent_daemon::control::{Refusal, Reply};
 use weft_api::control::{
@@ -30,7 +31,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 /// The static files: path, media type and content.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", "text/html", include_str!("ui/page.html")),
     ("/page.css", "text/css", include_str!("ui/page.css")),
     ("/page.js", "text/javascript", include_str!("ui/page.js")),
@@ -38,6 +39,7 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/dom.js", "text/javascript", include_str!("ui/dom.js")),
     ("/cluster.js", "text/javascript", include_str!("ui/cluster.js")),
     ("/topology.js", "text/javascript", include_str!("ui/topology.js")),
+    ("/flows.js", "text/javascript", include_str!("ui/flows.js")),
     ("/trace.js", "text/javascript", include_str!("ui/trace.js")),
     ("/events.js", "text/javascript", include_str!("ui/events.js")),
 ];
@@ -62,6 +64,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         .route("/doctor", get(async |State(page): Shared| json_reply(page.client.doctor().await)))
         .route("/trace", post(trace))
         .route("/events/follow", get(events))
+        .route("/flows", get(flows))
         .route("/cluster/containers", get(cluster_containers))
         .route("/cluster/services", get(cluster_services))
         .route("/cluster/doctor", get(cluster_doctor))
@@ -140,6 +143,10 @@ async fn containers(State(page): Shared) -> Reply {
 
 async fn trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply {
     json_reply(page.client.trace(&request).await)
+}
+
+async fn flows(State(page): Shared) -> Reply {
+    json_reply(Policies(&page.client).flows(&Default::default()).await)
 }
 
 async fn cluster_containers(State(page): Shared) -> Reply {

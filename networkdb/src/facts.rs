@@ -35,6 +35,8 @@ impl FactKind {
     pub const TUNNEL_END: Self = Self(12);
     /// An exposed network or a published service; the record's key starts with the network's id.
     pub const ACCESS: Self = Self(13);
+    /// A network policy; the record's key is the network's id, then the policy's name.
+    pub const POLICY: Self = Self(14);
 
     /// The record types that store address ownership. When `weft forget` removes a node, its peers
     /// send records of these types to the node that takes over its addresses.

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
 use weft_api::driver::TableEntry;
 use weft_networkdb::TableError;
+use weft_policy::Labels;
 
 use crate::endpoints::{Endpoint, Sandbox};
 use crate::node::Node;
+use crate::policies;
 
 /// The table of host names. Key: the endpoint's id as text. Value: [`Hostnames`] as JSON. An entry
 /// exists while its endpoint is in a sandbox.
@@ -40,27 +42,20 @@ pub struct Hostnames {
 }
 
 /// The value of an entry in the table of host names. Earlier releases neither write nor read
-/// `sandbox`.
+/// `sandbox` and `labels`.
 #[derive(Serialize, Deserialize)]
 struct Value {
     #[serde(flatten)]
     hostnames: Hostnames,
     sandbox: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    labels: Option<Labels>,
 }
 
 impl Hostnames {
-    /// The table entry of an endpoint in a sandbox. `None` if it has no names.
-    pub(crate) fn entry(endpoint: &Endpoint, sandbox: &Sandbox) -> Option<TableEntry> {
-        let names = endpoint.hostnames();
-        if names.is_empty() {
-            return None;
-        }
-        let addresses = endpoint.addresses().map(|address| address.ip()).collect();
-        let serves = sandbox.serves.clone();
-        let hostnames = Self { names, addresses, since_s: sandbox.since_s, serves };
-        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()) };
-        let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
-        Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
+    /// Decodes the value of a table entry together with the digests of the container's labels.
+    pub(crate) fn with_labels(value: &[u8]) -> Option<(Self, Option<Labels>)> {
+        serde_json::from_slice(value).ok().map(|value: Value| (value.hostnames, value.labels))
     }
 
     /// Returns an id that all endpoints of one container share on their node, read from the value
@@ -69,7 +64,7 @@ impl Hostnames {
     /// This is the sandbox's id. An entry written by an earlier release has no sandbox id, so the
     /// container's short id is returned if it is among the names.
     pub fn container_id(value: &[u8]) -> Option<String> {
-        let Value { hostnames, sandbox } = serde_json::from_slice(value).ok()?;
+        let Value { hostnames, sandbox, .. } = serde_json::from_slice(value).ok()?;
         let is_id = |name: &String| name.len() == 12 && name.bytes().all(|c| c.is_ascii_hexdigit());
         sandbox.or_else(|| hostnames.names.into_iter().rfind(is_id))
     }
@@ -101,6 +96,25 @@ pub(crate) fn is_hostname(name: &str) -> bool {
 }
 
 impl Node {
+    /// The table entry of an endpoint in a sandbox. `None` if it has no names.
+    pub(crate) fn hostnames_entry(
+        &self,
+        endpoint: &Endpoint,
+        sandbox: &Sandbox,
+    ) -> Option<TableEntry> {
+        let names = endpoint.hostnames();
+        if names.is_empty() {
+            return None;
+        }
+        let addresses = endpoint.addresses().map(|address| address.ip()).collect();
+        let serves = sandbox.serves.clone();
+        let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
+        let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
+        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()), labels };
+        let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
+        Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
+    }
+
     /// Replaces an endpoint's names, and publishes them if it is in a sandbox.
     pub(crate) fn rename(&mut self, id: EndpointId, names: Vec<String>, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
@@ -117,14 +131,14 @@ impl Node {
         self.publish_hostnames(id, now);
     }
 
-    fn publish_hostnames(&mut self, id: EndpointId, now: Instant) {
+    pub(crate) fn publish_hostnames(&mut self, id: EndpointId, now: Instant) {
         let Some(life) = self.endpoints.life(id) else { return };
         let endpoint = life.endpoint.clone();
         let Some(mut sandbox) = endpoint.sandbox.clone() else {
             return self.persist(endpoint.to_write());
         };
         let (network, key) = (endpoint.network, id.to_string());
-        let published = match Hostnames::entry(&endpoint, &sandbox) {
+        let published = match self.hostnames_entry(&endpoint, &sandbox) {
             Some(entry) => self.publish(network, &mut sandbox, entry, now),
             None => {
                 let its = (HOSTNAMES_TABLE.to_owned(), key);

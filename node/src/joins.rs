@@ -9,6 +9,7 @@ use weft_networkdb::{Config, FactKind, Join, JoinError, Joined, Limits, Timing};
 use crate::NodeConfig;
 use crate::access::AccessJoin;
 use crate::host_routes::HostRoutesJoin;
+use crate::policies::PolicyJoin;
 use crate::tunnel_ends::TunnelEndJoin;
 
 /// The kinds of cluster-wide records that belong to the address allocator. Each pair holds the
@@ -57,6 +58,7 @@ pub(crate) fn db_config(config: NodeConfig) -> Config {
         (FactKind::HOST_ROUTES, Box::new(HostRoutesJoin)),
         (FactKind::TUNNEL_END, Box::new(TunnelEndJoin)),
         (FactKind::ACCESS, Box::new(AccessJoin)),
+        (FactKind::POLICY, Box::new(PolicyJoin)),
     ]);
     Config {
         cluster: config.cluster,

@@ -22,6 +22,8 @@ mod hostnames;
 mod joins;
 mod node;
 mod orphans;
+#[doc(hidden)]
+pub mod policies;
 mod reservations;
 mod restart;
 pub mod services;

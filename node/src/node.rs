@@ -69,6 +69,8 @@ pub struct Node {
     /// proposal id.
     pub(crate) drafts: BTreeMap<ClaimId, Box<Draft>>,
     pub(crate) outputs: VecDeque<Effect>,
+    /// False once this host is known to lack eBPF, which network policies need.
+    pub(crate) can_enforce: bool,
 }
 
 impl Node {
@@ -100,7 +102,7 @@ impl Node {
             .collect();
         let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
         let (drafts, outputs) = (BTreeMap::new(), VecDeque::new());
-        let mut node = Self { id, db, ipam, endpoints, drafts, outputs };
+        let mut node = Self { id, db, ipam, endpoints, drafts, outputs, can_enforce: true };
         let definitions: Vec<_> = node.db.definitions().cloned().collect();
         for definition in &definitions {
             node.ipam.on_definition(definition, now);
@@ -308,8 +310,8 @@ impl Node {
                     self.ipam.handle_fact(kind, &subject, &value, now);
                 }
                 // Records of exposed networks and published services also affect which peers need
-                // an encrypted tunnel.
-                if kind == FactKind::TUNNEL_END || kind == FactKind::ACCESS {
+                // an encrypted tunnel. The effect also makes the agent read the policies again.
+                if [FactKind::TUNNEL_END, FactKind::ACCESS, FactKind::POLICY].contains(&kind) {
                     self.outputs.push_back(Effect::TunnelEnds);
                 }
                 return;

@@ -1,7 +1,7 @@
 //! The desired state of exposed networks and published services on one host (ADR 41).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::access::Publication;
 use weft_api::{Mac, NetworkId, NodeId};
@@ -12,6 +12,11 @@ const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
 /// The number of hash buckets of a sticky service. Changing it reassigns clients to backends.
 const STICKY_SLOTS: u64 = 1024;
 const BACKENDS_MAX: usize = 4096;
+
+pub(crate) const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
+pub(crate) const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 1);
+/// The addresses of the host's end of every network's egress link.
+pub const HOST_LINK_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
 
 /// The source MAC address that a host uses for the traffic that it forwards into Weft networks.
 pub fn host_mac(node: NodeId) -> Mac {

@@ -34,6 +34,7 @@ pub mod neighbour_tables;
 pub mod nft;
 mod observe;
 mod peer_hosts;
+mod policy;
 mod port_filter;
 mod ports;
 pub mod probe;

@@ -392,7 +392,7 @@ impl Programmer<'_> {
 /// Derives the gateway's MAC from the network id. The MAC is the same on every host, so an
 /// endpoint's neighbour entry for the gateway stays valid when the endpoint moves. The prefix `0a`
 /// is locally administered and differs from the prefix of derived endpoint MACs.
-fn gateway_mac(network: NetworkId) -> Mac {
+pub(crate) fn gateway_mac(network: NetworkId) -> Mac {
     let id = network.as_bytes();
     Mac::from_bytes([0x0a, id[0], id[1], id[2], id[3], id[4]])
 }

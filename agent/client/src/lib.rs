@@ -12,6 +12,7 @@ pub mod exit_reason;
 pub mod failure;
 pub mod logging;
 pub mod network_options;
+pub mod policy;
 pub mod ports;
 pub mod reference;
 pub mod runtime_info;

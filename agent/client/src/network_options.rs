@@ -192,7 +192,9 @@ pub fn misspelt(key: &str) -> Option<&'static str> {
 
 /// Returns whether the driver or the agent uses an option.
 pub fn is_read(key: &str) -> bool {
-    NAMES.iter().any(|(_, right)| *right == key) || key.starts_with(WEFT_PREFIX)
+    NAMES.iter().any(|(_, right)| *right == key)
+        || key.starts_with(WEFT_PREFIX)
+        || bridge::is_icc(key)
 }
 
 /// Returns the error for an unknown option, with the correct name as the hint.

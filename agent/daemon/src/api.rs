@@ -22,11 +22,12 @@ use weft_node::endpoints::Endpoint;
 use crate::access::HostAccess;
 use crate::control::{
     AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
-    NetworkRef,
+    NetworkRef, PolicyApi,
 };
 use crate::controller::Controller;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
+use crate::policies::Policies;
 
 /// The components behind the control API.
 pub(crate) trait Components: Send + Sync + 'static {
@@ -35,6 +36,10 @@ pub(crate) trait Components: Send + Sync + 'static {
     fn diagnostics(&self) -> Arc<Diagnostics>;
 
     fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
+        None
+    }
+
+    fn policy_api(&self) -> Option<Arc<dyn PolicyApi>> {
         None
     }
 
@@ -67,6 +72,7 @@ pub(crate) struct Handlers {
     pub(crate) controller: Arc<Controller>,
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) access: Arc<HostAccess>,
+    pub(crate) policies: Arc<Policies>,
 }
 
 impl Components for Handlers {
@@ -81,6 +87,10 @@ impl Components for Handlers {
     fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
         Some(self.access.clone())
     }
+
+    fn policy_api(&self) -> Option<Arc<dyn PolicyApi>> {
+        Some(self.policies.clone())
+    }
 }
 
 type Detached<T> = BoxFuture<'static, Answer<T>>;
@@ -93,6 +103,10 @@ impl<C: Components> ControlApi for C {
 
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
         self.host_access()
+    }
+
+    fn policies(&self) -> Option<Arc<dyn PolicyApi>> {
+        self.policy_api()
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {

@@ -38,6 +38,7 @@ use crate::ipam_driver::{self, WeftIpam};
 use crate::journal::{Journal, JournalWriter};
 use crate::overlay_driver::{OverlayDriver, OverlayTask};
 use crate::plugins::{PluginTimeouts, Plugins};
+use crate::policies::Policies;
 use crate::registry::Registry;
 use crate::store::Store;
 use crate::supervisor::{Supervisor, TaskGroup};
@@ -216,8 +217,13 @@ impl App {
         let sync = Arc::new(AccessSync::new(controller.clone()));
         let access = Arc::new(HostAccess::new(diagnostics.clone(), sync.clone()));
         let labels = LabelPublisher::new(access.clone());
-        let api =
-            Handlers { controller: controller.clone(), diagnostics: diagnostics.clone(), access };
+        let policies = Arc::new(Policies::new(controller.clone(), diagnostics.clone()));
+        let api = Handlers {
+            controller: controller.clone(),
+            diagnostics: diagnostics.clone(),
+            access,
+            policies,
+        };
         tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
         if let Err(error) = restore(&controller).await {
             // Abort the start. Otherwise the reconciler would treat the endpoints that were not
@@ -249,6 +255,7 @@ impl App {
         tasks.wait(&stop).await;
         tracing::info!("agent stopping");
         note("is stopping");
+        controller.enforcer().save_flows().await;
         runtime_info::expect(&config.socket);
         tasks.shut_down().await
     }
@@ -288,6 +295,9 @@ async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
     tasks.spawn_on(controller, |this, _| async move { this.maintain_bridge_guard().await });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_host(stop).await });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_tunnel_ends(stop).await });
+    tasks.spawn_on(controller, |this, _| async move {
+        this.enforcer().run(this.access_changes().subscribe()).await
+    });
     controller.begin_reconciling().await;
     tasks.spawn_on(controller, |this, stop| async move { this.end_detached_until(stop).await });
 }

@@ -8,6 +8,7 @@ mod access;
 mod access_api;
 mod extract;
 mod listening;
+mod policy_api;
 mod respond;
 mod routes;
 mod server;
@@ -34,6 +35,7 @@ pub use access::BindError;
 pub(crate) use access::{Owner, Peer, is_authorized};
 pub use access_api::AccessApi;
 pub use listening::{Bounds, Listening, drive, serve_each};
+pub use policy_api::PolicyApi;
 pub use respond::{Refusal, Reply};
 pub use server::{Server, ServerLimits};
 pub use views::ClusterViews;
@@ -61,6 +63,13 @@ pub trait ControlApi: Send + Sync + 'static {
     /// implementations return `None`.
     #[doc(hidden)]
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
+        None
+    }
+
+    /// Returns the operations on network policies. Only Weft's own agent has them; other
+    /// implementations return `None`.
+    #[doc(hidden)]
+    fn policies(&self) -> Option<Arc<dyn PolicyApi>> {
         None
     }
 

@@ -16,6 +16,7 @@ use weft_node::endpoints::{Call, Reply};
 use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
 use crate::core::{Core, CoreHandle};
 use crate::dns_state::DnsState;
+use crate::enforcer::Enforcer;
 use crate::errors::{driver_error, ipam_error, no_cluster, stopping, table_error};
 use crate::identity::random_id as random;
 use crate::locks::KeyedLocks;
@@ -103,6 +104,7 @@ pub struct Controller {
     locks: KeyedLocks<locks::LockKey>,
     registrations: dispatch::Registrations,
     third_party: ThirdParty,
+    enforcer: Enforcer,
     tasks: RequestTasks,
     /// Notified when a network is defined or deleted, and when all definitions have been synced.
     defined: Notify,
@@ -112,8 +114,8 @@ pub struct Controller {
     encryption_error: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
     /// Wakes the task that updates the data path's WireGuard peers.
     tunnel_ends: Notify,
-    /// Signals any change that may affect exposed networks or published services: of their records,
-    /// of members, of endpoints or of container labels.
+    /// Signals any change that may affect exposed networks, published services or policies: of
+    /// their records, of members, of endpoints or of container labels.
     access_changes: watch::Sender<()>,
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
@@ -135,6 +137,8 @@ impl Controller {
         let uplink_mtu = host::UplinkMtu::new(settings.uplink_mtu);
         let tasks = RequestTasks::default();
         let third_party = ThirdParty::new(core.clone(), registry.clone(), tasks.clone());
+        let journal = settings.journal.clone();
+        let enforcer = Enforcer::new(core.clone(), overlay.clone(), journal, &settings.run_dir);
         Self {
             settings,
             core,
@@ -143,6 +147,7 @@ impl Controller {
             locks: KeyedLocks::default(),
             registrations: dispatch::Registrations::default(),
             third_party,
+            enforcer,
             tasks,
             defined: Notify::new(),
             engines: Notify::new(),
@@ -163,6 +168,10 @@ impl Controller {
 
     pub(crate) const fn access_changes(&self) -> &watch::Sender<()> {
         &self.access_changes
+    }
+
+    pub(crate) const fn enforcer(&self) -> &Enforcer {
+        &self.enforcer
     }
 
     pub(crate) const fn third_party(&self) -> &ThirdParty {

@@ -12,6 +12,7 @@ mod metrics;
 mod monitor;
 mod peer_client;
 mod peer_server;
+mod policies;
 mod trace;
 mod traffic;
 mod tunnels;
@@ -29,6 +30,7 @@ use crate::supervisor::TaskGroup;
 
 pub use doctor::kernel;
 pub(crate) use metrics::server::MetricsServer;
+pub(crate) use policies::ClusterSurvey;
 pub use trace::offline::OfflineTracer;
 
 /// The diagnostics of one agent.

@@ -153,13 +153,19 @@ impl EngineApi {
         Ok(listed.into_iter().map(|container| container.id).collect())
     }
 
-    /// Reads a container's networks and its names in each. A deleted container has none.
-    pub(crate) async fn places(&self, id: &str) -> Result<Vec<ContainerNetwork>, EngineError> {
-        let mut places = match self.client.read(&format!("/containers/{}/json", segment(id))).await
-        {
-            Err(EngineError::Absent { .. }) => Vec::new(),
-            read => places_of(read?),
+    /// Reads a container's networks with its names in each, and its labels. A deleted container has
+    /// neither.
+    pub(crate) async fn inspect(
+        &self,
+        id: &str,
+    ) -> Result<(Vec<ContainerNetwork>, Vec<(String, String)>), EngineError> {
+        let path = format!("/containers/{}/json", segment(id));
+        let container: Container = match self.client.read(&path).await {
+            Err(EngineError::Absent { .. }) => return Ok(Default::default()),
+            read => read?,
         };
+        let labels = container.config.labels.clone().into_iter().flatten().collect();
+        let mut places = places_of(container);
         for place in places.iter_mut().filter(|place| place.service.is_none()) {
             // Tolerate a failure to inspect the network. A proxy in front of the Docker socket may
             // allow only requests for containers and events, and DNS names must still work.
@@ -168,7 +174,7 @@ impl EngineApi {
                 false
             });
         }
-        Ok(places)
+        Ok((places, labels))
     }
 
     async fn is_internal(&self, id: &str) -> Result<bool, EngineError> {

@@ -14,6 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
+use weft_overlay::netlink::NetlinkError;
+use weft_overlay::netlink::executor::PolicyStatus;
 use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 use weft_overlay::netlink::wireguard::PeerState;
 use weft_overlay::op::Limits;
@@ -25,6 +27,7 @@ mod access;
 mod announcements;
 mod contract;
 pub mod options;
+mod policies;
 pub mod portmap;
 mod services;
 mod status;
@@ -45,6 +48,10 @@ const REQUESTS_QUEUED_MAX: usize = 4096;
 enum Request {
     /// Runs a closure that changes or reads the task's desired state.
     Plan(Plan),
+    /// Checks that the policy filter can be loaded.
+    CheckPolicies {
+        answer: Answer<Result<PolicyStatus, NetlinkError>>,
+    },
     Join {
         network: NetworkId,
         endpoint: EndpointId,
@@ -57,7 +64,7 @@ enum Request {
     GuardBridges(bool),
     CheckAccess {
         ports: Vec<weft_api::access::PortMapping>,
-        answer: Answer<Result<(), weft_overlay::netlink::NetlinkError>>,
+        answer: Answer<Result<(), NetlinkError>>,
     },
     EncryptedPeers {
         greeted: BTreeSet<PublicKey>,

@@ -11,6 +11,7 @@ pub mod fast_path;
 pub mod host;
 pub mod membership;
 pub mod merge;
+pub mod policy;
 pub mod swarm;
 pub mod tunnels;
 

@@ -2,6 +2,7 @@
 //! protocol, section 11).
 
 mod call;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,6 +14,7 @@ use weft_api::control::EventQuery;
 use weft_api::{EndpointId, NodeId};
 
 pub use call::{Call, DoctorDepth, Observations, WatchRequest};
+pub use survey::{Connections, Survey, SurveyDepth};
 
 /// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;

@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings of `weft --help`, each with its commands. The most common commands come first.
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
-    ("Access from hosts", &["expose", "unexpose"]),
+    ("Access control", &["policy", "flows", "expose", "unexpose"]),
     ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key", "swarm"]),
     ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui", "bugreport"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),

@@ -73,7 +73,7 @@ fn row(event: &Event) -> Vec<String> {
 }
 
 /// Formats a timestamp in this host's time zone.
-fn time(at_ms: u64) -> String {
+pub(super) fn time(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.map_or_else(
         || at_ms.to_string(),

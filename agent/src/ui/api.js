@@ -15,6 +15,9 @@
  * @typedef {{name: string, address: string, state: string, detail: string}} Backend
  * @typedef {{status: string, verdict: string, fault?: Hop, hops: Hop[], backends: Backend[]}} Trace
  * @typedef {{flows: {from: string, to: string, bytes_per_second: number}[], untold: string[]}} Traffic
+ * @typedef {{network: string, source: string, destination: string, port: string, verdict: string,
+ *   count: number}} Flow
+ * @typedef {{items: Flow[], missing: {node: string}[]}} Flows
  * @typedef {{node: string, members: Member[], networks: {name: string}[], containers: Container[],
  *   services: Service[], unknown: UnknownNetwork[]}} Cluster
  */

@@ -59,7 +59,7 @@ export const faint = (tag, text) => html(tag, { class: "faint" }, ...prose(text)
 
 /** @type {Record<string, string>} */
 const TONES = {
-  ok: "good", healthy: "good",
+  ok: "good", healthy: "good", allowed: "good", would_deny: "warn", denied: "bad",
   warn: "warn", warning: "warn", degraded: "warn", unknown: "warn",
   fail: "bad", failed: "bad", fault: "bad", error: "bad", unhealthy: "bad", unreachable: "bad",
 };

@@ -5,6 +5,7 @@ import { Unauthorized, get, getCluster, messageOf } from "./api.js";
 import { renderCluster, renderContainers, renderProblems } from "./cluster.js";
 import { byId, faint, input, prose, redraw } from "./dom.js";
 import { followEvents, renderEvents } from "./events.js";
+import { renderFlows } from "./flows.js";
 import { renderTopology, renderTraffic } from "./topology.js";
 import { runTrace, setTraceField } from "./trace.js";
 
@@ -76,6 +77,9 @@ const check = coalesced(3000, async () => {
 const measureTraffic = coalesced(1000, () => get("traffic").then(renderTraffic, (error) =>
   redraw("traffic", [faint("li", `Not measured: ${messageOf(error)}`)])));
 
+const loadFlows = coalesced(1000, () => get("flows").then(renderFlows, (error) =>
+  redraw("service-map", [faint("p", `Not available: ${messageOf(error)}`)])));
+
 function showLogin(error = "") {
   [byId("login").hidden, byId("main").hidden] = [false, true];
   byId("summary").textContent = "";
@@ -85,7 +89,7 @@ function showLogin(error = "") {
 
 function start() {
   renderProblems(null);
-  for (const load of [refresh, check, measureTraffic]) load();
+  for (const load of [refresh, check, measureTraffic, loadFlows]) load();
   followEvents((mayChangeChecks) => {
     if (document.hidden) return;
     refresh();
@@ -115,6 +119,7 @@ byId("filter").addEventListener("input", () => cluster && renderContainers(clust
 for (const id of ["event-filter", "severity"]) byId(id).addEventListener("input", renderEvents);
 poll(REFRESH_INTERVAL_MS, refresh);
 poll(REFRESH_INTERVAL_MS, measureTraffic);
+poll(REFRESH_INTERVAL_MS, loadFlows);
 poll(CHECK_INTERVAL_MS, check);
 
 // The token is in the fragment, which no server and no log sees.

@@ -14,7 +14,7 @@ use crate::endpoints::{
 };
 use crate::node::Node;
 use crate::swarm::has_swarm_ipam;
-use crate::{Hostnames, IPAM, NAMES_TABLE};
+use crate::{IPAM, NAMES_TABLE};
 
 impl Node {
     /// Performs or starts the next setup step.
@@ -271,7 +271,7 @@ impl Node {
     ) {
         let Some(life) = self.endpoints.life(id) else { return };
         let network = life.endpoint.network;
-        let hostnames = Hostnames::entry(&life.endpoint, &sandbox);
+        let hostnames = self.hostnames_entry(&life.endpoint, &sandbox);
         let mut failure = None;
         for entry in entries.into_iter().chain(hostnames) {
             if let Err(error) = self.publish(network, &mut sandbox, entry, now) {

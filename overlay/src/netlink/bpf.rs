@@ -1,5 +1,6 @@
 //! Loads eBPF objects, and gives access to their programs and maps.
 
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
@@ -49,6 +50,22 @@ pub(super) fn tolerate_absence(removed: Result<(), MapError>) -> Result<(), Netl
         }
         Err(error) => Err(failed("delete an eBPF map entry", error)),
     }
+}
+
+/// Reads the field at offset `at` of a C structure.
+pub(super) fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    *bytes[at..].first_chunk().expect("the C structure contains the field")
+}
+
+pub(super) fn encode_address(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}
+
+pub(super) fn decode_address(octets: [u8; 16]) -> IpAddr {
+    Ipv6Addr::from(octets).to_canonical()
 }
 
 /// Concatenates the fields of a C structure.

@@ -28,9 +28,12 @@ use super::error::NetlinkError;
 use super::link::{self, Link};
 use super::namespace::{Namespace, run_in};
 use super::nft::Firewall;
+use super::policy::LinkFilter;
 use super::route::{self, Entry, MAIN, Onlink};
 use super::rule::{self, Lookup};
 use super::{address, neigh, sysctl, veth};
+pub(crate) use crate::access::HOST_V4;
+use crate::access::HOST_V6;
 use crate::op::{Egress, Neighbour, Route};
 
 /// The host's routing table for the networks' address pools. The main table is avoided, because
@@ -64,9 +67,7 @@ const DEFAULT_V6_MAX: u8 = 7;
 /// rules recognise egress links by this group.
 pub const GROUP: u32 = 0x7765;
 
-pub(crate) const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
 const NETWORK_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 254);
-const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 1);
 const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2);
 /// MAC address of the host end of every egress link.
 pub const HOST_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x01]);
@@ -134,6 +135,7 @@ pub(crate) async fn ensure(
     mut network: Side<'_>,
     firewall: &mut Firewall,
     way: &Egress,
+    filter: Option<LinkFilter>,
 ) -> Result<(), NetlinkError> {
     let outer = link::find(host.connection, &way.host_link).await?;
     let inner = link::find(network.connection, &way.network_link).await?;
@@ -149,6 +151,9 @@ pub(crate) async fn ensure(
         let near = end(&way.host_link, HOST_MAC);
         let far = end(&way.network_link, NETWORK_MAC);
         veth::create(host.connection, &near, &far, network.namespace, way.mtu).await?;
+    }
+    if let Some(filter) = filter {
+        filter.attach_to(network.connection, &way.network_link).await?;
     }
     let completed = complete(&mut host, &mut network, firewall, way).await;
     if completed.is_err() && !whole {

@@ -12,6 +12,7 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 use super::link::{self, Link};
 use super::namespace::Namespace;
+use super::policy::LinkFilter;
 use super::sandbox::{self, Interface};
 use super::{bridge, fdb, veth};
 use crate::names;
@@ -36,6 +37,17 @@ pub async fn ensure(
     network: &mut Connection,
     sandbox: &Namespace,
     wanted: &EndpointLink,
+) -> Result<(), NetlinkError> {
+    ensure_filtered(network, sandbox, wanted, None).await
+}
+
+/// Like [`ensure`]. A new port gets the policy filter while it is still down, because a program may
+/// already be running in the sandbox.
+pub(crate) async fn ensure_filtered(
+    network: &mut Connection,
+    sandbox: &Namespace,
+    wanted: &EndpointLink,
+    filter: Option<LinkFilter>,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
     // This socket is not cached, because an open socket would keep a deleted sandbox's namespace
@@ -67,7 +79,13 @@ pub async fn ensure(
         Some((port, far)) => mtu::for_interface(&port, &far, wanted.mtu),
         None => wanted.mtu,
     };
-    let completed = complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await;
+    let completed = async {
+        if let Some(filter) = filter.filter(|_| made == Created::Now) {
+            filter.attach_to(network, &wanted.port).await?;
+        }
+        complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await
+    };
+    let completed = completed.await;
     if completed.is_err() && made == Created::Now {
         // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;

@@ -12,6 +12,7 @@ mod flooding;
 mod multihoming;
 mod netfilter;
 mod peer_counters;
+mod policies;
 mod repair;
 mod services;
 mod tunnels;
@@ -23,6 +24,7 @@ pub use access::AccessStatus;
 use connections::Connections;
 use entries::Entry;
 use nix::errno::Errno;
+pub use policies::PolicyStatus;
 pub use services::{BalancerStatus, DesiredServices};
 use weft_api::EndpointId;
 
@@ -32,6 +34,7 @@ use super::fast_path::{FastPath, LinkUsage};
 use super::flood_lists::Floods;
 use super::link::Link;
 use super::namespace::{self, Namespace};
+pub use super::policy::{Denials, FlowEnd, FlowRecord};
 use super::ports::Ports;
 use super::wireguard::PeerState;
 use super::{bridge, egress, endpoint, link, observe, qdisc, sysctl, vxlan, wireguard};
@@ -64,6 +67,7 @@ pub struct Executor {
     filtering: filtering::Filtering,
     access: access::AccessState,
     services: services::ServiceState,
+    policies: policies::PolicyState,
     /// Network namespaces whose gateway is known to accept only the network's own source addresses.
     /// Exceptions are needed only for containers that are attached to several networks.
     single_homed: BTreeSet<String>,
@@ -108,6 +112,7 @@ impl Executor {
             filtering: filtering::Filtering::default(),
             access: access::AccessState::default(),
             services: services::ServiceState::default(),
+            policies: policies::PolicyState::default(),
             single_homed: BTreeSet::new(),
             standing_guard: None,
             counts: peer_counters::Counts::default(),
@@ -158,6 +163,9 @@ impl Executor {
             }
             self.precede(&ops[position]).await;
             let mut done = self.apply_one(&ops[position]).await;
+            if done.is_ok() {
+                done = self.protect_after(&ops[position]).await;
+            }
             if done.is_ok() {
                 done = self.flood(&ops[position]).await;
             }
@@ -402,8 +410,9 @@ impl Executor {
         wanted: &EndpointLink,
     ) -> Result<(), NetlinkError> {
         let sandbox = self.open_place(&wanted.sandbox)?;
+        let filter = self.policy_filter_for(namespace).await?;
         let network = self.connections.network(namespace).await?;
-        endpoint::ensure(&mut network.connection, &sandbox, wanted).await
+        endpoint::ensure_filtered(&mut network.connection, &sandbox, wanted, filter).await
     }
 
     async fn ensure_handed(
@@ -433,13 +442,14 @@ impl Executor {
     }
 
     async fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), NetlinkError> {
+        let filter = self.policy_filter_for(namespace).await?;
         let both = self.connections.both(namespace).await?;
         let host = egress::Side { connection: both.host, namespace: both.host_namespace };
         let network = egress::Side {
             connection: &mut both.network.connection,
             namespace: &both.network.namespace,
         };
-        egress::ensure(host, network, both.firewall, way).await
+        egress::ensure(host, network, both.firewall, way, filter).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with

@@ -28,6 +28,7 @@ use super::connection::Connection;
 use super::egress::Side;
 use super::error::NetlinkError;
 use super::peer_hosts::{EndpointKey, RemoteEndpoints};
+use super::policy::LinkFilter;
 use super::tc::{self, Program};
 use super::traffic::Traffic;
 use super::{fdb, link, sysctl, veth};
@@ -128,6 +129,8 @@ pub(crate) struct FastPath {
     repairs: u64,
     /// The load balancer's filters for new transit veths, by namespace name.
     pub(super) transit_filters: BTreeMap<String, TransitFilter>,
+    /// The policy filters for new transit veths, by namespace name.
+    pub(super) policy_filters: BTreeMap<String, LinkFilter>,
 }
 
 #[derive(Debug)]
@@ -178,6 +181,7 @@ impl FastPath {
             last: 0,
             repairs: 0,
             transit_filters: BTreeMap::new(),
+            policy_filters: BTreeMap::new(),
         };
         fast_path.follow_host(host, host_conditions).await?;
         Ok(fast_path)
@@ -293,6 +297,9 @@ impl FastPath {
         .await?;
         if let Some(filter) = self.transit_filters.get(namespace) {
             filter.attach(network.connection, inner_index).await?;
+        }
+        if let Some(filter) = self.policy_filters.get(namespace) {
+            filter.attach_to(network.connection, &inner).await?;
         }
         link::set_up(host.connection, &outer).await?;
         link::set_up(network.connection, &inner).await?;

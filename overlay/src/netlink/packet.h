@@ -11,6 +11,8 @@
 
 #define SECTION(name) __attribute__((section(name), used))
 #define INLINE static inline __attribute__((always_inline))
+// A function that is not inlined. Nested calls share 512 bytes of stack.
+#define FUNCTION static __attribute__((noinline))
 #define BIG16(x) __builtin_bswap16(x)
 
 static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
@@ -25,6 +27,10 @@ static __u64 (*const now_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
 
 #define CONTINUE TC_ACT_UNSPEC
 #define SECOND 1000000000ULL
+
+// In this word of a packet's control buffer, the policy filter notes that the packet has passed.
+#define POLICY_MARK_WORD 1
+#define POLICY_PASSED 0x70617373
 
 #define IPV6_HEADERS_MAX 4
 #define TCP_FIN 0x01
@@ -66,6 +72,11 @@ struct packet {
 
 INLINE int same_mac(const struct mac *a, const struct mac *b) {
   return a->words[0] == b->words[0] && a->words[1] == b->words[1] && a->words[2] == b->words[2];
+}
+
+INLINE int same_address(const struct address *a, const struct address *b) {
+  return !((a->words[0] ^ b->words[0]) | (a->words[1] ^ b->words[1]) |
+           (a->words[2] ^ b->words[2]) | (a->words[3] ^ b->words[3]));
 }
 
 INLINE enum packet_kind parse_ipv4(struct __sk_buff *skb, __u32 at, struct packet *packet) {

@@ -54,9 +54,11 @@ const fn ingress(priority: u16, handle: u16) -> Slot {
 /// The slot that release 0.2.0 used for the [`LIMIT`] filter.
 pub(super) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(super) const PORT_FILTER: Slot = ingress(7900, 1);
+pub(super) const POLICY: Slot = ingress(7905, 1);
 pub(super) const RETURN_PATH: Slot = ingress(7910, 1);
 pub(super) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
 pub(super) const BALANCER: Slot = ingress(7920, 1);
+pub(super) const POLICY_AFTER_BALANCER: Slot = ingress(7930, 1);
 /// The slot of the filter that redirects an endpoint's packets to its bandwidth-limiting `ifb`
 /// device. Redirected packets skip all later filters.
 pub(super) const LIMIT: Slot = ingress(7940, 0);

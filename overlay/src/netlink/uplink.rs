@@ -169,7 +169,7 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         Ok(mut firewall) => {
             let host = egress::Side { connection: &mut outside, namespace: &host };
             let network = egress::Side { connection: &mut inside, namespace: &network };
-            egress::ensure(host, network, &mut firewall, &way).await
+            egress::ensure(host, network, &mut firewall, &way, None).await
         }
         Err(error) => Err(error),
     };

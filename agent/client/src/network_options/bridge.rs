@@ -1,6 +1,7 @@
-//! Options of Docker's bridge driver that restrict or redirect traffic. Weft does not implement
-//! them, and ignoring one would leave a network more open than its creator expects.
+//! Options of Docker's bridge driver that restrict or redirect traffic. Weft implements only
+//! `enable_icc`. Ignoring another would leave a network more open than its creator expects.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::control::ControlError;
@@ -9,13 +10,28 @@ use crate::Answer;
 
 use super::{LABELS, is_false, is_true};
 
+fn bare(key: &str) -> &str {
+    let name = key.strip_prefix(LABELS).unwrap_or(key);
+    name.strip_prefix("bridge.").unwrap_or(name)
+}
+
+/// Returns whether a key is the option for connections between containers, `enable_icc`.
+pub fn is_icc(key: &str) -> bool {
+    ["enable_icc", "icc"].contains(&bare(key))
+}
+
+/// Returns whether a network's options forbid connections between its containers.
+pub fn disables_icc(options: &BTreeMap<String, String>) -> bool {
+    options.iter().any(|(key, value)| is_icc(key) && is_false(value))
+}
+
 /// Refuses an unsupported bridge option, unless its value describes what Weft does anyway.
 pub fn check(key: &str, value: &str) -> Answer<()> {
-    let name = key.strip_prefix(LABELS).unwrap_or(key);
     let is_address = value.trim().parse().is_ok_and(|address: IpAddr| !address.is_unspecified());
-    let alternative = match name.strip_prefix("bridge.").unwrap_or(name) {
-        "enable_icc" | "icc" if !is_true(value) => {
-            "put containers that must not reach each other on separate networks"
+    let alternative = match bare(key) {
+        "enable_icc" | "icc" if !is_true(value) && !is_false(value) => {
+            return Err(ControlError::invalid(format!("option `{key}` is `{value}`"))
+                .with_hint("set the option to `true` or `false`"));
         }
         "enable_ip_masquerade" if !is_true(value) => "to block egress, use `--internal`",
         "inhibit_ipv4" if !is_false(value) => "for a network without a gateway, use `--internal`",

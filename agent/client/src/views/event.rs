@@ -45,6 +45,8 @@ pub enum Topic {
     Service,
     /// A subnet is nearly out of free addresses, or has enough again.
     Pool,
+    /// A network policy was applied, removed, or changed concurrently.
+    Policy,
     #[serde(other)]
     Other,
 }

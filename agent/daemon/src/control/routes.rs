@@ -7,6 +7,7 @@ mod container;
 mod endpoint;
 mod event;
 mod network;
+mod policy;
 mod service;
 mod table;
 mod traffic;
@@ -76,6 +77,11 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/services/configured", post(access::create_service))
         .route("/exposures", get(access::list))
         .route("/networks/{network}/exposure", put(access::expose).delete(access::unexpose))
+        .route("/policies", get(policy::list).post(policy::apply))
+        .route("/networks/{network}/policies/{name}", get(policy::inspect).delete(policy::remove))
+        .route("/networks/{network}/policy-check", post(policy::check))
+        .route("/networks/{network}/policy-learn", post(policy::learn))
+        .route("/flows", get(policy::flows))
         .route("/endpoints", get(endpoint::list))
         .route("/endpoints/{endpoint}", get(endpoint::inspect))
         .route("/attach", post(endpoint::attach))

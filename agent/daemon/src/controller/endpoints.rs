@@ -149,7 +149,7 @@ impl Controller {
         let made = self.ask_for_endpoint(|node, call, now| node.make_endpoint(make, call, now));
         let made = made.await?;
         drop(lock);
-        self.wait_for_dns(&made).await;
+        self.wait_until_usable(&made).await;
         Ok(made)
     }
 
@@ -186,12 +186,13 @@ impl Controller {
         let joined =
             self.ask_for_endpoint(move |node, call, now| node.order(id, order, Some(call), now));
         let joined = joined.await?;
-        self.wait_for_dns(&joined).await;
+        self.wait_until_usable(&joined).await;
         Ok(joined)
     }
 
-    /// Waits until DNS works in the endpoint's sandbox, because the container may query it at once.
-    async fn wait_for_dns(&self, joined: &Endpoint) {
+    /// Waits until DNS and policies work for an endpoint, whose container may connect at once.
+    async fn wait_until_usable(&self, joined: &Endpoint) {
+        self.enforcer.admit(joined.network).await;
         let network = self.definition_of(joined.network).await.ok().flatten();
         if let Some(sandbox) = &joined.sandbox
             && network.as_ref().is_none_or(has_resolver)

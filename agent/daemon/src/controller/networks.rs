@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_agent_client::network_options::bridge;
 use weft_agent_client::network_options::{self, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{
@@ -13,6 +14,7 @@ use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_networkdb::{ClaimError, Outcome};
 use weft_node::endpoints::{Endpoint, Reply};
+use weft_node::policies::ICC_OPTION;
 use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, access};
 use weft_overlay::{PEER_TABLE, PeerRecord};
@@ -114,8 +116,13 @@ impl Controller {
     async fn claim_definition(
         &self,
         id: NetworkId,
-        request: NetworkCreate,
+        mut request: NetworkCreate,
     ) -> Answer<NetworkResource> {
+        // Earlier releases stored Docker's option and ignored it. An option of Weft's own turns it
+        // into a policy, so that an upgrade does not cut the traffic of their networks.
+        if Definition::is_built_in(&request.driver) && bridge::disables_icc(&request.options) {
+            request.options.insert(ICC_OPTION.to_owned(), "false".to_owned());
+        }
         let vnis = explicit_vnis(&request.options)?;
         let define = move |node: &mut Node, call, now| {
             node.define_network(id, request, vnis, call, now);

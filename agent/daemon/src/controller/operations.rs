@@ -141,6 +141,8 @@ impl Controller {
     async fn make_network(&self, definition: Box<Definition>) -> Answer<()> {
         let (id, name) = (definition.id, definition.driver.clone());
         let tables = if Definition::is_built_in(&definition.driver) {
+            // The policies must be in force before the network has its first device.
+            self.enforcer.update().await;
             self.overlay.make_network(definition).await.map_err(driver_error)?;
             vec![PEER_TABLE.to_owned()]
         } else {

@@ -8,6 +8,7 @@ use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, 
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
+use weft_overlay::netlink::executor::Denials;
 use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 
 use crate::control::Answer;
@@ -114,6 +115,8 @@ impl Diagnostics {
                 self.traffic_by_member(),
                 self.controller.encrypted_tunnels()
             );
+            let denials = self.controller.overlay().policy_status().await.denials;
+            write_denials(&mut page, &named(&known.networks, denials));
             write_pools(&mut page, &pools?, &known.networks);
             let traffic = traffic.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the tunnel counters");
@@ -154,6 +157,15 @@ fn write_traffic(page: &mut Page, networks: &[(String, TunnelTraffic)]) {
         })
     });
     page.each(&f::TUNNEL_DROPPED, ["network", "path", "direction"], dropped);
+}
+
+fn write_denials(page: &mut Page, networks: &[(String, Denials)]) {
+    let mut write = |family, read: fn(&Denials) -> u64| {
+        let counts = networks.iter().map(|(name, denials)| ([name.clone()], number(read(denials))));
+        page.each(family, ["network"], counts);
+    };
+    write(&f::POLICY_DROPPED, |denials| denials.dropped);
+    write(&f::POLICY_AUDITED, |denials| denials.audited);
 }
 
 fn write_peers(page: &mut Page, peers: &[(String, Traffic)]) {

@@ -158,6 +158,11 @@ impl Diagnostics {
                 Call::Connect(from, to) => json(self.trace_connection(from, to).await),
                 Call::Watch(request) => json(self.start_watch(request).await),
                 Call::Collect(id) => json(self.finish_watch(id).await),
+                Call::Survey(network, depth) => json(self.survey(network, depth).await),
+                Call::AwaitPolicy(network, name, stamp) => {
+                    json(self.controller.enforcer().await_edit((network, &name), stamp).await)
+                }
+                Call::Flows(query) => json(Ok(self.controller.enforcer().flows(&query).await)),
                 Call::CheckAccess(ports) => {
                     json(self.controller.overlay().check_access(ports).await)
                 }

@@ -13,6 +13,7 @@ mod dns;
 mod ends;
 pub(super) mod offline;
 mod path;
+mod policy;
 mod targets;
 mod walk;
 pub(super) mod watches;
@@ -57,7 +58,8 @@ impl Diagnostics {
             destination.port = port.map(|number| Port { number, protocol: Protocol::Tcp });
         }
         if destination.port.is_none() {
-            return self.trace_paths(&directory, &request, from?).await;
+            let trace = self.trace_paths(&directory, &request, from?).await?;
+            return Ok(self.explain_lost_pings(trace).await);
         }
         let (node, endpoint) = self.find_source(&directory, &request, &from).await?;
         let call = Call::Connect(endpoint, destination);

@@ -229,18 +229,21 @@ impl Plugin {
         true
     }
 
-    /// Copies a container's names to its endpoints. Returns false if a retry is needed.
+    /// Copies a container's names and labels to its endpoints. Returns false if a retry is needed.
     async fn read_names(&self, engine: &EngineApi, id: &str) -> bool {
-        let places = match engine.places(id).await {
-            Ok(places) => places,
+        let (places, labels) = match engine.inspect(id).await {
+            Ok(inspected) => inspected,
             Err(error) => {
                 tracing::debug!(container = id, %error, "cannot read container names; will retry");
                 return false;
             }
         };
         for place in &places {
-            let renamed =
-                self.controller.rename_engine_endpoint(&place.endpoint, place.names.clone());
+            let renamed = self.controller.rename_engine_endpoint(
+                &place.endpoint,
+                place.names.clone(),
+                labels.clone(),
+            );
             if let Err(error) = renamed.await {
                 tracing::warn!(container = id, %error, "cannot apply container names");
             }

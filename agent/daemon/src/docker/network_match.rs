@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_agent_client::network_options;
+use weft_agent_client::network_options::{self, bridge};
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
@@ -80,6 +80,9 @@ impl NetworkSpec {
             && !definition.is_floating()
         {
             found.push("floating addresses are disabled".to_owned());
+        }
+        if bridge::disables_icc(&settings.others) && !bridge::disables_icc(&definition.options) {
+            found.push("its containers can reach each other".to_owned());
         }
         if let Some(mtu) = settings.mtu
             && definition.mtu != Some(mtu)

@@ -110,6 +110,10 @@ families! {
         "Bytes sent to a peer through its encrypted tunnel.";
     ENCRYPTED_HANDSHAKE = Gauge "weft_encrypted_tunnel_handshake_timestamp_seconds",
         "Time of the last WireGuard handshake with a peer, in seconds since the Unix epoch.";
+    POLICY_DROPPED = Counter "weft_policy_dropped_packets_total",
+        "Packets that a network policy dropped on this host.";
+    POLICY_AUDITED = Counter "weft_policy_audited_flows_total",
+        "Connections on this host that a policy in audit mode would deny.";
     SHORTCUT_PACKETS = Counter "weft_shortcut_packets_total",
         "Packets that took the eBPF fast path, bypassing the bridge and the VXLAN device.";
     REPAIRS = Counter "weft_repairs_total",

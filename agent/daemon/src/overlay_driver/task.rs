@@ -265,6 +265,7 @@ impl OverlayTask {
             }
         }
         let failures = self.apply(operations).await;
+        self.executor.ensure_policies(&self.planner, false).await;
         self.executor.ensure_services(&self.planner).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
@@ -345,6 +346,10 @@ impl OverlayTask {
             }
             Request::CheckAccess { ports, answer } => {
                 drop(answer.send(Ok(self.executor.check_access(&ports).await)));
+                None
+            }
+            Request::CheckPolicies { answer } => {
+                drop(answer.send(Ok(self.executor.check_policies().await)));
                 None
             }
             Request::EncryptedPeers { greeted, answer } => {

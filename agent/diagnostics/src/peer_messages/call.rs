@@ -2,9 +2,11 @@
 //! on a peer.
 
 use serde::{Deserialize, Serialize};
+use weft_agent_client::policy::FlowQuery;
 use weft_agent_client::views::Destination;
-use weft_api::{EndpointId, NetworkId};
+use weft_api::{EndpointId, NetworkId, Stamp};
 
+use super::SurveyDepth;
 use crate::probe::capture::Flows;
 use crate::probe::observer::{Observation, Role};
 use crate::trace::name::Expected;
@@ -40,6 +42,13 @@ pub enum Call {
     /// supports the eBPF programs that route replies back through the host that forwarded a
     /// request. The response is empty.
     CheckAccess(Vec<weft_api::access::PortMapping>),
+    /// Reports the receiver's containers in a network, for a policy request. The response is a
+    /// [`Survey`](super::Survey).
+    Survey(NetworkId, SurveyDepth),
+    /// Waits until this edit of a network's policy is in force. The response is empty.
+    AwaitPolicy(NetworkId, String, Stamp),
+    /// Lists the flows that the receiver has recorded. The response is a `Vec<Flow>`.
+    Flows(FlowQuery),
 }
 
 /// Selects which checks of `weft doctor` run.

@@ -1,5 +1,6 @@
 //! Reads the sockets of a namespace from `/proc` (proc_net(5)).
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
@@ -44,6 +45,17 @@ fn read(namespace: &Namespace, files: [&str; 2]) -> [String; 2] {
 pub(super) fn list(namespace: &Namespace, protocol: Protocol) -> Vec<Entry> {
     let files = if protocol == Protocol::Tcp { ["tcp", "tcp6"] } else { ["udp", "udp6"] };
     read(namespace, files).iter().flat_map(|table| table.lines().filter_map(parse)).collect()
+}
+
+/// Lists the established TCP connections, each as its client and its server.
+pub fn tcp_connections(namespace: &Namespace) -> Vec<(SocketAddr, SocketAddr)> {
+    let all = list(namespace, Protocol::Tcp);
+    let listeners = all.iter().filter(|entry| entry.state == LISTEN);
+    let ports: BTreeSet<u16> = listeners.map(|entry| entry.local.port()).collect();
+    let ends = |&Entry { local, remote, .. }| {
+        if ports.contains(&local.port()) { (remote, local) } else { (local, remote) }
+    };
+    all.iter().filter(|entry| entry.state == ESTABLISHED).map(ends).collect()
 }
 
 /// Counts the datagrams that processes in the namespace have read.

@@ -22,7 +22,7 @@ const FIREWALL: &str = "firewall";
 const INSIDE: [&str; 6] = ["container", "interface", "address", "route", "neighbour", "way out"];
 /// The names of the trace hops that rely only on pings. A fault there proves little, because a
 /// working container may ignore pings.
-const BY_PING: [&str; 3] = ["packets", FIREWALL, "outside"];
+pub const BY_PING: [&str; 3] = ["packets", FIREWALL, "outside"];
 /// The name of Docker's userland proxy. It accepts a connection to a published port before it
 /// connects to the container.
 const DOCKER_PROXY: &str = "docker-proxy";

@@ -21,6 +21,8 @@ INLINE int translate(struct __sk_buff *skb, const struct packet *packet, enum pa
     fragment_tuple_of(skb, packet, scratch);
     update(&datagrams_v1, scratch, flow, BPF_ANY);
   }
+  // Policies apply to the translated request.
+  if (!flow->is_reply) skb->cb[POLICY_MARK_WORD] = 0;
   rewrite(skb, packet, kind, &flow->translated);
   return deliver(skb, flow);
 }

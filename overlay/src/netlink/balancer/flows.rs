@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, MapData};
 
-use super::program::{ServiceKey, decode_address, encode_address, field};
-use crate::netlink::bpf::{self, joined};
+use super::program::ServiceKey;
+use crate::netlink::bpf::{self, decode_address, encode_address, field, joined};
 use crate::netlink::error::NetlinkError;
 use crate::network::Network;
 use crate::publish::Protocol;

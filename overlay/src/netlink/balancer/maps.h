@@ -16,9 +16,6 @@ static long (*const update_ip_sum)(struct __sk_buff *, __u32 at, __u64 old, __u6
 static long (*const update_transport_sum)(struct __sk_buff *, __u32 at, __u64 old, __u64 new,
                                           __u64 flags) = (void *)BPF_FUNC_l4_csum_replace;
 
-// A function that is not inlined. Nested calls share 512 bytes of stack.
-#define FUNCTION static __attribute__((noinline))
-
 // The MAC address of all virtual IPs: 02:77:65:66:74:04.
 #define SERVICE_MAC ((struct mac){{BIG16(0x0277), BIG16(0x6566), BIG16(0x7404)}})
 
@@ -104,11 +101,6 @@ INLINE int is_icmp(__u8 protocol) { return protocol == IPPROTO_ICMP || protocol 
 
 INLINE int is_syn(const struct packet *packet) {
   return (packet->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
-}
-
-INLINE int same_address(const struct address *a, const struct address *b) {
-  return !((a->words[0] ^ b->words[0]) | (a->words[1] ^ b->words[1]) |
-           (a->words[2] ^ b->words[2]) | (a->words[3] ^ b->words[3]));
 }
 
 INLINE int is_zero(const struct mac *mac) {

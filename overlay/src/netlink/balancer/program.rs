@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use aya::maps::{HashMap, MapData, MapError};
 use weft_api::Mac;
 
 use super::flows::Flows;
-use crate::netlink::bpf::{self, failed, joined};
+use crate::netlink::bpf::{self, decode_address, encode_address, failed, field, joined};
 use crate::netlink::error::NetlinkError;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!("balancer.o");
@@ -148,22 +148,6 @@ impl Program {
 
 fn inserted(outcome: Result<(), MapError>) -> Result<(), NetlinkError> {
     outcome.map_err(|error| failed("add a service to the load balancer", error))
-}
-
-/// Reads the field at offset `at` of a C structure.
-pub(super) fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    *bytes[at..].first_chunk().expect("the C structure contains the field")
-}
-
-pub(super) fn encode_address(address: IpAddr) -> [u8; 16] {
-    match address {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-        IpAddr::V6(ip) => ip.octets(),
-    }
-}
-
-pub(super) fn decode_address(octets: [u8; 16]) -> IpAddr {
-    Ipv6Addr::from(octets).to_canonical()
 }
 
 fn encode_key((network, address): ServiceKey) -> [u8; 20] {

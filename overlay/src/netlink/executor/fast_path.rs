@@ -23,8 +23,10 @@ impl Executor {
     /// bridge path.
     pub async fn start_shortcut(&mut self, own: Option<LocalVtep>) -> Result<(), NetlinkError> {
         self.adopt_balancer().await;
-        let started = self.try_start_fast_path(own).await;
+        let adopted = self.adopt_policy_filter().await;
+        let started = self.try_start_fast_path(own.filter(|_| adopted.is_ok())).await.and(adopted);
         self.share_transit_filters();
+        self.share_policy_filters();
         self.fast_path_failure = started.as_ref().err().map(ToString::to_string);
         started
     }

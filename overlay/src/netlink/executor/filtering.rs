@@ -54,6 +54,10 @@ impl Executor {
         if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress }
     }
 
+    pub(super) const fn has_port_filter(&self) -> bool {
+        self.filtering.filter.is_some()
+    }
+
     pub(super) async fn filter_after(&mut self, op: &KernelOp) {
         let outcome = self.try_filter_after(op).await;
         self.filtering.report(outcome);

@@ -148,6 +148,8 @@ impl Controller {
         let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
             ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
         })?;
+        // The address may have belonged to another container, whose identity must end first.
+        self.enforcer.admit(definition.id).await;
         Ok(handed(definition, &joined, sandbox, egress))
     }
 
@@ -185,11 +187,19 @@ impl Controller {
         &self,
         engine_endpoint: &str,
         names: Vec<String>,
+        labels: Vec<(String, String)>,
     ) -> Answer<()> {
         match self.engine_endpoint(engine_endpoint).await? {
             Some(endpoint) => {
                 let is_unrecorded = self.awaits_name(&endpoint) && endpoint.sandbox.is_some();
-                self.order(endpoint.id, EndpointCommand::Rename(names.clone())).await?;
+                let (id, rename) = (endpoint.id, EndpointCommand::Rename(names.clone()));
+                self.ask(move |node, call, now| {
+                    node.set_labels(id, &labels);
+                    node.order(id, rename, Some(call), now);
+                })
+                .await?;
+                // The container's DNS queries are answered only after this function returns.
+                self.enforcer.admit(endpoint.network).await;
                 if is_unrecorded && !names.is_empty() {
                     self.note_join(&Endpoint { hostnames: names, ..endpoint });
                 }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use weft_agent_client::views::{Destination, Port, Trace, TraceStatus};
+use weft_agent_client::views::{Destination, Outcome, Port, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::connection::{Connector, SocketResult, failure};
@@ -20,17 +20,19 @@ use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceHop, TraceReport};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_node::Node;
+use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_overlay::netlink::Namespace;
 
 use super::DIRECTORY_TIMEOUT;
 use super::access::AccessRecords;
-use super::container;
 use super::ends::{End, Pair, end, matching, own};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
+use super::{container, policy};
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 use crate::diagnostics::peer_client::Timeouts;
+use crate::enforcer::Networks;
 
 /// Timeouts for asking a node to capture packets. If the node does not acknowledge in time, the
 /// test connections start without its capture.
@@ -49,6 +51,8 @@ struct Client {
     /// The encrypted networks. A packet capture on a host cannot read their traffic.
     encrypted: BTreeSet<NetworkId>,
     access: AccessRecords,
+    /// The Weft network that has the container's default route.
+    egress: Option<NetworkId>,
 }
 
 /// What the client's socket reported for one target.
@@ -67,6 +71,7 @@ struct Record<'a> {
     observations: BTreeMap<NodeId, Observations>,
     /// The trace of the path to each address.
     paths: BTreeMap<IpAddr, TraceReport>,
+    policies: Networks,
 }
 
 impl Client {
@@ -76,6 +81,12 @@ impl Client {
             node.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
         joined.retain(|(_, sandbox)| namespace.is_some_and(|own| own.key == sandbox.key));
         joined.sort_by_key(|(_, sandbox)| !sandbox.default_route);
+        let has_weft_gateway = |one: &Endpoint| {
+            let hold = one.engine.as_ref().and_then(|it| node.endpoints().hold(&it.engine_network));
+            hold.is_some_and(|hold| hold.way_out == EgressProvider::Weft)
+        };
+        let egress = joined.iter().find(|(one, it)| it.default_route || has_weft_gateway(one));
+        let egress = egress.map(|(one, _)| one.network);
         let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(node, one)).collect();
         let host = node.member_name(node.id());
         let end = match endpoints.iter().find(|one| Some(one.endpoint) == endpoint) {
@@ -98,7 +109,7 @@ impl Client {
         };
         let encrypted = node.db().definitions().filter(|one| one.is_encrypted());
         let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(node));
-        Self { node: node.id(), end, endpoints, encrypted, access }
+        Self { node: node.id(), end, endpoints, encrypted, access, egress }
     }
 
     fn host(&self) -> &str {
@@ -188,8 +199,9 @@ impl Diagnostics {
         let (paths, connected) =
             tokio::join!(join_all(paths), self.connect(&namespace, &client, &targets, port));
         let (attempts, observations) = connected?;
-        let record =
-            Record { client: &client, port, observations, paths: paths.into_iter().collect() };
+        let (paths, policies) =
+            (paths.into_iter().collect(), self.controller.enforcer().networks());
+        let record = Record { client: &client, port, observations, paths, policies };
         let parts = Parts {
             from: client.end.clone(),
             destination,
@@ -377,11 +389,29 @@ impl Record<'_> {
             }
             Server::Container { .. } | Server::Service(_) | Server::Host(_) | Server::Outside => {}
         }
+        let has_reply = evidence.time.is_some();
+        if let Some(denial) = self.denial(&backend.unwrap_or(*target)).filter(|_| !has_reply) {
+            (tested.outcome, tested.finding) = (Outcome::Dropped, denial);
+        }
         if !tested.outcome.passes() {
             let cause = self.client.access.explain(&self.client.end, target, self.port);
             tested.finding = cause.unwrap_or(tested.finding);
         }
         tested
+    }
+
+    /// Returns the fault for a connection that a network policy denies.
+    fn denial(&self, target: &Target<'_>) -> Option<TraceHop> {
+        let id = match target.server {
+            Server::Container { container, .. } => container.network_id,
+            Server::Host(_) | Server::Outside => self.client.egress?,
+            Server::Service(_) => return None,
+        };
+        let own = self.client.endpoints.iter().find(|own| own.network_id == id);
+        let from = own.map_or(&self.client.end.addresses, |own| &own.addresses).first()?;
+        let (network, to) =
+            (self.policies.get(&id)?, (target.address, policy::port_of(Some(self.port))));
+        policy::denial((network, &network.topology), (self.client.host(), *from), to)
     }
 
     fn evidence(&self, target: &Target<'_>, attempt: Attempted) -> Evidence {

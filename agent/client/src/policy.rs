@@ -1,0 +1,189 @@
+//! Control API requests for network policies, and for the flows that they have judged.
+
+pub mod file;
+
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use weft_policy::{Checked, Mode, Policy, Port, Selector, Verdict};
+
+use crate::client::{Called, Client, Target, segment};
+
+/// The body of `POST /policies`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyRequest {
+    /// Replaces the network's policy of the same name.
+    pub policy: Policy,
+    /// Changes nothing, and lists the flows that the policy would cut.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The result of applying or removing a policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    /// Whether the policy differs from the one that it replaces.
+    pub changed: bool,
+    /// Probable mistakes, and traffic that the policy cannot filter.
+    pub warnings: Vec<String>,
+    /// For a dry run, the live flows that the policy would deny.
+    pub cut: Vec<Flow>,
+    /// The nodes on which the change is not in force yet.
+    pub pending: Vec<MissingNode>,
+}
+
+/// A node that took no part in a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingNode {
+    /// The node's name.
+    pub node: String,
+    /// The cause.
+    pub reason: String,
+}
+
+/// A policy in a listing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySummary {
+    /// The policy's name.
+    pub name: String,
+    /// The network's name.
+    pub network: String,
+    /// Whether denied packets are dropped.
+    pub mode: Mode,
+    /// The number of allow rules.
+    pub allow_rules: usize,
+    /// The number of deny rules.
+    pub deny_rules: usize,
+    /// The node on which the policy was applied.
+    pub applied_on: String,
+    /// The nodes whose concurrent edits were discarded.
+    pub overruled: Vec<String>,
+}
+
+/// The body of `POST /networks/{network}/policy-check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CheckRequest {
+    /// The clients.
+    pub from: Selector,
+    /// The servers.
+    pub to: Selector,
+    /// The servers' port.
+    pub port: Port,
+}
+
+/// The body of `POST /networks/{network}/policy-learn`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LearnRequest {
+    /// Also isolates the containers' outgoing connections.
+    pub egress: bool,
+}
+
+/// A policy that allows the recorded flows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Learned {
+    /// The policy.
+    pub policy: Policy,
+    /// The nodes whose flows are missing.
+    pub missing: Vec<MissingNode>,
+}
+
+/// The connections from one kind of client to one port, with one verdict.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FlowKey {
+    /// The network's name.
+    pub network: String,
+    /// The client's service, name or address.
+    pub source: Selector,
+    /// The server's service, name or address.
+    pub destination: Selector,
+    /// The server's port.
+    pub port: Port,
+    /// The verdict.
+    pub verdict: Verdict,
+}
+
+/// A flow and its statistics.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flow {
+    /// The ends and the verdict.
+    #[serde(flatten)]
+    pub key: FlowKey,
+    /// The number of connections. Each retry of a denied connection counts.
+    pub count: u64,
+    /// The time of the last one, in milliseconds since 1970.
+    pub last_ms: u64,
+}
+
+/// The query of `GET /flows`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FlowQuery {
+    /// Selects one network.
+    pub network: Option<String>,
+    /// Leaves out the allowed flows.
+    pub denied: bool,
+    /// Leaves out the flows without a connection in this many seconds.
+    pub within_s: Option<u64>,
+}
+
+/// The flows of all nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flows {
+    /// Sorted by network, source and destination.
+    pub items: Vec<Flow>,
+    /// The nodes whose flows are missing.
+    pub missing: Vec<MissingNode>,
+}
+
+/// A wrapper of the client that makes the requests for policies and flows.
+#[derive(Debug, Clone, Copy)]
+pub struct Policies<'a>(pub &'a Client);
+
+impl Policies<'_> {
+    /// Runs a policy's tests, stores it, and waits until all reachable nodes enforce it.
+    pub async fn apply(self, request: &ApplyRequest) -> Called<Applied> {
+        self.0.send(Method::POST, Target::new("/policies"), request).await
+    }
+
+    /// Lists the policies of all networks.
+    pub async fn list(self) -> Called<Vec<PolicySummary>> {
+        self.0.get(Target::new("/policies")).await
+    }
+
+    /// Returns one policy.
+    pub async fn inspect(self, network: &str, name: &str) -> Called<Policy> {
+        self.0.get(policy(network, name)).await
+    }
+
+    /// Removes a policy, and waits until all reachable nodes have removed it.
+    pub async fn remove(self, network: &str, name: &str) -> Called<Applied> {
+        self.0.send(Method::DELETE, policy(network, name), &()).await
+    }
+
+    /// Evaluates a network's policies for a connection, without sending packets.
+    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<Checked>> {
+        let target = Target::new(format!("/networks/{}/policy-check", segment(network)));
+        self.0.send(Method::POST, target, request).await
+    }
+
+    /// Writes a policy from a network's recorded flows.
+    pub async fn learn(self, network: &str, request: LearnRequest) -> Called<Learned> {
+        let target = Target::new(format!("/networks/{}/policy-learn", segment(network)));
+        self.0.send(Method::POST, target, &request).await
+    }
+
+    /// Lists the flows that all nodes have recorded.
+    pub async fn flows(self, query: &FlowQuery) -> Called<Flows> {
+        let target = Target::new("/flows")
+            .optional("network", &query.network)
+            .optional("denied", &query.denied.then(|| "true".to_owned()))
+            .optional("within_s", &query.within_s.map(|seconds| seconds.to_string()));
+        self.0.get(target).await
+    }
+}
+
+fn policy(network: &str, name: &str) -> Target {
+    Target::new(format!("/networks/{}/policies/{}", segment(network), segment(name)))
+}

@@ -1,0 +1,229 @@
+//! Compiles the replicated network policies, and passes them to this host's data path.
+
+mod cache;
+mod flow_log;
+mod network;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weft_agent_client::Answer;
+use weft_agent_client::policy::{Flow, FlowQuery};
+use weft_agent_client::views::{Severity, Topic};
+use weft_api::control::ControlError;
+use weft_api::{NetworkId, Stamp};
+use weft_node::policies::{self, MemberMemory, Versions};
+
+use self::cache::Cache;
+use self::flow_log::FlowLog;
+pub(crate) use self::flow_log::{now_ms, selector_at};
+pub(crate) use self::network::Enforced;
+use self::network::Inputs;
+use crate::core::CoreHandle;
+use crate::journal::Journal;
+use crate::overlay_driver::OverlayDriver;
+
+/// The interval at which flow records are read from the kernel, while any network has a policy.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the policies are read even without a change.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between writes of the flows to the run directory.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a new container is held back, so that its peers know it before its first packet.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(25);
+/// How long a node may take to receive and apply an edit before it is reported as pending.
+const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The networks that have a policy.
+pub(crate) type Networks = BTreeMap<NetworkId, Arc<Enforced>>;
+
+/// What the data path was last given.
+#[derive(Debug, Clone, Default)]
+struct Applied {
+    versions: Versions,
+    networks: Networks,
+}
+
+/// Enforces the network policies on this host.
+#[derive(Debug)]
+pub(crate) struct Enforcer {
+    core: CoreHandle,
+    overlay: OverlayDriver,
+    journal: Journal,
+    /// `None` until the first update.
+    applied: watch::Sender<Option<Applied>>,
+    /// Locked during an update, so updates run in order.
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    cache: Cache,
+    memories: BTreeMap<NetworkId, MemberMemory>,
+    flows: FlowLog,
+}
+
+impl State {
+    fn save_flows(&mut self, interval: Duration) {
+        if let Some(flows) = self.flows.unsaved(interval) {
+            self.cache.store_flows(&flows);
+        }
+    }
+}
+
+impl Enforcer {
+    pub(crate) fn new(
+        core: CoreHandle,
+        overlay: OverlayDriver,
+        journal: Journal,
+        run_dir: &Path,
+    ) -> Self {
+        let cache = Cache::new(run_dir);
+        let memories = cache.members().into_iter().map(|(id, all)| (id, MemberMemory::new(all)));
+        let state =
+            State { memories: memories.collect(), flows: FlowLog::new(cache.flows()), cache };
+        Self { core, overlay, journal, applied: watch::Sender::new(None), state: Mutex::new(state) }
+    }
+
+    /// Returns the policies in force on this host.
+    pub(crate) fn networks(&self) -> Networks {
+        self.applied.borrow().as_ref().map(|one| one.networks.clone()).unwrap_or_default()
+    }
+
+    /// Follows `changes` until the agent stops, which leaves the filters in force.
+    pub(crate) async fn run(&self, mut changes: watch::Receiver<()>) {
+        loop {
+            changes.mark_unchanged();
+            let start = Instant::now();
+            self.update().await;
+            if self.networks().is_empty() {
+                drop(changes.changed().await);
+                continue;
+            }
+            // During a burst of changes, use at most half a core.
+            sleep(start.elapsed().min(COLLECT_INTERVAL)).await;
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = self.collect_until(start + POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn collect_until(&self, deadline: Instant) {
+        while Instant::now() < deadline {
+            sleep_until(deadline.min(Instant::now() + COLLECT_INTERVAL)).await;
+            self.collect(&mut *self.state.lock().await, &Networks::new()).await;
+        }
+    }
+
+    /// Moves the kernel's flow records into the log. `before` names containers that have just left.
+    async fn collect(&self, state: &mut State, before: &Networks) {
+        let records = self.overlay.take_flow_records().await;
+        state.flows.add(&records, [&self.networks(), before]);
+        state.save_flows(SAVE_INTERVAL);
+    }
+
+    /// Saves the recorded flows for the next agent.
+    pub(crate) async fn save_flows(&self) {
+        self.state.lock().await.save_flows(Duration::ZERO);
+    }
+
+    /// Returns the flows that this host has recorded.
+    pub(crate) async fn flows(&self, query: &FlowQuery) -> Vec<Flow> {
+        let mut state = self.state.lock().await;
+        self.collect(&mut state, &Networks::new()).await;
+        state.flows.select(query)
+    }
+
+    /// Applies the current policies and containers, and returns once the kernel has them.
+    pub(crate) async fn update(&self) {
+        let mut state = self.state.lock().await;
+        let before = self.applied.borrow().clone();
+        let known = before.as_ref().map(|one| one.networks.clone()).unwrap_or_default();
+        let (mut memories, current) = (state.memories.clone(), known.clone());
+        let read = self.core.with_core(move |core, now| {
+            let Some(node) = core.node() else { return Default::default() };
+            let versions = policies::versions(node);
+            let inputs = Inputs::of_all(node, &versions, (&current, &mut memories), now);
+            (versions, inputs, memories)
+        });
+        // This fails only while the agent stops.
+        let Ok((versions, inputs, memories)) = read.await else { return };
+        state.memories = memories;
+        let mut networks = Networks::new();
+        for (id, inputs) in inputs {
+            networks.insert(id, inputs.compile(known.get(&id)).await);
+        }
+        let is_same = |(id, new)| known.get(id).is_some_and(|old| Arc::ptr_eq(old, new));
+        let is_changed = networks.len() != known.len() || !networks.iter().all(is_same);
+        if is_changed || before.is_none() {
+            self.install(&networks).await;
+        }
+        if let Some(before) = &before {
+            self.note_conflicts(&before.versions, &versions).await;
+        }
+        self.applied.send_replace(Some(Applied { versions, networks: networks.clone() }));
+        if is_changed {
+            state.cache.store_members(&networks);
+            state.flows.keep(&networks);
+            self.collect(&mut state, &known).await;
+        }
+    }
+
+    async fn install(&self, networks: &Networks) {
+        let tables = networks.iter().map(|(id, network)| (*id, network.table.clone()));
+        self.overlay.set_policies(tables.collect()).await;
+        if self.overlay.policy_status().await.unavailable.is_some() {
+            drop(self.core.with_node(|node, now| node.give_up_enforcing(now)).await);
+        }
+    }
+
+    async fn note_conflicts(&self, before: &Versions, now: &Versions) {
+        for (network, versions) in now {
+            for (name, version) in versions.iter().filter(|(_, one)| !one.overruled.is_empty()) {
+                if before.get(network).and_then(|all| all.get(name)) == Some(version) {
+                    continue;
+                }
+                let (network, version) = (*network, version.clone());
+                let described = self.core.with_node(move |node, _| {
+                    (node.network_name(network), policies::describe_conflict(node, &version))
+                });
+                let Ok((network, text)) = described.await else { return };
+                let (class, subject) =
+                    ((Severity::Warning, Topic::Policy), format!("policy {name}"));
+                self.journal.record(class, Some(&network), &subject, &text);
+            }
+        }
+    }
+
+    /// Waits until the policies apply to a container that has just been announced, here and
+    /// probably on the other hosts. A dropped SYN would delay its first connection by a second.
+    pub(crate) async fn admit(&self, network: NetworkId) {
+        if self.networks().contains_key(&network) {
+            tokio::join!(self.update(), sleep(PROPAGATION_DELAY));
+        }
+    }
+
+    /// Waits until an edit of a policy, or a later edit, is in force on this host.
+    pub(crate) async fn await_edit(
+        &self,
+        (network, name): (NetworkId, &str),
+        stamp: Stamp,
+    ) -> Answer<()> {
+        let mut applied = self.applied.subscribe();
+        let has_edit = |applied: &Option<Applied>| {
+            let version = applied.as_ref().and_then(|all| all.versions.get(&network)?.get(name));
+            version.is_some_and(|version| version.stamp >= stamp)
+        };
+        if timeout(EDIT_TIMEOUT, applied.wait_for(has_edit)).await.is_err() {
+            return Err(ControlError::unavailable("the change has not arrived yet"));
+        }
+        let own_error = self.networks().get(&network).and_then(|one| one.error.clone());
+        let error = own_error.or(self.overlay.policy_status().await.error);
+        error.map_or(Ok(()), |error| Err(ControlError::internal(error)))
+    }
+}

@@ -1,0 +1,154 @@
+//! This host's flows, counted by service or name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
+use weft_api::{Mac, NetworkId};
+use weft_overlay::netlink::executor::{FlowEnd, FlowRecord};
+use weft_policy::{Selector, Topology, Verdict, Zone};
+
+use super::Networks;
+
+const FLOWS_MAX: usize = 10_000;
+/// Beyond this many flows, new outside clients are counted together as `outside`.
+const OUTSIDE_CLIENTS_MAX: usize = 1000;
+
+#[derive(Debug)]
+pub(super) struct FlowLog {
+    /// The count, and the time of the last connection.
+    flows: BTreeMap<FlowKey, (u64, u64)>,
+    is_saved: bool,
+    saved_at: Option<Instant>,
+}
+
+pub(crate) fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+/// Returns the selector under which flows from or to an address are listed.
+pub(crate) fn selector_at(topology: &Topology, address: IpAddr) -> Selector {
+    let named = topology.member_at(address).and_then(|member| topology.selector_of(member));
+    let host = topology.hosts.contains(&address).then_some(Selector::Host);
+    named.or(host).unwrap_or(Selector::Cidr(address.into()))
+}
+
+/// The selectors of the containers, from the current topologies and then from earlier ones.
+fn selectors(network: NetworkId, all: [&Networks; 2]) -> BTreeMap<Mac, Selector> {
+    let topologies = all.into_iter().rev().filter_map(|all| Some(&all.get(&network)?.topology));
+    let named = topologies.flat_map(|topology| {
+        topology.members.iter().filter_map(|one| Some((one.mac, topology.selector_of(one)?)))
+    });
+    named.collect()
+}
+
+impl FlowLog {
+    pub(super) fn new(stored: Vec<Flow>) -> Self {
+        let flows = stored.into_iter().map(|flow| (flow.key, (flow.count, flow.last_ms)));
+        Self { flows: flows.collect(), is_saved: true, saved_at: None }
+    }
+
+    /// Adds the kernel's records. `networks` are the current state and an earlier one.
+    pub(super) fn add(&mut self, records: &[FlowRecord], networks: [&Networks; 2]) {
+        let (mut by_network, now_ms) = (BTreeMap::new(), now_ms());
+        // No rule can name port 0, and no server listens on it.
+        let has_port = |it: &&FlowRecord| it.port.number != 0 || !it.port.protocol.has_ports();
+        for record in records.iter().filter(has_port) {
+            let Some(network) = networks[0].get(&record.network) else { continue };
+            let (id, topology) = (record.network, &network.topology);
+            let containers = by_network.entry(id).or_insert_with(|| selectors(id, networks));
+            let name = |FlowEnd { address, owner, .. }| match owner {
+                Some(mac) if !mac.is_unicast() => Selector::Containers,
+                Some(mac) => {
+                    containers.get(&mac).cloned().unwrap_or(Selector::Cidr(address.into()))
+                }
+                None if topology.hosts.contains(&address) => Selector::Host,
+                None => Selector::Cidr(address.into()),
+            };
+            let (source, destination) = (name(record.from), name(record.to));
+            let FlowRecord { port, verdict, from, .. } = *record;
+            let mut key =
+                FlowKey { network: network.name.clone(), source, destination, port, verdict };
+            if self.flows.len() >= OUTSIDE_CLIENTS_MAX
+                && !self.flows.contains_key(&key)
+                && from.owner.is_none()
+                && topology.zone_of(from.address.into()) == Zone::Outside
+            {
+                key.source = Selector::Outside;
+            }
+            let (count, last_ms) = self.flows.entry(key).or_default();
+            (*count, *last_ms, self.is_saved) = (count.saturating_add(record.count), now_ms, false);
+        }
+        if self.flows.len() > FLOWS_MAX {
+            self.shrink();
+        }
+    }
+
+    /// Drops flows of the client that has the most, so that a port scan displaces only itself.
+    fn shrink(&mut self) {
+        let mut newest_first: Vec<_> = std::mem::take(&mut self.flows).into_iter().collect();
+        newest_first.sort_by_key(|(_, (_, last_ms))| std::cmp::Reverse(*last_ms));
+        let mut counts = BTreeMap::<Selector, usize>::new();
+        let mut rank =
+            |key: &FlowKey| *counts.entry(key.source.clone()).and_modify(|n| *n += 1).or_default();
+        let mut ranked: Vec<_> =
+            newest_first.into_iter().map(|flow| (rank(&flow.0), flow)).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        self.flows = ranked.into_iter().take(FLOWS_MAX * 9 / 10).map(|(_, flow)| flow).collect();
+    }
+
+    /// Drops the flows of networks that no longer have a policy.
+    pub(super) fn keep(&mut self, networks: &Networks) {
+        let names: BTreeSet<_> = networks.values().map(|network| &network.name).collect();
+        let before = self.flows.len();
+        self.flows.retain(|key, _| names.contains(&key.network));
+        if self.flows.len() < before {
+            (self.is_saved, self.saved_at) = (false, None);
+        }
+    }
+
+    pub(super) fn select(&self, query: &FlowQuery) -> Vec<Flow> {
+        let age_ms = query.within_s.map_or(u64::MAX, |seconds| seconds.saturating_mul(1000));
+        let since_ms = now_ms().saturating_sub(age_ms);
+        let selected = self.flows.iter().filter(|(key, (_, last_ms))| {
+            query.network.as_ref().is_none_or(|name| *name == key.network)
+                && !(query.denied && key.verdict == Verdict::Allowed)
+                && *last_ms >= since_ms
+        });
+        selected.map(|(key, &(count, last_ms))| Flow { key: key.clone(), count, last_ms }).collect()
+    }
+
+    /// Returns all flows if they have changed and were not saved within `interval`.
+    pub(super) fn unsaved(&mut self, interval: Duration) -> Option<Vec<Flow>> {
+        if self.is_saved || self.saved_at.is_some_and(|at| at.elapsed() < interval) {
+            return None;
+        }
+        (self.is_saved, self.saved_at) = (true, Some(Instant::now()));
+        Some(self.select(&FlowQuery::default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_policy::{Port, Protocol};
+
+    use super::*;
+
+    #[test]
+    fn a_port_scan_does_not_displace_older_flows_of_other_clients() {
+        let flow = |source: &str, number, last_ms| {
+            let (network, source) = ("blue".to_owned(), source.parse().unwrap());
+            let (port, verdict) = (Port { protocol: Protocol::TCP, number }, Verdict::WouldDeny);
+            let key = FlowKey { network, source, destination: Selector::Host, port, verdict };
+            Flow { key, count: 1, last_ms }
+        };
+        let backup = flow("name:backup", 5432, 1);
+        let scan = (1..=u16::MAX).map(|port| flow("name:scanner", port, 2));
+        let mut log = FlowLog::new(scan.chain([backup.clone()]).collect());
+        log.add(&[], [&Networks::new(); 2]);
+        let kept = log.select(&FlowQuery::default());
+        assert!(kept.len() <= FLOWS_MAX && kept.contains(&backup));
+    }
+}

@@ -1,0 +1,181 @@
+//! Applies and removes policies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
+use weft_agent_client::views::{Severity, Topic};
+use weft_agent_diagnostics::peer_messages::SurveyDepth;
+use weft_api::control::ControlError;
+use weft_api::{Definition, Stamp};
+use weft_node::policies;
+use weft_policy::{
+    Checker, Mode, POLICIES_MAX, Policy, Protocol, Review, Table, TooLarge, Topology, Verdict,
+    review,
+};
+
+use super::{Policies, compiling};
+use crate::control::{Answer, NetworkRef};
+use crate::diagnostics::ClusterSurvey;
+use crate::enforcer::{Enforced, now_ms, selector_at};
+
+/// A flow of a protocol without connections counts as live for this long after its last record.
+const DATAGRAM_FLOW_S: u64 = 180;
+
+/// A policy that is about to be applied, with the policies that it joins.
+#[derive(Clone)]
+struct Candidate {
+    policy: Arc<Policy>,
+    current: Option<Arc<Enforced>>,
+}
+
+impl Candidate {
+    fn current(&self) -> Vec<&Policy> {
+        self.current.as_ref().map(|one| one.policies()).unwrap_or_default()
+    }
+
+    fn others(&self) -> Vec<&Policy> {
+        self.current().into_iter().filter(|other| other.name != self.policy.name).collect()
+    }
+
+    /// Returns the open TCP connections and the `recent` other flows that the policy would deny.
+    fn cut(&self, survey: &ClusterSurvey, recent: Vec<Flow>) -> Result<Vec<Flow>, TooLarge> {
+        let enforced = Policy { mode: Mode::Enforce, ..(*self.policy).clone() };
+        let (topology, after): (&Topology, _) =
+            (&survey.topology, [self.others(), vec![&enforced]].concat());
+        let (old, new) =
+            (Table::compile(&self.current(), topology)?, Table::compile(&after, topology)?);
+        let mut cut = BTreeMap::<FlowKey, u64>::new();
+        let key = |source, destination, port| {
+            let network = enforced.network.clone();
+            FlowKey { network, source, destination, port, verdict: Verdict::WouldDeny }
+        };
+        for &(from, to, port, count) in &survey.connections {
+            let is_denied = |table: &Table| table.verdict(from, to, port) == Verdict::Denied;
+            if is_denied(&new) && !is_denied(&old) {
+                let (source, destination) =
+                    (selector_at(topology, from), selector_at(topology, to));
+                *cut.entry(key(source, destination, port)).or_default() += count;
+            }
+        }
+        let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
+        let checker = Checker::new(&after, topology, ends.collect())?;
+        for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in &recent {
+            if checker.with_verdict((source, destination), *port, Verdict::Denied).next().is_some()
+            {
+                *cut.entry(key(source.clone(), destination.clone(), *port)).or_default() += count;
+            }
+        }
+        Ok(cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() }).collect())
+    }
+}
+
+impl Policies {
+    pub(super) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
+        let ApplyRequest { mut policy, dry_run } = request;
+        policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
+        let network = self.controller.definition(&NetworkRef::new(&policy.network)).await?;
+        check_editable(&network, &policy.name)?;
+        policy.network.clone_from(&network.name);
+        let depth = if dry_run { SurveyDepth::Connections } else { SurveyDepth::Enforcement };
+        let mut survey = self.diagnostics.survey_cluster(&network, depth).await?;
+        survey.check_complete()?;
+        let editing = self.editing.lock().await;
+        let candidate =
+            Candidate { policy: Arc::new(policy), current: self.current(network.id).await };
+        let mut warnings = self.review(&candidate, &survey.topology).await?;
+        warnings.append(&mut survey.warnings);
+        let changed = !candidate.current().contains(&&*candidate.policy);
+        if dry_run {
+            if candidate.current.is_none() {
+                let text = "only TCP connections were examined; other flows are recorded while \
+                            the network has a policy, which can be in audit mode";
+                warnings.push(text.to_owned());
+            }
+            let (network, within_s) = (Some(network.name), Some(DATAGRAM_FLOW_S));
+            let query = FlowQuery { network, denied: false, within_s };
+            let mut recent = self.diagnostics.cluster_flows(query).await?.items;
+            recent.retain(|it| {
+                it.key.port.protocol != Protocol::TCP && it.key.verdict != Verdict::Denied
+            });
+            let cut = compiling(move || candidate.cut(&survey, recent)).await?;
+            return Ok(Applied { changed, warnings, cut, pending: Vec::new() });
+        }
+        let name = candidate.policy.name.clone();
+        let stamp = self.store(&network, &name, Some(candidate.policy)).await?;
+        drop(editing);
+        let pending = self.diagnostics.await_edit((network.id, name), stamp).await?;
+        Ok(Applied { changed, warnings, cut: Vec::new(), pending })
+    }
+
+    /// Runs a policy's tests, and returns the warnings.
+    async fn review(&self, candidate: &Candidate, topology: &Topology) -> Answer<Vec<String>> {
+        let Policy { name, network, .. } = &*candidate.policy;
+        if candidate.others().len() >= POLICIES_MAX {
+            let error =
+                format!("network `{network}` has {POLICIES_MAX} policies, which is the limit");
+            return Err(ControlError::invalid(error).with_hint("merge some of the policies"));
+        }
+        let (owned, topology) = (candidate.clone(), topology.clone());
+        let reviewed = compiling(move || review(&owned.policy, &owned.others(), &topology));
+        let Review { failures, warnings } = reviewed.await?;
+        if failures.is_empty() {
+            return Ok(warnings);
+        }
+        let error = format!("policy `{name}` was not applied: {}", failures.join("\n"));
+        Err(ControlError::invalid(error).with_hint("correct the rules or the tests"))
+    }
+
+    pub(super) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
+        let network = self.controller.definition(&network).await?;
+        let (id, key) = (network.id, name.clone());
+        let editing = self.editing.lock().await;
+        let known = self.controller.node(move |node, _| policies::version(node, id, &key)).await?;
+        // Removing a removed policy again settles a conflict that the removal has won.
+        if known.is_none_or(|version| version.digest.is_none() && version.overruled.is_empty()) {
+            return Err(self.no_such(&network, &name).await);
+        }
+        check_editable(&network, &name)?;
+        let stamp = self.store(&network, &name, None).await?;
+        drop(editing);
+        let pending = self.diagnostics.await_edit((id, name), stamp).await?;
+        Ok(Applied { changed: true, pending, ..Applied::default() })
+    }
+
+    /// Writes an edit, even if it changes nothing: it must win against an older edit that was made
+    /// elsewhere and has not arrived yet.
+    async fn store(
+        &self,
+        network: &Definition,
+        name: &str,
+        policy: Option<Arc<Policy>>,
+    ) -> Answer<Stamp> {
+        let text = policy.as_ref().map_or_else(
+            || "was removed".to_owned(),
+            |policy| format!("was applied in {} mode", policy.mode.name()),
+        );
+        let (id, key) = (network.id, name.to_owned());
+        let write =
+            move |node: &mut _, now| policies::write(node, (id, &key), policy.as_deref(), now);
+        let stamp = self.controller.node(write).await?.map_err(|error| {
+            ControlError::invalid(format!("cannot store policy `{name}`: {error}"))
+        })?;
+        let (journal, subject) = (&self.controller.settings().journal, format!("policy {name}"));
+        journal.record((Severity::Info, Topic::Policy), Some(&network.name), &subject, &text);
+        self.controller.access_changes().send_replace(());
+        Ok(stamp)
+    }
+}
+
+fn check_editable(network: &Definition, name: &str) -> Answer<()> {
+    if !Definition::is_built_in(&network.driver) {
+        let error = format!("network `{}` uses a third-party driver", network.name);
+        return Err(ControlError::invalid(error).with_hint("policies need Weft's built-in drivers"));
+    }
+    if name == Policy::ICC {
+        let error = format!("the policy name `{name}` is reserved for the network option");
+        return Err(ControlError::invalid(error)
+            .with_hint("use another name; to change the option, create the network again"));
+    }
+    Ok(())
+}

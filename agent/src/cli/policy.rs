@@ -1,0 +1,184 @@
+//! `weft policy` and `weft flows`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use weft_policy::{Port, Selector, SelectorError};
+
+use crate::cli::value::{self, name};
+use crate::cli::{Connection, Output};
+
+/// Manages network policies, which restrict the connections of a network's containers.
+#[derive(Debug, Args)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+#[command(after_help = "\
+Examples:
+  weft policy apply audit.yml                    # `network: blue` and `mode: audit`
+  weft policy learn blue > shop.yml              # after the application has run
+  weft policy apply shop.yml")]
+pub(crate) struct PolicyArgs {
+    #[command(subcommand)]
+    pub(crate) command: PolicyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PolicyCommand {
+    Apply(PolicyApplyArgs),
+    Ls(PolicyLsArgs),
+    Inspect(PolicyInspectArgs),
+    Rm(PolicyRmArgs),
+    Check(PolicyCheckArgs),
+    Learn(PolicyLearnArgs),
+}
+
+/// Creates or replaces a policy from a YAML or JSON file.
+///
+/// The file's tests must hold, and every reachable node must support policies. The command returns
+/// when all reachable nodes enforce the policy, and names the nodes that do not have it yet. Open
+/// connections that the policy denies stop at once.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft policy apply --dry-run shop.yml
+  weft policy apply shop.yml
+
+A policy file:
+  network: blue
+  isolate: {ingress: all}
+  allow:
+    - {from: service:web, to: service:db, ports: [5432]}")]
+pub(crate) struct PolicyApplyArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Change nothing, and list the live flows that enforcing the policy would cut
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Only report what the policy would deny, whatever the file's `mode` is
+    #[arg(long)]
+    pub(crate) audit: bool,
+    /// Policy file, or `-` for standard input; its name is the policy's default name
+    #[arg(value_parser = value::path(), value_hint = clap::ValueHint::FilePath)]
+    pub(crate) file: PathBuf,
+}
+
+/// Lists the policies.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft policy ls --network blue")]
+pub(crate) struct PolicyLsArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// List only this network's policies
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
+}
+
+/// Selects one policy.
+#[derive(Debug, Args)]
+pub(crate) struct PolicyName {
+    /// The policy's network; needed if several networks have a policy of this name
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
+    /// Name of the policy
+    #[arg(value_parser = name)]
+    pub(crate) policy: String,
+}
+
+/// Prints a policy as a file that `weft policy apply` accepts.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft policy inspect shop")]
+pub(crate) struct PolicyInspectArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    #[command(flatten)]
+    pub(crate) name: PolicyName,
+}
+
+/// Removes a policy from all nodes.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft policy rm shop")]
+pub(crate) struct PolicyRmArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) name: PolicyName,
+}
+
+/// Shows whether the policies allow a connection, and which rule decides.
+///
+/// No packet is sent. The exit code is 1 if any of the connections is denied.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft policy check web db 5432
+  weft policy check 192.0.2.7 label:tier=front 53/udp --network blue")]
+pub(crate) struct PolicyCheckArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// The network; needed unless exactly one network has policies
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
+    /// The client: a DNS name, an address or a selector
+    #[arg(value_parser = peer)]
+    pub(crate) from: Selector,
+    /// The server: a DNS name, an address or a selector
+    #[arg(value_parser = peer)]
+    pub(crate) to: Selector,
+    /// The server's port, such as `5432`, `53/udp` or `icmp`
+    pub(crate) port: Port,
+}
+
+/// Prints a policy that allows the flows that a network has had, and denies all others.
+///
+/// Flows are recorded while the network has a policy, so apply one with `mode: audit` first. Review
+/// the result before you apply it: it also allows any unwanted traffic that occurred.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft policy learn blue > shop.yml")]
+pub(crate) struct PolicyLearnArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Also restrict connections to hosts and to the outside
+    #[arg(long)]
+    pub(crate) egress: bool,
+    /// The network whose flows are used
+    #[arg(value_parser = name)]
+    pub(crate) network: String,
+}
+
+/// Lists the connections of networks that have a policy, from all nodes.
+///
+/// Connections are counted by service or container name, port and verdict. The verdict `would deny`
+/// comes from a policy in audit mode.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft flows\n  weft flows --denied --follow")]
+pub(crate) struct FlowsArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Keep printing flows as they get new connections
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+    /// List only flows that are denied, or that a policy in audit mode would deny
+    #[arg(long)]
+    pub(crate) denied: bool,
+    /// List only this network's flows
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
+}
+
+fn peer(text: &str) -> Result<Selector, SelectorError> {
+    match text.parse() {
+        Err(SelectorError::Keyword(_)) if !text.contains(':') => format!("service:{text}").parse(),
+        parsed => parsed,
+    }
+}

@@ -1,0 +1,78 @@
+//! `weft flows`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
+
+use crate::cli::FlowsArgs;
+use crate::commands::output::{self, printable};
+use crate::commands::progress::with_progress;
+use crate::commands::{events, ps};
+
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// How far each poll reaches back beyond the previous one, in seconds.
+const OVERLAP_S: u64 = 2;
+
+/// Lists the flows and, with `--follow`, prints new ones.
+pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let mut query = FlowQuery { network: args.network, denied: args.denied, within_s: None };
+    let mut polled = Instant::now();
+    let mut flows = with_progress("querying all nodes", Policies(&client).flows(&query)).await?;
+    warn_of(&flows.missing, "reported no flows");
+    if flows.items.is_empty() && !args.denied {
+        output::say(
+            "flows are recorded in networks that have a policy, which can be in audit mode",
+        );
+    }
+    if !args.follow {
+        return if args.output.json { output::json(&flows.items) } else { table(&flows.items) };
+    }
+    let mut printed = BTreeMap::new();
+    loop {
+        flows.items.sort_by_key(|flow| flow.last_ms);
+        for flow in flows.items.iter().filter(|it| printed.get(&it.key) < Some(&it.last_ms)) {
+            if args.output.json {
+                output::json_line(flow)?;
+            } else {
+                let time = events::time(flow.last_ms);
+                output::line(&printable(&format!("{time}  {}", columns(flow).join("  "))))?;
+            }
+        }
+        printed = flows.items.into_iter().map(|flow| (flow.key, flow.last_ms)).collect();
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
+        query.within_s =
+            Some(std::mem::replace(&mut polled, Instant::now()).elapsed().as_secs() + OVERLAP_S);
+        flows = Policies(&client).flows(&query).await?;
+    }
+}
+
+fn columns(Flow { key, .. }: &Flow) -> Vec<String> {
+    let (source, destination) = (key.source.to_string(), key.destination.to_string());
+    vec![
+        key.network.clone(),
+        source,
+        destination,
+        key.port.to_string(),
+        key.verdict.words().to_owned(),
+    ]
+}
+
+pub(super) fn table(flows: &[Flow]) -> Result<(), Failure> {
+    let now_s = output::now_s();
+    let row = |flow: &Flow| {
+        let age = format!("{} ago", ps::age(now_s.saturating_sub(flow.last_ms / 1000)));
+        [columns(flow), vec![flow.count.to_string(), age]].concat()
+    };
+    let header = ["NETWORK", "SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST"];
+    output::table(&header, flows.iter().map(row))
+}
+
+pub(super) fn warn_of(nodes: &[MissingNode], problem: &str) {
+    for MissingNode { node, reason } in nodes {
+        output::say(&printable(&format!("warning: node `{node}` {problem}: {reason}")));
+    }
+}

@@ -1,0 +1,176 @@
+//! `weft policy`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use weft_agent_client::client::{Client, Detail};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::policy::{
+    Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
+};
+use weft_agent_client::text;
+use weft_policy::{Checked, Mode, Policy, Verdict};
+
+use crate::cli::{
+    PolicyApplyArgs, PolicyArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
+    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
+};
+use crate::commands::flows;
+use crate::commands::output::{self, printable};
+use crate::commands::progress::with_progress;
+
+/// Runs a subcommand of `weft policy`.
+pub(crate) async fn exec(args: PolicyArgs) -> Result<(), Failure> {
+    match args.command {
+        PolicyCommand::Apply(args) => apply(args).await,
+        PolicyCommand::Ls(args) => list(args).await,
+        PolicyCommand::Inspect(args) => inspect(args).await,
+        PolicyCommand::Rm(args) => remove(args).await,
+        PolicyCommand::Check(args) => check(args).await,
+        PolicyCommand::Learn(args) => learn(args).await,
+    }
+}
+
+fn read(path: &Path) -> Result<Policy, Failure> {
+    let is_stdin = path == Path::new("-");
+    let shown = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
+    let decoded = text::read(if is_stdin { Path::new("/dev/stdin") } else { path })
+        .map_err(|error| Failure::usage(printable(&format!("cannot read `{shown}`: {error}"))))?;
+    let stem = path.file_stem().and_then(|stem| stem.to_str()).filter(|_| path.is_file());
+    file::parse(&decoded.text, stem.filter(|_| !is_stdin)).map_err(|error| {
+        let failure = Failure::usage(printable(&format!("{shown}, {error}")));
+        error.hint.iter().fold(failure, |failure, hint| failure.with_hint(printable(hint)))
+    })
+}
+
+async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
+    let mut policy = read(&args.file)?;
+    if args.audit {
+        policy.mode = Mode::Audit;
+    }
+    let (client, request) =
+        (Client::new(args.connection.socket), ApplyRequest { policy, dry_run: args.dry_run });
+    let applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
+    if args.output.json {
+        return output::json(&applied);
+    }
+    report(&applied);
+    let Policy { name, network, mode, .. } = &request.policy;
+    let state = match (args.dry_run, mode) {
+        (true, _) if applied.cut.is_empty() => "would cut no live flow",
+        (true, _) => "would cut these live flows",
+        (false, Mode::Enforce) => "is enforced",
+        (false, Mode::Audit) => "is in audit mode; `weft flows --denied` lists what it would deny",
+    };
+    output::say(&printable(&format!("policy `{name}` of network `{network}` {state}")));
+    if applied.cut.is_empty() { Ok(()) } else { flows::table(&applied.cut) }
+}
+
+fn report(applied: &Applied) {
+    for warning in &applied.warnings {
+        output::say(&format!("warning: {}", printable(warning)));
+    }
+    flows::warn_of(&applied.pending, "does not have the change yet");
+}
+
+async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let mut all = Policies(&client).list().await?;
+    if let Some(network) = &args.network {
+        let name = client.network(network, Detail::Plain).await?.name;
+        all.retain(|policy| policy.network == name);
+    }
+    let header = ["NAME", "NETWORK", "MODE", "ALLOW", "DENY", "APPLIED ON"];
+    output::list(&args.output, &all, &header, |policy| {
+        let conflict = if policy.overruled.is_empty() { "" } else { " (conflict)" };
+        vec![
+            policy.name.clone(),
+            policy.network.clone(),
+            policy.mode.name().to_owned(),
+            policy.allow_rules.to_string(),
+            policy.deny_rules.to_string(),
+            format!("{}{conflict}", policy.applied_on),
+        ]
+    })
+}
+
+/// Returns `given`, or else the only network that has a matching policy.
+async fn network_of(
+    client: &Client,
+    given: Option<String>,
+    (matches, if_none): (impl Fn(&PolicySummary) -> bool, String),
+) -> Result<String, Failure> {
+    if let Some(network) = given {
+        return Ok(network);
+    }
+    let all = Policies(client).list().await?.into_iter().filter(matches);
+    let networks: BTreeSet<String> = all.map(|policy| policy.network).collect();
+    match &Vec::from_iter(networks)[..] {
+        [only] => Ok(only.clone()),
+        [] => Err(Failure::failed(if_none).with_hint("`weft policy ls` lists the policies")),
+        several => Err(Failure::usage(format!("several networks match: {}", several.join(", ")))
+            .with_hint("choose one with `--network`")),
+    }
+}
+
+async fn locate(client: &Client, name: PolicyName) -> Result<(String, String), Failure> {
+    let PolicyName { network, policy } = name;
+    let search =
+        (|one: &PolicySummary| one.name == policy, format!("there is no policy `{policy}`"));
+    Ok((network_of(client, network, search).await?, policy))
+}
+
+async fn inspect(args: PolicyInspectArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let (network, name) = locate(&client, args.name).await?;
+    let policy = Policies(&client).inspect(&network, &name).await?;
+    if args.output.json {
+        output::json(&policy)
+    } else {
+        output::bytes(policy.to_string().as_bytes())
+    }
+}
+
+async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let (network, name) = locate(&client, args.name).await?;
+    report(
+        &with_progress("waiting for all nodes", Policies(&client).remove(&network, &name)).await?,
+    );
+    output::say(&format!("policy `{name}` of network `{network}` is removed"));
+    Ok(())
+}
+
+async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let search = (|_: &PolicySummary| true, "no network has a policy".to_owned());
+    let network = network_of(&client, args.network, search).await?;
+    let request = CheckRequest { from: args.from, to: args.to, port: args.port };
+    let all =
+        with_progress("querying all nodes", Policies(&client).check(&network, &request)).await?;
+    let few = |names: &[String]| match names {
+        [first, rest @ ..] if rest.len() > 1 => format!("{first} and {} more", rest.len()),
+        names => names.join(", "),
+    };
+    output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &Checked| {
+        let verdict = row.decision.verdict.words().to_owned();
+        vec![few(&row.from), few(&row.to), verdict, row.decision.reason.clone()]
+    })?;
+    if all.iter().any(|row| row.decision.verdict == Verdict::Denied) {
+        let CheckRequest { from, to, port } = request;
+        return Err(Failure::failed(format!("{port} from `{from}` to `{to}` is denied")));
+    }
+    Ok(())
+}
+
+async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
+    let (client, request) =
+        (Client::new(args.connection.socket), LearnRequest { egress: args.egress });
+    let learning = Policies(&client).learn(&args.network, request);
+    let learned = with_progress("querying all nodes", learning).await?;
+    flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");
+    if args.output.json {
+        return output::json(&learned.policy);
+    }
+    output::bytes(learned.policy.to_string().as_bytes())
+}

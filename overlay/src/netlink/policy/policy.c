@@ -1,0 +1,223 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// The policy filter: judges each packet where it enters a network's namespace (ADR 43). The hosts
+// of both ends judge the whole connection, so either one suffices to deny it.
+//
+//   container ─ port ▸ BEFORE_BALANCER ▸ load balancer ▸ AFTER_BALANCER ─ bridge or fast path
+//   other host ─ VXLAN device or transit veth ▸ TUNNEL ▸ load balancer ─ port
+//   own host ─ egress link ▸ GATEWAY ─ bridge
+//
+// Flows are stored with a backend's address, not with its virtual IP. So a port needs two hooks:
+// replies have that address before the load balancer, and requests after it.
+//
+// The class id of each filter holds the hook and the number of the network. `scripts/ebpf` compiles
+// this.
+
+#include "parse.h"
+#include "rules.h"
+
+static __u64 (*const jiffies)(void) = (void *)BPF_FUNC_jiffies64;
+
+enum hook { BEFORE_BALANCER, AFTER_BALANCER, TUNNEL, GATEWAY };
+
+// A flow of a protocol without connections accepts replies for this long after its last packet.
+#define IDLE_TIMEOUT (180 * SECOND)
+// Clients usually have a port from this one upwards.
+#define EPHEMERAL_MIN 32768
+#define VERDICT_BITS 3
+// Combined with a verdict if nothing shows which end is the client.
+#define AMBIGUOUS 8
+// A flow of datagrams is recorded again whenever these bits of the clock change: every 69 s.
+#define RECORD_PERIOD_BITS 36
+
+// Results of `decide` in addition to the verdicts.
+enum { UNDECIDED = 4, OUTDATED };
+
+struct context {
+  struct view view;
+  struct circumstances now;
+  struct case_file file;
+  __u32 hook, role;
+};
+
+INLINE void *table_of(const struct flow_key *key) {
+  return key->protocol == IPPROTO_TCP ? (void *)&tcp_flows_v1 : (void *)&other_flows_v1;
+}
+
+// Counts a flow for `weft flows`. The sender's host has already counted what passes a tunnel.
+// A flow in the wrong direction would be learned as a wrong rule, so ambiguous ones are left out.
+FUNCTION void record(const struct context *c, __u32 client, __u32 result, __u64 flows) {
+  __u32 verdict = result & VERDICT_BITS;
+  if ((c->hook == TUNNEL || result & AMBIGUOUS) && verdict != DENIED) return;
+  const struct flow_key *flow = &c->view.key;
+  struct record_key key = {.network = flow->network, .protocol = flow->protocol, .verdict = verdict};
+  if (client) {
+    key.addresses[0] = flow->addresses[1], key.addresses[1] = flow->addresses[0];
+    key.owners[0] = c->file.parties[1].owner, key.owners[1] = c->file.parties[0].owner;
+    key.port = flow->ports[0];
+  } else {
+    key.addresses[0] = flow->addresses[0], key.addresses[1] = flow->addresses[1];
+    key.owners[0] = c->file.parties[0].owner, key.owners[1] = c->file.parties[1].owner;
+    key.port = flow->ports[1];
+  }
+  if (flow->protocol == IPPROTO_ICMP) key.port = 0;
+  __u64 *count = lookup(&records_v1, &key);
+  if (count) {
+    __sync_fetch_and_add(count, flows);
+  } else {
+    update(&records_v1, &key, &flows, BPF_NOEXIST);
+  }
+  struct denials *denials = verdict == WOULD_DENY ? lookup(&denials_v1, &c->file.number) : 0;
+  if (denials) __sync_fetch_and_add(&denials->audited, flows);
+}
+
+// Judges a connection that is older than the policy, or was evicted from the flow table. Its server
+// is the end with a well-known port. If the ports do not show that, the connection passes only if
+// an allow rule names one of them, or if either end may have opened it. Otherwise a revoked
+// connection would revive wherever its server may connect to its client.
+FUNCTION __u32 judge_midstream(const struct context *c, __u32 *client) {
+  const struct flow_key *key = &c->view.key;
+  __u32 first = BIG16(key->ports[0]), second = BIG16(key->ports[1]);
+  *client = key->protocol == IPPROTO_ICMP ? !c->view.sender : first < second;
+  int is_clear = key->protocol == IPPROTO_ICMP || (first ^ second) & EPHEMERAL_MIN;
+  __u32 likely = judge(&c->file, key, *client);
+  if (likely & NAMED || key->protocol == IPPROTO_ICMP) return likely & VERDICT_BITS;
+  __u32 opposite = judge(&c->file, key, !*client);
+  if (opposite & NAMED || (!is_clear && opposite > likely)) {
+    *client = !*client;
+    return opposite & NAMED ? opposite & VERDICT_BITS : opposite | AMBIGUOUS;
+  }
+  return is_clear ? likely : likely | AMBIGUOUS;
+}
+
+// A lookup may have missed an entry if the agent changed the tables meanwhile.
+INLINE int is_outdated(const struct context *c) {
+  const struct network *network = lookup(&networks_v1, &c->file.number);
+  return !network || network->generation != c->now.generation;
+}
+
+INLINE int identify_ends(struct context *c) {
+  const struct mac *from = c->hook == GATEWAY ? 0 : &c->now.from, *to = from ? &c->now.to : 0;
+  const struct address *addresses = c->view.key.addresses;
+  __u32 sender = c->view.sender;
+  return identify(&c->file, sender ? to : from, &addresses[0], &c->file.parties[0]) &&
+         identify(&c->file, sender ? from : to, &addresses[1], &c->file.parties[1]);
+}
+
+FUNCTION void add_flow(const struct context *c, __u32 client, __u32 verdict) {
+  struct flow flow = {.seen_ns = now_ns(), .client = client, .verdict = verdict};
+  flow.is_midstream = c->role == MIDSTREAM;
+  flow.owners[0] = c->file.parties[0].owner, flow.owners[1] = c->file.parties[1].owner;
+  if (c->view.sender) {
+    flow.passed[1] = c->now;
+  } else {
+    flow.passed[0] = c->now;
+  }
+  update(table_of(&c->view.key), &c->view.key, &flow, BPF_ANY);
+}
+
+// Judges a packet by the rules. `flow` is the stored flow with the packet's key, or null.
+INLINE __u32 decide(struct context *c, struct flow *flow) {
+  const struct flow_key *key = &c->view.key;
+  __u32 client = c->view.sender, result, verdict;
+  if (!identify_ends(c)) return OUTDATED;
+  // A flow's key alone proves nothing: a container can send any key to any MAC address.
+  if (flow && same_mac(&flow->owners[0], &c->file.parties[0].owner) &&
+      same_mac(&flow->owners[1], &c->file.parties[1].owner)) {
+    __u64 now = now_ns();
+    if (key->protocol == IPPROTO_TCP || now < flow->seen_ns + IDLE_TIMEOUT) {
+      __u32 opener = flow->client;
+      result = flow->is_midstream ? judge_midstream(c, &opener)
+                                  : judge(&c->file, key, opener) & VERDICT_BITS;
+      if (is_outdated(c)) return OUTDATED;
+      verdict = result & VERDICT_BITS;
+      int is_due = c->role == DATAGRAM && (now ^ flow->seen_ns) >> RECORD_PERIOD_BITS;
+      if (verdict != flow->verdict || is_due) record(c, opener, result, verdict != flow->verdict);
+      flow->verdict = verdict;
+      if (verdict != DENIED) {
+        flow->seen_ns = now;
+        *(c->view.sender ? &flow->passed[1] : &flow->passed[0]) = c->now;
+        return verdict;
+      }
+      // A datagram may still open a flow of its own.
+      if (c->role != DATAGRAM) return DENIED;
+    }
+  }
+  if (c->hook == BEFORE_BALANCER) return UNDECIDED;
+  result = c->role == MIDSTREAM ? judge_midstream(c, &client)
+                                : judge(&c->file, key, client) & VERDICT_BITS;
+  if (is_outdated(c)) return OUTDATED;
+  record(c, client, result, 1);
+  verdict = result & VERDICT_BITS;
+  if (verdict != DENIED && c->role != ERROR) add_flow(c, client, verdict);
+  return verdict;
+}
+
+// Whether an ICMP error goes to the sender of a packet of an allowed flow.
+FUNCTION int is_related(struct __sk_buff *skb, const struct context *c) {
+  struct view quoted = {.key.network = c->file.number};
+  enum role role = parse(skb, c->view.quoted_at, &quoted);
+  if (role == MALFORMED || role == EXEMPT || role == ERROR) return 0;
+  const struct flow *flow = lookup(table_of(&quoted.key), &quoted.key);
+  const struct address *sender = &quoted.key.addresses[0], *receiver = &c->view.key.addresses[1];
+  if (quoted.sender) sender = &quoted.key.addresses[1];
+  if (c->view.sender) receiver = &c->view.key.addresses[0];
+  if (!flow || flow->verdict == DENIED || !same_address(sender, receiver)) return 0;
+  struct party party;
+  return identify(&c->file, c->hook == GATEWAY ? 0 : &c->now.to, receiver, &party) &&
+         same_mac(&party.owner, quoted.sender ? &flow->owners[1] : &flow->owners[0]);
+}
+
+// Whether a frame from a container has a source MAC address that is not the container's.
+FUNCTION int is_forged(const struct context *c) {
+  if (!c->now.port || !c->file.network->is_enforcing) return 0;
+  struct link_key link = {c->file.number, c->now.port};
+  const struct mac *own = lookup(&links_v1, &link);
+  return !own || !same_mac(own, &c->now.from);
+}
+
+FUNCTION __u32 judge_packet(struct context *c, struct flow *flow) {
+  return is_forged(c) ? DENIED : decide(c, flow);
+}
+
+INLINE int has_passed(const struct circumstances *passed, const struct circumstances *now) {
+  const __u64 *a = (const __u64 *)passed, *b = (const __u64 *)now;
+  return !((a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]));
+}
+
+SECTION("classifier") int policy(struct __sk_buff *skb) {
+  __u32 class = (__u16)skb->tc_classid, hook = class >> NETWORK_BITS;
+  if (hook == AFTER_BALANCER && skb->cb[POLICY_MARK_WORD] == POLICY_PASSED) return CONTINUE;
+  skb->cb[POLICY_MARK_WORD] = POLICY_PASSED;
+  if (skb->protocol == BIG16(ETH_P_ARP)) return CONTINUE;
+  struct context c = {.hook = hook, .file.number = class & ((1 << NETWORK_BITS) - 1)};
+  if (!(c.file.network = lookup(&networks_v1, &c.file.number))) return TC_ACT_SHOT;
+  c.view.key.network = c.file.number;
+  c.role = load(skb, 0, &c.now, 2 * ETH_ALEN) ? MALFORMED : parse(skb, ETH_HLEN, &c.view);
+  c.now.port = hook <= AFTER_BALANCER ? skb->ifindex : 0;
+  if (c.role == EXEMPT || (c.role == ERROR && !is_forged(&c) && is_related(skb, &c)))
+    return CONTINUE;
+  __u32 verdict = UNDECIDED;
+  if (c.role == MALFORMED) {
+    verdict = c.file.network->is_enforcing ? DENIED : ALLOWED;
+  } else {
+    c.now.generation = c.file.network->generation;
+    c.now.epoch = jiffies() >> 8; // 0.25 to 2.56 s, depending on the kernel's tick rate
+    int may_continue = c.role == MIDSTREAM || c.role == DATAGRAM;
+    struct flow *flow = may_continue ? lookup(table_of(&c.view.key), &c.view.key) : 0;
+    if (flow && has_passed(c.view.sender ? &flow->passed[1] : &flow->passed[0], &c.now))
+      return CONTINUE;
+    if (flow || hook != BEFORE_BALANCER) verdict = judge_packet(&c, flow);
+    if (verdict == OUTDATED && (c.file.network = lookup(&networks_v1, &c.file.number))) {
+      c.now.generation = c.file.network->generation;
+      verdict = judge_packet(&c, flow);
+    }
+  }
+  if (verdict == UNDECIDED) skb->cb[POLICY_MARK_WORD] = 0;
+  if (verdict != DENIED && verdict != OUTDATED) return CONTINUE;
+  struct denials *denials = lookup(&denials_v1, &c.file.number);
+  if (denials) __sync_fetch_and_add(&denials->dropped, 1);
+  return TC_ACT_SHOT;
+}
+
+char terms[] SECTION("license") = "GPL";

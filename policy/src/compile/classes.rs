@@ -1,0 +1,151 @@
+//! Groups parties into classes, and finds the classes that selectors match.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnetwork::IpNetwork;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::Class;
+use crate::labels;
+use crate::policy::Policy;
+use crate::selector::Selector;
+use crate::topology::{Match, Party, Zone};
+
+/// The selectors by number, with indexes that spare comparing each party with each selector.
+#[derive(Default)]
+struct Index<'a> {
+    numbers: BTreeMap<&'a Selector, usize>,
+    by_label: BTreeMap<u64, Vec<usize>>,
+    /// The prefix lengths of the CIDRs.
+    lengths: BTreeSet<u8>,
+}
+
+impl<'a> Index<'a> {
+    fn new(policies: &[&'a Policy]) -> Self {
+        let mut index = Self::default();
+        let all: BTreeSet<_> = policies.iter().flat_map(|policy| policy.selectors()).collect();
+        for (number, selector) in all.into_iter().enumerate() {
+            index.numbers.insert(selector, number);
+            if let Selector::Cidr(range) = selector {
+                index.lengths.insert(range.prefix());
+            } else if let Selector::Label { key, values } = selector {
+                let any_value = values.is_empty().then(|| labels::key_digest(key));
+                for digest in values.iter().map(|one| labels::digest(key, one)).chain(any_value) {
+                    index.by_label.entry(digest).or_default().push(number);
+                }
+            }
+        }
+        index
+    }
+
+    /// Returns the numbers of the selectors that certainly match a party.
+    fn certain(&self, party: &Party) -> BTreeSet<usize> {
+        let zone = match party.zone {
+            Zone::Container => Selector::Containers,
+            Zone::Host => Selector::Host,
+            Zone::Outside => Selector::Outside,
+        };
+        let names = party.identity.iter().flat_map(|identity| identity.names.iter().cloned());
+        let names = names.clone().take(1).map(Selector::Name).chain(names.map(Selector::Service));
+        let ranges = party.ranges.iter().filter(|_| party.is_exact).flat_map(|own| {
+            self.lengths.range(..=own.prefix()).filter_map(|length| {
+                let first = IpNetwork::new(own.ip(), *length).ok()?.network();
+                IpNetwork::new(first, *length).ok().map(Selector::Cidr)
+            })
+        });
+        let candidates = [Selector::All, zone].into_iter().chain(names).chain(ranges);
+        let found = candidates.filter_map(|selector| self.numbers.get(&selector).copied());
+        let digests = party.identity.iter().flat_map(|identity| identity.labels.index_keys());
+        found.chain(digests.filter_map(|key| self.by_label.get(&key)).flatten().copied()).collect()
+    }
+}
+
+/// The classes of a list of parties.
+pub(super) struct Classes<'a> {
+    index: Index<'a>,
+    classes: BTreeMap<u64, Class>,
+    /// Each party's class.
+    ids: Vec<u64>,
+    /// By selector number, the classes that the selector certainly matches.
+    certain: Vec<Vec<u64>>,
+    /// The classes of unidentified containers, each with one of its parties.
+    unidentified: Vec<(u64, &'a Party)>,
+}
+
+impl<'a> Classes<'a> {
+    pub(super) fn new(policies: &[&'a Policy], parties: &'a [Party]) -> Self {
+        let index = Index::new(policies);
+        let certain = vec![Vec::new(); index.numbers.len()];
+        let (classes, ids, unidentified) = Default::default();
+        let mut all = Self { index, classes, ids, certain, unidentified };
+        parties.iter().for_each(|party| all.add(party));
+        all
+    }
+
+    fn add(&mut self, party: &'a Party) {
+        let numbers = self.index.certain(party);
+        let mut hash = Xxh3::new();
+        hash.update(&[party.zone as u8, party.is_unidentified().into(), party.is_exact.into()]);
+        numbers.iter().for_each(|number| hash.update(&(*number as u64).to_le_bytes()));
+        let id = hash.digest() | 1 << 63;
+        self.ids.push(id);
+        if self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 }).is_none() {
+            numbers.iter().for_each(|number| self.certain[*number].push(id));
+            self.unidentified.extend(party.is_unidentified().then_some((id, party)));
+        }
+    }
+
+    /// Returns the classes whose match with a selector is at least `needed`.
+    fn matching(&self, selector: &Selector, needed: Match) -> impl Iterator<Item = u64> {
+        let unidentified = if needed == Match::Maybe { &self.unidentified[..] } else { &[] };
+        let possible = unidentified.iter().filter(|(_, it)| it.matches(selector) == Match::Maybe);
+        let certain = self.certain[self.index.numbers[selector]].iter().copied();
+        certain.chain(possible.map(|(id, _)| *id))
+    }
+
+    /// Returns the ids of the classes and zones at one end of a rule.
+    pub(super) fn select(
+        &self,
+        selected: &[Selector],
+        excepted: &[Selector],
+        needed: Match,
+    ) -> BTreeSet<u64> {
+        let mut ids = BTreeSet::new();
+        for selector in selected {
+            match zones(selector).filter(|_| excepted.is_empty()) {
+                Some(zones) => ids.extend(zones.iter().map(|zone| *zone as u64)),
+                None => ids.extend(self.matching(selector, needed)),
+            }
+        }
+        let exempts = if needed == Match::Yes { Match::Maybe } else { Match::Yes };
+        for id in excepted.iter().flat_map(|selector| self.matching(selector, exempts)) {
+            ids.remove(&id);
+        }
+        ids
+    }
+
+    /// Sets an isolation bit in the container classes that may match.
+    pub(super) fn isolate(&mut self, selectors: &[Selector], bit: u8) {
+        let ids: Vec<_> = selectors.iter().flat_map(|it| self.matching(it, Match::Maybe)).collect();
+        for id in ids {
+            let class = self.classes.get_mut(&id).filter(|class| class.zone == Zone::Container);
+            class.into_iter().for_each(|class| class.isolation |= bit);
+        }
+    }
+
+    pub(super) fn of_parties(&self) -> Vec<Class> {
+        self.ids.iter().map(|id| self.classes[id]).collect()
+    }
+}
+
+const fn zones(selector: &Selector) -> Option<&'static [Zone]> {
+    match selector {
+        Selector::All => Some(&[Zone::Container, Zone::Host, Zone::Outside]),
+        Selector::Containers => Some(&[Zone::Container]),
+        Selector::Host => Some(&[Zone::Host]),
+        Selector::Outside => Some(&[Zone::Outside]),
+        Selector::Name(_) | Selector::Service(_) | Selector::Label { .. } | Selector::Cidr(_) => {
+            None
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Network policies: which containers may open connections to which (ADR 43).
+//!
+//! A [`Policy`] has rules, whose [`Selector`]s match the two ends of a connection. [`decide`]
+//! evaluates the rules for one connection, and names the deciding rule. [`Table::compile`] turns
+//! the same rules into lookup tables for the data path. Nothing here does I/O.
+//!
+//! This crate is internal.
+
+mod check;
+mod compile;
+mod decide;
+mod labels;
+mod learn;
+mod policy;
+mod ports;
+mod review;
+mod selector;
+mod table;
+mod topology;
+mod yaml;
+
+pub use check::{Checked, Checker};
+pub use compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, TooLarge};
+pub use decide::{Decision, Verdict, decide};
+pub use labels::Labels;
+pub use learn::learn;
+pub use policy::{Expected, Isolation, LimitError, Mode, POLICIES_MAX, Policy, Rule, Test};
+pub use ports::{Port, PortError, Ports, Protocol};
+pub use review::{Review, review};
+pub use selector::{Selector, SelectorError};
+pub use table::{End, Table};
+pub use topology::{Identity, Member, Party, Topology, Zone};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+//! The lookup tables of one network, as the data path stores them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use weft_api::Mac;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, Rules, TooLarge, compile};
+use crate::decide::Verdict;
+use crate::policy::{Isolation, Mode, Policy};
+use crate::ports::Port;
+use crate::selector::Selector;
+use crate::topology::{Member, Topology};
+
+/// What an address stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct End {
+    /// The class.
+    pub class: Class,
+    /// The container that has the address. A flow belongs to the containers that opened it.
+    pub owner: Option<Mac>,
+}
+
+/// The compiled policies of a network. Equal inputs give equal tables on every node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Table {
+    /// A hash of the policies. The ids of classes are valid only within one version.
+    pub version: u32,
+    /// Whether any policy drops packets.
+    pub is_enforcing: bool,
+    /// The class of a MAC address that is not in `macs`, and of broadcasts.
+    pub unknown: Class,
+    /// The containers. Frames from or to a container are judged by its MAC address, so an address
+    /// that it adds or forwards for gains it nothing.
+    pub macs: BTreeMap<Mac, Class>,
+    /// The ends of routed packets, by longest prefix.
+    pub addresses: BTreeMap<IpNetwork, End>,
+    rules: Rules,
+}
+
+impl Table {
+    /// Compiles the policies of a network. Containers that share an address count as unidentified.
+    ///
+    /// # Errors
+    /// The tables would be too large.
+    pub fn compile(policies: &[&Policy], topology: &Topology) -> Result<Self, TooLarge> {
+        let ranges = ranges(policies, topology);
+        if ranges.len() > ENTRIES_MAX {
+            return Err(TooLarge);
+        }
+        let mut parties = vec![topology.any_container()];
+        parties.extend(ranges.iter().map(|range| topology.range(*range)));
+        parties.extend(topology.members.iter().map(Member::party));
+        let (classes, rules) = compile(policies, &parties)?;
+        let (unknown, (of_ranges, of_members)) = (classes[0], classes[1..].split_at(ranges.len()));
+        let ends = of_ranges.iter().map(|class| End { class: *class, owner: None });
+        let mut addresses: BTreeMap<_, _> = ranges.into_iter().zip(ends).collect();
+        let (mut macs, mut allocated) = (BTreeMap::new(), BTreeMap::new());
+        let merge =
+            |known: &mut Class, class| *known = if *known == class { class } else { unknown };
+        for (member, &class) in topology.members.iter().zip(of_members) {
+            merge(macs.entry(member.mac).or_insert(class), class);
+            for address in &member.addresses {
+                let end = End { class, owner: Some(member.mac) };
+                merge(&mut allocated.entry((*address).into()).or_insert(end).class, class);
+            }
+        }
+        addresses.extend(allocated);
+        let is_enforcing = policies.iter().any(|policy| policy.mode == Mode::Enforce);
+        Ok(Self { version: version(policies), is_enforcing, unknown, macs, addresses, rules })
+    }
+
+    /// Returns a table that denies every connection, or in audit mode would deny it.
+    pub fn closed(topology: &Topology, mode: Mode) -> Self {
+        let isolate = Isolation { ingress: vec![Selector::All], egress: vec![Selector::All] };
+        let hosts = BTreeSet::new();
+        let bare = Topology { pools: topology.pools.clone(), hosts, ..Topology::default() };
+        Self::compile(&[&Policy { mode, isolate, ..Policy::default() }], &bare)
+            .expect("it has no rules")
+    }
+
+    /// Returns this table with some containers made unidentified, so that a container that reuses
+    /// one of their addresses inherits nothing.
+    #[must_use]
+    pub fn without<'a>(&self, members: impl IntoIterator<Item = &'a Member>) -> Self {
+        let mut table = self.clone();
+        for member in members {
+            table.macs.remove(&member.mac);
+            let end = End { class: self.unknown, owner: Some(member.mac) };
+            table.addresses.extend(member.addresses.iter().map(|ip| ((*ip).into(), end)));
+        }
+        table
+    }
+
+    /// The rules from one class or zone to another.
+    pub const fn pairs(&self) -> &BTreeMap<(u64, u64), Pair> {
+        &self.rules.pairs
+    }
+
+    /// The port sets that the pairs refer to.
+    pub const fn ports(&self) -> &BTreeMap<PortPrefix, Flags> {
+        &self.rules.ports
+    }
+
+    /// Looks up the verdict for a routed packet that opens a connection.
+    pub fn verdict(&self, from: IpAddr, to: IpAddr, port: Port) -> Verdict {
+        self.rules.verdict(self.class_at(from), self.class_at(to), port)
+    }
+
+    fn class_at(&self, address: IpAddr) -> Class {
+        let found = (0..=128).rev().find_map(|length| {
+            let first = IpNetwork::new(address, length).ok()?.network();
+            self.addresses.get(&IpNetwork::new(first, length).ok()?)
+        });
+        found.expect("the table covers both address families").class
+    }
+}
+
+/// Returns the ranges at whose boundaries an address's class can change.
+fn ranges(policies: &[&Policy], topology: &Topology) -> BTreeSet<IpNetwork> {
+    let families = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
+    let families = families.into_iter().filter_map(|ip| IpNetwork::new(ip, 0).ok());
+    let selectors = policies.iter().flat_map(|policy| policy.selectors());
+    let selected = selectors.filter_map(|selector| {
+        let Selector::Cidr(range) = selector else { return None };
+        Some(*range)
+    });
+    let hosts = topology.hosts.iter().copied().map(IpNetwork::from);
+    families.chain(topology.pools.iter().copied()).chain(hosts).chain(selected).collect()
+}
+
+fn version(policies: &[&Policy]) -> u32 {
+    let mut hash = Xxh3::new();
+    policies.iter().for_each(|policy| hash.update(&policy.to_json()));
+    (hash.digest() >> 32) as u32
+}

@@ -1,0 +1,215 @@
+//! The containers and hosts of a network, and how selectors match them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+use weft_api::{EndpointId, Mac, NodeId};
+
+use crate::labels::Labels;
+use crate::selector::Selector;
+
+/// The prefix of the DNS name that lists the tasks of a Swarm service.
+const TASKS: &str = "tasks.";
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+
+/// What selectors know about a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The DNS names, in lower case. The first is the container's own name.
+    pub names: Vec<String>,
+    /// The labels.
+    pub labels: Labels,
+}
+
+/// A container in the network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The container's endpoint.
+    pub endpoint: EndpointId,
+    /// The node that runs the container.
+    pub node: NodeId,
+    /// The display name.
+    pub name: String,
+    /// The MAC address, by which the data path recognises the container.
+    pub mac: Mac,
+    /// The allocated addresses.
+    pub addresses: Vec<IpAddr>,
+    /// `None` until the engine has reported the container, and on a node that cannot enforce.
+    pub identity: Option<Identity>,
+}
+
+impl Member {
+    /// Returns the container as one end of a connection.
+    pub fn party(&self) -> Party {
+        let ranges = self.addresses.iter().copied().map(IpNetwork::from).collect();
+        Party { zone: Zone::Container, identity: self.identity.clone(), ranges, is_exact: true }
+    }
+}
+
+/// Where an end of a connection is. The numbers are part of the data path's tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Zone {
+    /// In the network.
+    Container = 1,
+    /// On a node's host.
+    Host = 2,
+    /// Anywhere else.
+    Outside = 3,
+}
+
+/// Whether a selector matches. An allow rule needs `Yes`; `Maybe` suffices to deny or to isolate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Match {
+    No,
+    Maybe,
+    Yes,
+}
+
+/// One end of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Party {
+    pub(crate) zone: Zone,
+    pub(crate) identity: Option<Identity>,
+    /// If `is_exact`, the party's addresses. Otherwise the ranges in which they may be.
+    pub(crate) ranges: Vec<IpNetwork>,
+    pub(crate) is_exact: bool,
+}
+
+impl Party {
+    pub(crate) fn is_unidentified(&self) -> bool {
+        self.zone == Zone::Container && self.identity.is_none()
+    }
+
+    pub(crate) fn matches(&self, selector: &Selector) -> Match {
+        let is = |holds| if holds { Match::Yes } else { Match::No };
+        let by_identity = |test: &dyn Fn(&Identity) -> bool| match &self.identity {
+            Some(identity) => is(test(identity)),
+            None if self.zone == Zone::Container => Match::Maybe,
+            None => Match::No,
+        };
+        match selector {
+            Selector::All => Match::Yes,
+            Selector::Containers => is(self.zone == Zone::Container),
+            Selector::Host => is(self.zone == Zone::Host),
+            Selector::Outside => is(self.zone == Zone::Outside),
+            Selector::Name(name) => by_identity(&|own| own.names.first() == Some(name)),
+            Selector::Service(name) => by_identity(&|own| own.names.contains(name)),
+            Selector::Label { key, values } => by_identity(&|Identity { labels, .. }| {
+                labels.has_key(key)
+                    && (values.is_empty() || values.iter().any(|value| labels.has(key, value)))
+            }),
+            Selector::Cidr(range) if self.is_exact => {
+                is(self.ranges.iter().any(|own| covers(*range, *own)))
+            }
+            Selector::Cidr(range) => {
+                let overlaps = |own: &IpNetwork| covers(*range, *own) || covers(*own, *range);
+                is(self.ranges.iter().any(overlaps)).min(Match::Maybe)
+            }
+        }
+    }
+
+    pub(crate) fn matches_any(&self, selectors: &[Selector]) -> Match {
+        selectors.iter().map(|selector| self.matches(selector)).max().unwrap_or(Match::No)
+    }
+}
+
+fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
+    outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
+}
+
+/// Everything besides the policies that verdicts depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Topology {
+    /// The network's subnets.
+    pub pools: Vec<IpNetwork>,
+    /// The addresses that `host` matches.
+    pub hosts: BTreeSet<IpAddr>,
+    /// The containers.
+    pub members: Vec<Member>,
+    /// The names of the network's Weft services.
+    pub services: BTreeSet<String>,
+}
+
+impl Topology {
+    /// Returns the container with this address.
+    pub fn member_at(&self, address: IpAddr) -> Option<&Member> {
+        self.members.iter().find(|member| member.addresses.contains(&address))
+    }
+
+    /// Returns the party with this address.
+    pub fn party_at(&self, address: IpAddr) -> Party {
+        self.member_at(address).map_or_else(|| self.range(address.into()), Member::party)
+    }
+
+    /// Returns where a range of addresses is.
+    pub fn zone_of(&self, range: IpNetwork) -> Zone {
+        if range == range.ip().into() && self.hosts.contains(&range.ip()) {
+            Zone::Host
+        } else if self.pools.iter().any(|pool| covers(*pool, range)) {
+            Zone::Container
+        } else {
+            Zone::Outside
+        }
+    }
+
+    /// Returns the party for the addresses of a range that no known container has.
+    pub(crate) fn range(&self, range: IpNetwork) -> Party {
+        Party { zone: self.zone_of(range), identity: None, ranges: vec![range], is_exact: true }
+    }
+
+    /// Returns the party that may be any container, such as the receivers of a broadcast.
+    pub(crate) fn any_container(&self) -> Party {
+        Party { zone: Zone::Container, identity: None, ranges: self.pools.clone(), is_exact: false }
+    }
+
+    /// Returns the parties that a selector stands for, each with a name for messages. If no such
+    /// container runs, returns one that has only what the selector asks for.
+    pub(crate) fn parties(&self, selector: &Selector) -> Vec<(String, Party)> {
+        let members = self.members.iter().map(|member| (member.name.clone(), member.party()));
+        let mut all: Vec<_> =
+            members.filter(|(_, it)| it.matches(selector) == Match::Yes).collect();
+        let bare = |zone, identity| Party { zone, identity, ranges: Vec::new(), is_exact: true };
+        let container = |names: &[&str], labels| {
+            let names = names.iter().map(ToString::to_string).collect();
+            bare(Zone::Container, Some(Identity { names, labels }))
+        };
+        let hosts = || self.hosts.iter().map(|ip| ("host".to_owned(), self.range((*ip).into())));
+        let imagined = match selector {
+            Selector::All => {
+                all.extend(hosts().chain(self.parties(&Selector::Outside)));
+                return all;
+            }
+            Selector::Host => return hosts().collect(),
+            _ if !all.is_empty() => return all,
+            Selector::Outside => bare(Zone::Outside, None),
+            Selector::Cidr(range) => self.range(*range),
+            Selector::Containers => container(&[], Labels::default()),
+            Selector::Name(name) => container(&[name], Labels::default()),
+            Selector::Service(name) => container(&["", name], Labels::default()),
+            Selector::Label { key, values } => {
+                let value = values.first().map_or("", String::as_str);
+                container(&[], Labels::of([(key.as_str(), value)]).unwrap_or_default())
+            }
+        };
+        vec![(selector.to_string(), imagined)]
+    }
+
+    /// Returns the selector that still matches a container's replacement: its Swarm, Compose or
+    /// Weft service, or else its name. Returns `None` for an unidentified container.
+    pub fn selector_of(&self, member: &Member) -> Option<Selector> {
+        let Identity { names, labels } = member.identity.as_ref()?;
+        let mut all = names.iter().map(String::as_str);
+        let swarm = all.clone().find_map(|name| name.strip_prefix(TASKS));
+        let compose = || names.iter().map(String::as_str).find(|n| labels.has(COMPOSE_SERVICE, n));
+        let service = swarm.or_else(compose).or_else(|| all.find(|n| self.services.contains(*n)));
+        // Pods of different Kubernetes namespaces differ only in their qualified names.
+        let is_qualified = |name: &&String| {
+            name.strip_prefix(names[0].as_str()).is_some_and(|rest| rest.starts_with('.'))
+        };
+        let service = service.or_else(|| names.iter().find(is_qualified).map(String::as_str));
+        let service = service.map(|name| Selector::Service(name.to_owned()));
+        service.or_else(|| names.first().cloned().map(Selector::Name))
+    }
+}
