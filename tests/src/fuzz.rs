@@ -7,7 +7,7 @@ mod member;
 mod messages;
 mod operations;
 
-pub use formats::{cni, config, facts, plugin, record, token};
+pub use formats::{cni, config, facts, plugin, policy, record, token};
 pub use lookup::lookup;
 pub use member::member;
 pub use messages::{datagram, frame, state};
@@ -17,7 +17,7 @@ pub use operations::{nodes, tables};
 pub type Target = fn(&[u8]);
 
 /// All targets by name. A target's corpus has the same name.
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: [(&str, Target); 14] = [
     ("cni", cni),
     ("config", config),
     ("datagram", datagram),
@@ -27,6 +27,7 @@ pub const TARGETS: [(&str, Target); 13] = [
     ("member", member),
     ("nodes", nodes),
     ("plugin", plugin),
+    ("policy", policy),
     ("record", record),
     ("state", state),
     ("tables", tables),

@@ -1,8 +1,10 @@
 //! Namespace testbed and end-to-end suites.
 
 pub mod callers;
+pub mod frames;
 pub mod fuzz;
 pub mod junk;
+pub mod policy_model;
 pub mod testbed;
 pub mod third_party;
 pub mod transcript;

@@ -25,6 +25,7 @@ mod managed;
 mod nomad;
 mod page;
 mod podman;
+pub mod policy;
 mod process;
 mod program;
 pub mod reporter;

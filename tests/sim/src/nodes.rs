@@ -22,6 +22,7 @@ mod ledger;
 mod mend;
 mod model;
 mod mutation;
+mod policy;
 pub mod schedule;
 mod step;
 mod swarm;

@@ -9,10 +9,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_agent::config::Layer;
 use weft_agent::token::Token;
+use weft_agent_client::policy::file;
 use weft_api::control;
 use weft_api::plugin::{ipam, network};
 use weft_ipam::{Space, join_allocations, join_ranges};
 use weft_overlay::{PEER_TABLE, PeerRecord, decode_table_entry};
+use weft_policy::{Ports, Selector};
 
 /// Decodes the input as a value of the peer table, which describes an endpoint to other hosts.
 pub fn record(bytes: &[u8]) {
@@ -52,6 +54,22 @@ pub fn facts(bytes: &[u8]) {
                 assert_eq!(join(Some(&both), part).ok(), Some(None), "joined again");
             }
         }
+    }
+}
+
+/// Parses the input as a selector, as a port range and as a policy file.
+pub fn policy(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(selector) = text.parse::<Selector>() {
+        assert_eq!(selector.to_string().parse(), Ok(selector));
+    }
+    if let Ok(ports) = text.parse::<Ports>() {
+        assert_eq!(ports.to_string().parse(), Ok(ports));
+    }
+    if let Ok(policy) = file::parse(&text, Some("fuzz")) {
+        assert_eq!(serde_json::from_slice(&policy.to_json()).ok().as_ref(), Some(&policy));
+        assert_eq!(file::parse(&policy.to_string(), None).as_ref(), Ok(&policy));
+        let _either = weft_policy::review(&policy, &[], &Default::default());
     }
 }
 

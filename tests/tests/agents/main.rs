@@ -35,6 +35,7 @@ mod networks;
 mod plugin_client;
 mod plugins;
 mod pod;
+mod policy;
 mod port_filter;
 mod relay;
 mod restart;

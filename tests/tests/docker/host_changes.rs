@@ -2,6 +2,7 @@
 //! and `weft attach` endpoints. After each step, every allowed flow has recovered, flows that the
 //! step does not concern have lost nothing, no forbidden datagram has arrived, and `weft trace`
 //! agrees with a real client. A published port and an exposed network have recovered too.
+//! Every network has a policy.
 //!
 //! `WEFT_SEEDS=A..B` selects the seeds. Each seed has its own cluster, so it can be repeated alone.
 //! `WEFT_STEPS` replaces the steps, in the JSON form that a failure prints, to narrow it down.

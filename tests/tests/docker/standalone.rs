@@ -8,6 +8,7 @@ mod names;
 mod networks;
 mod options;
 mod outages;
+mod policy;
 mod ports;
 mod restarts;
 mod services;

@@ -3,5 +3,6 @@
 
 mod docker;
 mod page;
+mod policy;
 mod swarm;
 mod upgrades;

@@ -11,8 +11,8 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::{Connection, veth};
 
 use super::bed::{Endpoint, Testbed, Underlay, mac, sh, v4};
-use super::frames::{self, UDP, ethernet, ip, udp};
 use super::wire::{pings, tcp_round_trip, udp_seen};
+use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How long receivers keep listening for packets that must not arrive.

@@ -9,7 +9,6 @@ mod entries;
 mod equivalence;
 mod fast_path;
 mod features;
-mod frames;
 mod handed;
 mod idempotence;
 mod multicast;

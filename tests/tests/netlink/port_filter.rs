@@ -11,7 +11,7 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::op::{Flooded, KernelOp, Limit, Limits, Place};
 
 use super::bed::{Endpoint, Host, NETWORK, Underlay, joined_hosts, mac, remove_ops, sh, v4, v6};
-use super::frames::{self, UDP, ethernet, ip, octets, udp};
+use weft_tests::frames::{self, UDP, ethernet, ip, octets, udp};
 
 const MARKER: &[u8] = b"frame number";
 const ICMPV6: u8 = 58;

@@ -183,9 +183,12 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
 
     // Attach an endpoint to the network `idle` on this node only. This node must then be the one
     // that runs the network's background checks, and reports their metrics.
-    let _cache = testbed.attach(0, "idle", "cache").await;
+    let (cache, _) = testbed.attach(0, "idle", "cache").await;
     one.weft(&["service", "create", "cache", "--network=idle", "--port=80"]).done();
+    one.enforce("network: idle\nisolate: {egress: all}");
+    weft_tests::testbed::policy::send(cache.namespace(), (one.address(), 53).into(), "denied");
     let expected = [
+        r#"weft_policy_dropped_packets_total{network="idle"} 1"#,
         r#"weft_service_backends{network="idle",service="cache",state="unhealthy"} 1"#,
         r#"weft_pool_available_ratio{network="idle","#,
         r#"weft_tunnel_up{peer="h2",kind="vxlan"} 1"#,

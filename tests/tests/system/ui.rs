@@ -169,3 +169,20 @@ async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
         browser.screenshot(path.as_ref());
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_ui_draws_flows_as_a_service_map() {
+    let testbed = Testbed::cluster(2).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let [proxy, web, db] = [(0, "proxy"), (1, "web"), (0, "db")]
+        .map(|(host, name)| testbed.container(host, name, "blue"));
+    testbed.hosts[0].enforce("network: blue\ndeny: [{from: name:proxy, to: name:db}]");
+    proxy.sandbox.reaches(&web.addresses).await;
+    web.sandbox.reaches(&db.addresses).await;
+    proxy.sandbox.reaches_none_of(&db.addresses).await;
+    let (page, mut browser) = (Page::of(&testbed.hosts[1]), Browser::start());
+    browser.open(&page.address());
+    browser.shows("denied name:proxy → name:db icmp");
+    let count = |tone| format!("document.querySelectorAll('#service-map .flow.{tone}').length");
+    assert_eq!([browser.value(&count("good")), browser.value(&count("bad"))], [2, 1]);
+}

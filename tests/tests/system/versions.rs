@@ -2,5 +2,6 @@
 //! versions work in one cluster.
 
 mod messages;
+mod policy;
 mod state;
 mod together;

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{metadata, text, texts};
 
 /// A crate may depend only on crates in earlier rows. The names omit the prefix `weft-`.
-const LAYERS: [&[&str]; 7] = [
+const LAYERS: [&[&str]; 8] = [
     &["api", "cni"],
+    &["policy"],
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
     &["agent-client", "agent-dns"],

@@ -275,7 +275,7 @@ impl View {
 }
 
 /// Every kind of fact (a cluster-wide record that every node stores).
-const KINDS: [FactKind; 8] = [
+const KINDS: [FactKind; 9] = [
     FactKind::DEFINITION,
     FactKind::DELETED,
     FactKind::LEFT,
@@ -284,4 +284,5 @@ const KINDS: [FactKind; 8] = [
     FactKind::ALLOCATION,
     FactKind::HOST_ROUTES,
     FactKind::TUNNEL_END,
+    FactKind::POLICY,
 ];

@@ -4,6 +4,7 @@ mod generations;
 mod hostile;
 mod key_rotation;
 mod networkdb;
+mod policies;
 mod simulator;
 mod swarm;
 mod tables;

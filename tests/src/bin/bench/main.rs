@@ -39,8 +39,8 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race access idle metrics insight background trace page
-       strangers docker names services cni repair";
+parts: entries attach peers addresses race access policy idle metrics insight background trace
+       page strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -50,6 +50,7 @@ enum Part {
     Addresses,
     Race,
     Access,
+    Policy,
     Idle,
     Metrics,
     Insight,
@@ -65,13 +66,14 @@ enum Part {
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 18] = [
+const PARTS: [(&str, Part); 19] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
     ("addresses", Part::Addresses),
     ("race", Part::Race),
     ("access", Part::Access),
+    ("policy", Part::Policy),
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
     ("insight", Part::Insight),
@@ -192,6 +194,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Addresses => addresses::measure(&beds).await,
         Part::Race => race::measure().await,
         Part::Access => race::access::measure().await,
+        Part::Policy => race::policy::measure().await,
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,
         Part::Insight => insight::measure().await,

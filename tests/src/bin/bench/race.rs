@@ -9,6 +9,7 @@ mod contenders;
 mod courses;
 mod news;
 mod picture;
+pub(crate) mod policy;
 mod ratios;
 
 use std::path::PathBuf;

@@ -84,6 +84,10 @@ fn encrypted(name: &str, subnets: &[&str]) -> NetworkCreate {
     NetworkCreate { driver, ..with_subnets(name, subnets) }
 }
 
+async fn policies_agree_with_a_model() {
+    weft_tests::policy_model::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
+}
+
 #[tokio::main]
 async fn main() -> ExitCode {
     let (flags, names): (Vec<_>, Vec<_>) =
@@ -95,6 +99,7 @@ async fn main() -> ExitCode {
         ("dns", isolation::dns_prefers_the_shared_encrypted_network().boxed_local()),
         ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
         ("access", access::hosts_and_outside_clients_reach_a_container().boxed_local()),
+        ("policy", policies_agree_with_a_model().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
     ];
     if has_flag("--set-clock") {

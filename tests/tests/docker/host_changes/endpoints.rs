@@ -7,7 +7,7 @@ use serde_json::json;
 use weft_tests::testbed::{Runtime, Sandbox, addresses, knows, pod};
 
 use super::cluster::{Cluster, ENGINE_HOST, HOSTS, ip};
-use super::traffic::Party;
+use super::traffic::{POLICY, Party};
 
 pub(super) const NETWORKS: [&str; 3] = ["blue", "red", "internal"];
 /// The index of the network whose Docker containers use Weft's NAT gateway.
@@ -53,6 +53,7 @@ impl Cluster {
             } else {
                 self.docker.engines[ENGINE_HOST].create_network(name, &options);
             }
+            self.host(ENGINE_HOST).enforce(&format!("network: {name}\n{POLICY}"));
         }
     }
 

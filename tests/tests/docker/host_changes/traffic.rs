@@ -20,6 +20,13 @@ use weft_tests::testbed::{PATIENCE, eventually};
 use super::endpoints::{Frontend, INTERNAL, NETWORKS, RED};
 
 const PORT: u16 = 7000;
+const DENIED_PORT: u16 = 7002;
+/// The policy of every network. It denies `DENIED_PORT`, and all traffic of a container whose name
+/// is unknown.
+pub(super) const POLICY: &str = "\
+isolate: {ingress: all, egress: all}
+allow: [{from: all, except_from: name:nobody, to: all, except_to: name:nobody}]
+deny: [{from: all, to: all, ports: 7002/udp}]";
 const BUFFER_BYTES: usize = 8 << 20;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The size of a fragmented datagram. It exceeds every MTU, so the first fragment is as large as
@@ -60,6 +67,8 @@ pub(super) enum Probe {
     Udp4,
     Udp6,
     Fragmented,
+    /// A datagram that only the policy forbids.
+    Denied,
     /// A connection that stays open through all steps.
     Tcp,
 }
@@ -76,7 +85,9 @@ impl Flow {
     /// LAN unless their network is internal.
     fn is_allowed(&self) -> bool {
         let from = self.from.network();
-        from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL))
+        let is_connected =
+            from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL));
+        is_connected && self.probe != Probe::Denied
     }
 
     /// Returns whether the flow is egress through `docker_gwbridge`. Such flows need Docker's own
@@ -91,7 +102,7 @@ struct Sockets {
     /// IPv4, then IPv6.
     addresses: [IpAddr; 2],
     sender: UdpSocket,
-    receiver: UdpSocket,
+    receivers: [UdpSocket; 2],
 }
 
 /// A TCP connection that carries one byte in each round of traffic.
@@ -116,7 +127,7 @@ impl State {
         for &from in self.parties.keys() {
             for &to in self.parties.keys().filter(|to| **to != from) {
                 let large = (from.network() == to.network()).then_some(Probe::Fragmented);
-                let probes = [Probe::Udp4, Probe::Udp6].into_iter().chain(large);
+                let probes = [Probe::Udp4, Probe::Udp6, Probe::Denied].into_iter().chain(large);
                 flows.extend(probes.map(|probe| Flow { from, to, probe }));
             }
         }
@@ -133,7 +144,8 @@ impl State {
                 payload.resize(FRAGMENTED_BYTES, b' ');
             }
             let to = self.parties[&flow.to].addresses[usize::from(flow.probe == Probe::Udp6)];
-            let _ = self.parties[&flow.from].sender.send_to(&payload, (to, PORT));
+            let port = if flow.probe == Probe::Denied { DENIED_PORT } else { PORT };
+            let _ = self.parties[&flow.from].sender.send_to(&payload, (to, port));
         }
         for connection in self.connections.values_mut() {
             let _ = connection.client.write_all(&[0]);
@@ -143,8 +155,10 @@ impl State {
 
     fn receive(&mut self) {
         let mut buffer = [0; FRAGMENTED_BYTES];
-        for (&to, sockets) in &self.parties {
-            while let Ok((length, source)) = sockets.receiver.recv_from(&mut buffer) {
+        let all =
+            self.parties.iter().flat_map(|(to, it)| it.receivers.iter().map(|one| (*to, one)));
+        for (to, receiver) in all {
+            while let Ok((length, source)) = receiver.recv_from(&mut buffer) {
                 let (sent, round): (Flow, u32) =
                     serde_json::from_slice(&buffer[..length]).expect("an intact datagram");
                 let flow = Flow { to, ..sent };
@@ -212,12 +226,15 @@ impl Traffic {
             socket.set_nonblocking(true).expect("a socket option");
             socket
         };
-        let [sender, receiver] = run_in(namespace, || [0, PORT].map(bind)).expect("the namespace");
+        let [sender, receiver, denied] =
+            run_in(namespace, || [0, PORT, DENIED_PORT].map(bind)).expect("the namespace");
         // Enlarge the socket buffers, so that datagrams queued for an unreachable neighbour do not
         // block the other flows.
         setsockopt(&sender, sockopt::SndBufForce, &BUFFER_BYTES).expect("a socket option");
         setsockopt(&receiver, sockopt::RcvBufForce, &BUFFER_BYTES).expect("a socket option");
-        self.state().parties.insert(party, Sockets { addresses, sender, receiver });
+        self.state()
+            .parties
+            .insert(party, Sockets { addresses, sender, receivers: [receiver, denied] });
     }
 
     pub(super) fn connect(&self, from: (Party, &Namespace), to: (Party, &Namespace)) {

@@ -8,7 +8,6 @@ async fn bridge_options_that_restrict_traffic_are_refused() {
     let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
     let mut defaults = Vec::new();
     for (key, refused, default) in [
-        ("bridge.enable_icc", "false", "true"),
         ("bridge.enable_ip_masquerade", "0", "1"),
         ("bridge.host_binding_ipv4", "127.0.0.1", "0.0.0.0"),
         ("bridge.inhibit_ipv4", "true", "false"),

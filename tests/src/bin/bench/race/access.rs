@@ -11,7 +11,7 @@ use crate::table::Row;
 
 /// Runs the benchmark on a separate thread, because it keeps that thread busy.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
-    let work = || tokio::runtime::Runtime::new()?.block_on(compare());
+    let work = || tokio::runtime::Runtime::new()?.block_on(all());
     tokio::task::spawn_blocking(work).await?
 }
 
@@ -24,7 +24,7 @@ async fn network_with(commands: &[String]) -> anyhow::Result<(Testbed, Namespace
     Ok((testbed, lane))
 }
 
-async fn compare() -> anyhow::Result<Vec<Row>> {
+async fn all() -> anyhow::Result<Vec<Row>> {
     let service = format!("service create far --network {NETWORK}");
     let (_plain_hosts, plain) = network_with(&[]).await?;
     let (_published_hosts, published) = network_with(&[format!("{service} -p 8080:80")]).await?;
@@ -39,7 +39,14 @@ async fn compare() -> anyhow::Result<Vec<Row>> {
         ("between containers, in an exposed network", exposed, Some(1.15)),
         ("from a host to a remote container", from_host, None),
     ];
-    for (name, lane, _) in &lanes {
+    compare(&lanes).await
+}
+
+/// Compares each lane with the first. A lane has a name, and may have a target ratio.
+pub(super) async fn compare(
+    lanes: &[(&str, NamespacePair, Option<f64>)],
+) -> anyhow::Result<Vec<Row>> {
+    for (name, lane, _) in lanes {
         eventually(name, async || lane.answers().ok()).await;
     }
     let mut rows = Vec::new();

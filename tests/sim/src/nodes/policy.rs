@@ -1,0 +1,36 @@
+//! Network policies: the operator's command, and the table that a host compiles.
+
+use weft_api::NetworkId;
+use weft_node::policies::{self, MemberMemory};
+use weft_policy::{Policy, Table};
+
+use super::Nodes;
+
+impl Nodes {
+    /// `weft policy apply`.
+    ///
+    /// # Panics
+    /// The policy is too large.
+    pub fn apply_policy(&mut self, host: usize, network: NetworkId, policy: &Policy) {
+        self.note_on(host, format!("apply policy {}", policy.name));
+        let now = self.local(host);
+        let node = &mut self.process_mut(host).node;
+        policies::write(node, (network, &policy.name), Some(policy), now).expect("a small policy");
+        self.drain(host);
+    }
+
+    /// Compiles a network's policies from what a host knows.
+    ///
+    /// # Panics
+    /// The host does not know the network.
+    pub fn policy_table(&self, host: usize, network: NetworkId) -> Table {
+        let (node, now) = (self.node(host), self.local(host));
+        let names = policies::versions(node).remove(&network).unwrap_or_default().into_keys();
+        let stored = names.filter_map(|name| policies::read(node, network, &name));
+        let all: Vec<Policy> =
+            stored.map(|json| serde_json::from_slice(&json).expect("JSON")).collect();
+        let definition = node.db().definition(network).expect("a known network");
+        let topology = policies::topology(node, definition, &mut MemberMemory::default(), now);
+        Table::compile(&all.iter().collect::<Vec<_>>(), &topology).expect("small policies")
+    }
+}

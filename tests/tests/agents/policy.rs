@@ -1,0 +1,8 @@
+//! Network policies, as the containers' programs observe them.
+
+mod commands;
+mod evasion;
+mod fail_closed;
+mod fixture;
+mod flows;
+mod replication;

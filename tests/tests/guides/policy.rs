@@ -1,0 +1,47 @@
+//! The policy guide, with the stack of the Swarm guide.
+
+use weft_tests::testbed::eventually;
+
+use crate::page::{blocks, install};
+use crate::swarm::{self, ENTRY, Swarm};
+
+const GUIDE: &str = "docs/guides/policies.md";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
+    let swarm = Swarm::of(2, 0).await;
+    (0..2).for_each(|node| install(&swarm.0, node, 1));
+    let [init, _] = blocks(swarm::GUIDE, "Install from the package", "sh");
+    swarm.0.sh(0, &init).done();
+    swarm.set_up(1, 0);
+    let [network] = blocks(swarm::GUIDE, "Move a running stack", "yaml");
+    swarm.deploy(&network, "shop_weft").await;
+    let sh = |script: &str| swarm.0.sh(ENTRY, script);
+    let to_redis = "docker exec $(docker ps -qf name=shop_traefik) nc -z -w 2 redis 6379";
+    sh(to_redis).done();
+
+    let calls = swarm.keep_calling();
+    let [audit, flows] = blocks(GUIDE, "Audit", "sh");
+    sh(&audit).done();
+    eventually("both hops have flows", async || {
+        let shown = sh(&flows).stdout;
+        (shown.contains("6379/tcp") && shown.contains("80/tcp")).then_some(())
+    })
+    .await;
+    let ([learn], [learned]) = (blocks(GUIDE, "Learn", "sh"), blocks(GUIDE, "Learn", "yaml"));
+    sh(&learn).done();
+    assert_eq!(sh("cat shop.yml").stdout, learned);
+    let [enforce, verify] = blocks(GUIDE, "Enforce", "sh");
+    sh(&enforce).done();
+    swarm.serves(2).await;
+    calls.all_succeeded();
+    assert_ne!(sh(to_redis).code, 0);
+    let [shown] = blocks(GUIDE, "Enforce", "text");
+    assert_eq!(sh(&verify).stdout, shown);
+    let trace = sh("weft trace $(docker ps --format '{{.Names}}' -f name=shop_traefik) redis:6379");
+    assert!(trace.stdout.contains("policy `shop` isolates"), "{trace:?}");
+
+    // A replacement task is covered by the same rules.
+    sh("docker service update --quiet --force shop_redis").done();
+    swarm.serves(2).await;
+}
