@@ -14,6 +14,13 @@ use weft_node::tunnel_ends::TunnelEndJoin;
 use super::invariant::{Check, Invariant, Violation, ensure};
 use super::tally::Tally;
 
+/// Reads the stamp of the winning edit from the header of a policy's record.
+fn winning_edit(record: &[u8]) -> weft_api::Stamp {
+    let header = record.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let mut edits: Vec<serde_json::Value> = serde_json::from_slice(header).expect("a header");
+    serde_json::from_value(edits.pop().expect("an edit")["stamp"].take()).expect("a stamp")
+}
+
 /// Records which faults have occurred in a run that make some invariants impossible to keep. The
 /// checks of those invariants are then relaxed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -275,6 +282,7 @@ impl Ledger {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
+                FactKind::POLICY => winning_edit(new) < winning_edit(old),
                 // A network's definition may change only after `weft forget` has removed a node.
                 // Another node may then have finished creating the removed node's network, and have
                 // stored the definition with a lower Lamport timestamp.

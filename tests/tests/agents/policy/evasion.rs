@@ -1,6 +1,6 @@
 //! A container that may configure its own network stack gains nothing.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use weft_api::Mac;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
@@ -73,9 +73,11 @@ async fn a_published_port_admits_only_the_allowed_clients() {
     let mut fixture = Fixture::new().await;
     fixture.testbed.add_host().await;
     let _server = Reporter::start(fixture.db.namespace(), "db", PORT);
-    weft(fixture.host(), "service create db --network blue -p 8080:5432 -p 8080:5432/udp").done();
+    let ports = "-p 8080:5432 -p 8080:5432/udp -p 8081:5433/udp";
+    weft(fixture.host(), &format!("service create db --network blue {ports}")).done();
     let (outside, intruder) = (&fixture.testbed.hosts[2], fixture.intruder.namespace());
-    let entrances = [0, 1].map(|host| (fixture.testbed.hosts[host].address(), 8080).into());
+    let entrances: [SocketAddr; 2] =
+        [0, 1].map(|host| (fixture.testbed.hosts[host].address(), 8080).into());
     for entrance in entrances {
         reporter::reaches(intruder, entrance).await;
     }
@@ -85,9 +87,16 @@ async fn a_published_port_admits_only_the_allowed_clients() {
         assert_eq!(reporter::reaches(&outside.namespace, entrance).await.client, outside.address());
         let socket = reporter::udp_socket(&outside.namespace, entrance);
         eventually("a fragmented reply", async || reporter::udp(&socket, 4000, ATTEMPT).ok()).await;
+        // A failed connection does not show whether the request or only its reply was dropped.
+        let one_way = (entrance.ip(), 8081).into();
+        let mut sink = Sink::on(fixture.db.namespace(), PORT + 1);
         for denied in [intruder, &fixture.host().namespace] {
+            send(denied, one_way, "denied");
             assert!(reporter::tcp(denied, entrance, ATTEMPT).is_err(), "{entrance}");
         }
+        send(&outside.namespace, one_way, "allowed");
+        sink.receives("allowed", 1).await;
+        assert_eq!(sink.count("denied"), 0, "{entrance}");
     }
 }
 
