@@ -17,7 +17,8 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let [network] = blocks(swarm::GUIDE, "Move a running stack", "yaml");
     swarm.deploy(&network, "shop_weft").await;
     let sh = |script: &str| swarm.0.sh(ENTRY, script);
-    let to_redis = "docker exec $(docker ps -qf name=shop_traefik) nc -z -w 2 redis 6379";
+    let to_redis =
+        "echo QUIT | docker exec -i $(docker ps -qf name=shop_traefik) nc -w 2 redis 6379";
     sh(to_redis).done();
 
     let calls = swarm.keep_calling();
