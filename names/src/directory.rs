@@ -158,6 +158,11 @@ impl Directory {
         self.sandboxes.values()
     }
 
+    /// The sandbox at `path`, if it is to be served.
+    pub fn sandbox(&self, path: &str) -> Option<&Sandbox> {
+        self.sandboxes.get(path)
+    }
+
     /// The containers' records.
     pub const fn book(&self) -> &Zone {
         &self.zone

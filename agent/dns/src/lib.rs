@@ -155,9 +155,10 @@ struct Shared {
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
-    /// Signals a change to a sandbox, to a sandbox's networks, or to the backends of a service's
-    /// virtual address.
-    updated: watch::Sender<()>,
+    /// Signals that the load balancing rules of some sandbox may be outdated.
+    rules_outdated: watch::Sender<()>,
+    /// Signals that the DNS view of some namespace may have changed.
+    views_changed: watch::Sender<()>,
 }
 
 impl Shared {
@@ -186,15 +187,19 @@ impl Shared {
         };
         // The end of a synchronisation also outdates the rules that an earlier resolver wrote.
         if concerns_rules || ends_sync {
-            self.updated.send_replace(());
+            self.rules_outdated.send_replace(());
+        }
+        if moved {
+            self.views_changed.send_replace(());
         }
         moved
     }
 
     /// Notifies the sandboxes' tasks that the paths of a namespace have changed.
     fn note_places_changed(&self) {
+        self.views_changed.send_replace(());
         if self.read().needs_rules() {
-            self.updated.send_replace(());
+            self.rules_outdated.send_replace(());
         }
     }
 
@@ -296,15 +301,7 @@ async fn serve(socket: &Path) -> io::Result<()> {
     loop {
         tokio::select! {
             update = next_update(&mut agent) => match update {
-                Some(update) => {
-                    let is_whole = update == Update::SyncEnd;
-                    if shared.apply_update(update) {
-                        sandboxes.follow();
-                    }
-                    if is_whole {
-                        sandboxes.sweep();
-                    }
-                }
+                Some(update) => sandboxes.apply(update),
                 None => agent = None,
             },
             report = sandboxes.report() => if let Some(agent) = &agent {

@@ -95,7 +95,7 @@ impl Queries {
     /// Waits until the Docker Engine has reported the container's networks. Returns false on
     /// timeout.
     async fn wait_for_inspection(&self) -> bool {
-        let mut changes = self.shared.updated.subscribe();
+        let mut changes = self.shared.views_changed.subscribe();
         while self.is_pending() {
             let deadline = *self.hold_until().get_or_insert_with(|| Instant::now() + HOLD_MAX);
             if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
@@ -151,5 +151,45 @@ impl Queries {
                 sockets::exchange_tcp(sockets::connect(&self.namespace).await?, query).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use weft_names::{Sandbox, Update, Upstream, View};
+
+    use super::*;
+
+    const PATH: &str = "/run/docker/netns/web";
+
+    fn report(inspection: Inspection) -> Update {
+        let sandbox = Sandbox {
+            path: PATH.to_owned(),
+            id: String::new(),
+            behind: Upstream::Engine,
+            networks: Vec::new(),
+            others: Vec::new(),
+            engine_told: inspection == Inspection::Done,
+            netns: None,
+        };
+        let mut view = View::default();
+        view.inspection = inspection;
+        Update::View(sandbox, view)
+    }
+
+    #[tokio::test]
+    async fn held_query_continues_as_soon_as_the_engine_reports_the_container() {
+        let shared = Arc::new(Shared::default());
+        let namespace = Arc::new(Namespace::current().unwrap());
+        shared.places().insert(namespace.inode(), [(PATH.to_owned(), 1)].into());
+        shared.apply_update(report(Inspection::Pending));
+        let queries = Queries::new(shared.clone(), namespace, true).await;
+        let mut held = pin!(queries.wait_for_inspection());
+        assert_eq!(held.as_mut().now_or_never(), None);
+        shared.apply_update(report(Inspection::Done));
+        assert_eq!(held.now_or_never(), Some(true));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use weft_names::{Sandbox, Upstream};
 use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
@@ -24,8 +24,14 @@ use super::{Report, Shared};
 const LOOPBACK: &str = "lo";
 /// Shortest interval between checks for a network namespace that does not exist yet.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Longest interval between checks of whether a network namespace exists.
+/// Longest interval between checks for a network namespace that does not exist yet.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The number of served namespaces that are checked for deletion per second. With more namespaces,
+/// each one is checked less often than once a second.
+const CHECKS_PER_SECOND: u64 = 100;
+/// Longest interval between two such checks of one namespace, in seconds. The resolver's sockets
+/// keep a deleted namespace alive until the check, and the agent detaches its endpoints only then.
+const CHECK_SECONDS_MAX: u64 = 5;
 /// Delay before the setup of DNS in a sandbox is retried after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -57,12 +63,6 @@ impl SandboxConfig {
             netns: sandbox.netns.clone(),
             socket: socket.to_owned(),
         }
-    }
-
-    /// Returns whether these are still the sandbox's settings.
-    pub(super) fn is_for(&self, sandbox: &Sandbox) -> bool {
-        let Self { path, id, behind, netns, socket: _ } = self;
-        (path, id, behind, netns) == (&sandbox.path, &sandbox.id, &sandbox.behind, &sandbox.netns)
     }
 }
 
@@ -137,7 +137,7 @@ async fn serve(
     let answering = match place.behind {
         Upstream::Swarm => None,
         Upstream::Engine | Upstream::Host => {
-            Some(DnsListener::begin(place, namespace.clone(), shared).await)
+            Some(DnsListener::begin(place, namespace.clone(), shared.clone()).await)
         }
     };
     // Write the load balancing rules before returning any DNS setup error, so that service
@@ -147,12 +147,14 @@ async fn serve(
     report(events, place, None, services_fault).await;
     // Check periodically whether the container was deleted, because the open sockets would
     // otherwise keep its namespace alive.
-    let mut look = interval_at(*FIRST_CHECK, POLL_INTERVAL_MAX.min(RENEW_EVERY));
-    look.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let must_renew = answering.as_ref().is_some_and(|listener| listener.lookups.expires());
+    let mut check_at = Instant::now();
     let mut has_ended = false;
     loop {
         tokio::select! {
-            _ = look.tick() => {
+            () = sleep_until(check_at) => {
+                let interval = if must_renew { RENEW_EVERY } else { check_interval(&shared) };
+                check_at = next_check(interval);
                 if !is_at(&namespace, &place.path) {
                     return Ok(());
                 }
@@ -174,6 +176,17 @@ async fn serve(
             }
         }
     }
+}
+
+fn check_interval(shared: &Shared) -> Duration {
+    let namespaces = shared.places().len() as u64;
+    Duration::from_secs(namespaces.div_ceil(CHECKS_PER_SECOND).clamp(1, CHECK_SECONDS_MAX))
+}
+
+/// Returns the next time that is a whole number of intervals after [`FIRST_CHECK`].
+fn next_check(interval: Duration) -> Instant {
+    let passed = FIRST_CHECK.elapsed().div_duration_f64(interval) as u32;
+    *FIRST_CHECK + interval * (passed + 1)
 }
 
 /// The resolver's sockets in a sandbox, and the rules that redirect queries to them.

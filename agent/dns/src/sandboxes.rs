@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weft_names::{Sandbox, Update};
+use weft_names::Update;
 
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
 use super::{Report, Shared, host, namespaces, resolv_conf, services};
@@ -52,12 +52,31 @@ impl Sandboxes {
         }
     }
 
+    /// Applies an update from the agent, and starts or stops the tasks that it affects.
+    pub(super) fn apply(&mut self, update: Update) {
+        let ends_sync = update == Update::SyncEnd;
+        let only = if let Update::View(sandbox, _) = &update {
+            Some(sandbox.path.clone())
+        } else if let Update::SandboxRemoved(path) = &update {
+            Some(path.clone())
+        } else {
+            None
+        };
+        if self.shared.apply_update(update) {
+            match only {
+                Some(path) => self.follow_sandbox(&path),
+                None => self.follow(),
+            }
+        }
+        if ends_sync {
+            self.sweep();
+        }
+    }
+
     /// Starts a task for each sandbox that the agent has listed, and stops the tasks of sandboxes
     /// that are no longer listed.
     pub(super) fn follow(&mut self) {
-        let shared = self.shared.clone();
-        let directory = shared.read();
-        let listen = directory.host().listen;
+        let listen = self.shared.read().host().listen;
         if self.listener.as_ref().map(|(at, _)| *at) != listen {
             self.listener = listen.map(|at| {
                 let mut task = JoinSet::new();
@@ -65,32 +84,37 @@ impl Sandboxes {
                 (at, task)
             });
         }
-        let wanted: BTreeMap<&str, &Sandbox> =
-            directory.sandboxes().map(|sandbox| (sandbox.path.as_str(), sandbox)).collect();
-        while self.cleanups.try_join_next().is_some() {}
-        self.all.retain(|path, (place, _)| {
-            let sandbox = wanted.get(path.as_str());
-            if sandbox.is_none() {
-                self.cleanups.spawn(services::clear(self.shared.clone(), path.clone()));
-            }
-            sandbox.is_some_and(|sandbox| place.is_for(sandbox))
-        });
-        self.settled.retain(|path| self.all.contains_key(path));
-        for sandbox in wanted.into_values() {
-            if self.all.contains_key(&sandbox.path) {
-                continue;
-            }
-            let place = SandboxConfig::new(sandbox, &self.socket);
-            let (shared, ends) = (self.shared.clone(), self.ends.clone());
-            let mut task = JoinSet::new();
-            task.spawn(sandbox_server::run(place.clone(), shared, self.event_sender.clone(), ends));
-            self.all.insert(place.path.clone(), (place, task));
+        let mut paths: BTreeSet<String> = self.all.keys().cloned().collect();
+        paths.extend(self.shared.read().sandboxes().map(|sandbox| sandbox.path.clone()));
+        for path in &paths {
+            self.follow_sandbox(path);
         }
+    }
+
+    /// Starts, replaces or stops the task of the sandbox at `path`.
+    fn follow_sandbox(&mut self, path: &str) {
+        let wanted =
+            self.shared.read().sandbox(path).map(|it| SandboxConfig::new(it, &self.socket));
+        if self.all.get(path).map(|(config, _)| config) == wanted.as_ref() {
+            return;
+        }
+        self.all.remove(path);
+        self.settled.remove(path);
+        let shared = self.shared.clone();
+        let Some(config) = wanted else {
+            while self.cleanups.try_join_next().is_some() {}
+            self.cleanups.spawn(services::clear(shared, path.to_owned()));
+            return;
+        };
+        let (events, ends) = (self.event_sender.clone(), self.ends.clone());
+        let mut task = JoinSet::new();
+        task.spawn(sandbox_server::run(config.clone(), shared, events, ends));
+        self.all.insert(path.to_owned(), (config, task));
     }
 
     /// Removes the `resolv.conf` files that earlier resolvers wrote for namespaces that are no
     /// longer served.
-    pub(super) fn sweep(&self) {
+    fn sweep(&self) {
         let served = self.all.values().filter_map(|(place, _)| place.netns.as_deref()).collect();
         resolv_conf::sweep(&self.socket, &served);
     }
@@ -101,13 +125,13 @@ impl Sandboxes {
             // `self` holds a sender, so the channel never closes.
             match self.events.recv().await.expect("`self` holds a sender") {
                 SandboxEvent::Settled(report) => {
-                    self.settled.insert(report.sandbox.clone());
+                    // The sandbox may have been removed while the report was queued.
+                    if self.all.contains_key(&report.sandbox) {
+                        self.settled.insert(report.sandbox.clone());
+                    }
                     return report;
                 }
-                SandboxEvent::Gone(path) => {
-                    self.shared.apply_update(Update::SandboxRemoved(path));
-                    self.follow();
-                }
+                SandboxEvent::Gone(path) => self.apply(Update::SandboxRemoved(path)),
             }
         }
     }

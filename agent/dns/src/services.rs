@@ -36,7 +36,7 @@ pub(super) enum Trigger {
 pub(super) struct Balancer {
     shared: Arc<Shared>,
     namespace: Arc<Namespace>,
-    updated: watch::Receiver<()>,
+    rules_outdated: watch::Receiver<()>,
     services: Option<Services>,
     /// The namespace is known to contain no load balancing rules from an earlier resolver process.
     is_clear: bool,
@@ -51,7 +51,7 @@ pub(super) struct Balancer {
 impl Balancer {
     pub(super) fn new(shared: Arc<Shared>, namespace: Arc<Namespace>) -> Self {
         Self {
-            updated: shared.updated.subscribe(),
+            rules_outdated: shared.rules_outdated.subscribe(),
             shared,
             namespace,
             services: None,
@@ -66,7 +66,7 @@ impl Balancer {
     pub(super) async fn next_trigger(&mut self) -> Trigger {
         let waits = self.services.as_ref().is_some_and(Services::any_waits);
         tokio::select! {
-            changed = self.updated.changed() => if changed.is_err() {
+            changed = self.rules_outdated.changed() => if changed.is_err() {
                 // The sender is gone, so there will be no more changes.
                 std::future::pending::<()>().await;
             },
@@ -75,7 +75,7 @@ impl Balancer {
                 return Trigger::Check;
             }
         }
-        self.updated.mark_changed();
+        self.rules_outdated.mark_changed();
         // Wait briefly, so that changes that arrive together cause only one update of the rules.
         sleep(BATCH_DELAY).await;
         Trigger::BackendsChanged
@@ -124,7 +124,7 @@ impl Balancer {
 
     /// Writes the rules for the current backends.
     async fn write_rules(&mut self) -> Result<(), NetlinkError> {
-        self.updated.mark_unchanged();
+        self.rules_outdated.mark_unchanged();
         let (behind, is_whole) = self.shared.behind(self.namespace.inode());
         let services = match &mut self.services {
             Some(services) => services,
@@ -183,8 +183,8 @@ mod tests {
         let shared = Arc::new(Shared::default());
         let namespace = Arc::new(Namespace::current().unwrap());
         let mut balancer = Balancer::new(shared.clone(), namespace);
-        shared.updated.send_replace(());
+        shared.rules_outdated.send_replace(());
         assert_eq!(balancer.next_trigger().now_or_never(), None, "changes are batched");
-        assert!(balancer.updated.has_changed().unwrap());
+        assert!(balancer.rules_outdated.has_changed().unwrap());
     }
 }

@@ -215,6 +215,11 @@ impl DnsRedirect {
         ]
     }
 
+    /// Whether the redirect ends unless [`Self::renew`] is called.
+    pub fn expires(&self) -> bool {
+        self.expiry == Expiry::OnTimeout
+    }
+
     /// Renews the redirect before it times out. Does nothing on kernels that tie the table to its
     /// socket (Linux 5.12 and later).
     ///
