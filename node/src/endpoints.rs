@@ -92,6 +92,8 @@ pub struct Endpoints {
     pub(crate) operations: BTreeMap<OperationId, Subject>,
     pub(crate) asked: BTreeMap<Ticket, Requester>,
     serial: u64,
+    /// The highest revision of any endpoint so far.
+    revision: u64,
     /// This node is leaving its cluster, so no endpoint can be created.
     pub(crate) is_closed: bool,
     /// State from a previous run has not been restored yet.
@@ -146,6 +148,13 @@ impl Endpoints {
     /// Returns all endpoints.
     pub fn all(&self) -> impl Iterator<Item = &Endpoint> {
         self.by_id.values().filter(|life| life.is_persisted).map(|life| &life.endpoint)
+    }
+
+    /// Returns all endpoints, each with a number that increases whenever the endpoint may have
+    /// changed. The numbers are not stored, so they are comparable only within one `Endpoints`.
+    pub fn revisions(&self) -> impl Iterator<Item = (&Endpoint, u64)> {
+        let persisted = self.by_id.values().filter(|life| life.is_persisted);
+        persisted.map(|life| (&life.endpoint, life.revision))
     }
 
     /// Returns the endpoints of a network.
@@ -262,14 +271,19 @@ impl Endpoints {
     }
 
     pub(crate) fn life_mut(&mut self, id: EndpointId) -> Option<&mut Lifecycle> {
-        self.by_id.get_mut(&id)
+        let life = self.by_id.get_mut(&id)?;
+        self.revision += 1;
+        life.revision = self.revision;
+        Some(life)
     }
 
     pub(crate) fn ids(&self) -> Vec<EndpointId> {
         self.by_id.keys().copied().collect()
     }
 
-    pub(crate) fn insert(&mut self, life: Lifecycle) {
+    pub(crate) fn insert(&mut self, mut life: Lifecycle) {
+        self.revision += 1;
+        life.revision = self.revision;
         let Endpoint { network, name, id, .. } = &life.endpoint;
         self.names.insert((*network, name.clone(), *id));
         self.by_id.insert(*id, life);

@@ -505,3 +505,23 @@ fn deletion_removes_entries_from_a_previous_run() {
     assert!(host.node.db().entry(blue.id, HOSTNAMES_TABLE, &id.to_string()).is_none());
     assert!(host.node.db().own_attachments().is_empty(), "the node must be detached");
 }
+
+#[test]
+fn revision_increases_only_for_the_endpoint_that_changes() {
+    let mut host = Host::new();
+    let blue = host.network();
+    for id in [1, 2] {
+        host.ask(|node, call, now| node.make_endpoint(make(&blue, id), call, now));
+    }
+    let revisions = |host: &Host| -> Vec<u64> {
+        host.node.endpoints().revisions().map(|(_, revision)| revision).collect()
+    };
+    let before = revisions(&host);
+    host.pass(SECOND * 60);
+    assert_eq!(revisions(&host), before);
+    let (first, leave) = (EndpointId::from_bytes([1; 16]), EndpointCommand::Leave(Leave::Lost));
+    host.ask(|node, call, now| node.order(first, leave, Some(call), now));
+    assert_eq!(host.node.endpoints().get(first).expect("it has only left").sandbox, None);
+    let after = revisions(&host);
+    assert!(after[0] > before[0] && after[1] == before[1], "{before:?}, then {after:?}");
+}

@@ -4,6 +4,7 @@
 //! balancing rules. These components supply its data.
 
 mod dns_sync;
+mod endpoint_changes;
 mod health_checks;
 mod resolver_process;
 mod services;

@@ -222,6 +222,8 @@ pub type Answer = Result<Reply, Refusal>;
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     pub(crate) endpoint: Endpoint,
+    /// See [`Endpoints::revisions`](super::Endpoints::revisions).
+    pub(super) revision: u64,
     pub(crate) stage: Stage,
     /// The record is on disk, so the endpoint is visible to callers and survives a restart.
     pub(crate) is_persisted: bool,
@@ -285,6 +287,7 @@ impl Lifecycle {
     pub(crate) const fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
+            revision: 0,
             stage: Stage::Gone,
             is_persisted: false,
             is_at_plugin: false,

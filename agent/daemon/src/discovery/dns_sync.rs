@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
-use weft_api::NetworkId;
 use weft_api::driver::Scope;
 use weft_names::{Host, InNetwork, Update};
 use weft_node::services::{self, Service};
@@ -24,6 +23,7 @@ use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
 use self::balancing::Balancing;
 use self::views::{Joined, Views};
+use super::endpoint_changes::{Change, EndpointChanges};
 use super::resolver_process::Resolver;
 use crate::control::Answer;
 use crate::controller::Controller;
@@ -114,7 +114,9 @@ impl DnsSync {
         // No earlier resolver is running. Remove the files that one may have left, as after a
         // reboot.
         weft_agent_dns::sweep(socket);
-        while self.joined().await.is_empty() {
+        let mut endpoints = EndpointChanges::default();
+        while self.endpoint_changes(&mut endpoints).await.iter().all(|(_, joined)| joined.is_none())
+        {
             self.controller.dns().moved.notified().await;
         }
     }
@@ -140,7 +142,7 @@ impl DnsSync {
                 continue;
             };
             let mut balancing = Balancing::default();
-            balancing.built_in.clone_from(&served.built_in);
+            balancing.built_in = served.sandboxes.built_in_networks();
             self.send_records(resolver, present, &mut balancing).await?;
             resolver.send(&changes).await?;
             self.send_changes(resolver, &mut more, (&mut served, &mut balancing)).await?;
@@ -167,7 +169,7 @@ impl DnsSync {
                 }
                 () = self.controller.dns().moved.notified() => {
                     let changes = self.changes(served).await;
-                    balancing.built_in.clone_from(&served.built_in);
+                    balancing.built_in = served.sandboxes.built_in_networks();
                     // Send the records before the sandbox changes. Once the resolver has a
                     // sandbox's DNS view, it answers the waiting queries, which may ask for the
                     // container's own name.
@@ -215,7 +217,7 @@ impl DnsSync {
 
     /// Returns the changes to sandboxes, services and host settings since the last update.
     async fn changes(&self, served: &mut Served) -> Vec<Update> {
-        let joined = self.joined().await;
+        let joined = self.endpoint_changes(&mut served.endpoints).await;
         let (host, services) = (self.host_names().await, self.own_services().await);
         let mut changes = Vec::new();
         if served.services.as_ref() != Some(&services) {
@@ -224,7 +226,6 @@ impl DnsSync {
         if served.host.as_ref() != Some(&host) {
             changes.push(Update::Host(served.host.insert(host).clone()));
         }
-        served.built_in = joined.iter().filter_map(Joined::built_in_network).collect();
         let containers = self.controller.dns().containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
         let sets = served.sandboxes.engine_sets().into_iter();
@@ -274,14 +275,14 @@ impl DnsSync {
         unless_stopping(services).await
     }
 
-    /// Returns the endpoints that are in a sandbox.
-    async fn joined(&self) -> Vec<Joined> {
-        let joined = self.controller.core(move |core, _| {
-            let Some(node) = core.node() else { return Vec::new() };
-            let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one));
-            joined.collect::<Vec<Joined>>()
-        });
-        unless_stopping(joined).await
+    /// Returns the endpoints that have changed, each with its sandbox if it has one.
+    async fn endpoint_changes(&self, endpoints: &mut EndpointChanges) -> Vec<Change<Joined>> {
+        let mut known = std::mem::take(endpoints);
+        let read =
+            self.controller.core(move |core, _| (known.read(core.node(), Joined::of), known));
+        let changes;
+        (changes, *endpoints) = unless_stopping(read).await;
+        changes
     }
 }
 
@@ -332,8 +333,7 @@ struct Served {
     /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
     services: Option<Vec<weft_names::ServiceRecord>>,
+    endpoints: EndpointChanges,
     sandboxes: Views,
     others: BTreeMap<String, BTreeSet<String>>,
-    /// The sandboxes' networks that the built-in driver provides.
-    built_in: BTreeSet<NetworkId>,
 }

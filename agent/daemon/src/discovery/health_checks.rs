@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
-use weft_api::EndpointId;
+use weft_api::{EndpointId, NetworkId};
+use weft_node::SERVES_MAX;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::{self, Service};
-use weft_node::{Node, SERVES_MAX};
 use weft_overlay::netlink::namespace::run_in;
 
+use super::endpoint_changes::{Change, EndpointChanges};
 use crate::control::Answer;
 use crate::controller::Controller;
 use crate::core::Revision;
-use crate::errors::no_cluster;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,8 @@ struct LastRound {
     /// The core's revision at which `services` and `candidates` were read.
     revision: Option<Revision>,
     services: Vec<Service>,
-    candidates: Vec<Arc<Candidate>>,
+    endpoints: EndpointChanges,
+    candidates: BTreeMap<EndpointId, Arc<Candidate>>,
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
@@ -44,6 +45,9 @@ struct LastRound {
 struct Candidate {
     endpoint: EndpointId,
     engine_endpoint: Option<String>,
+    network: NetworkId,
+    /// The container's DNS names, in lower case.
+    names: BTreeSet<String>,
     /// The path of the container's namespace.
     sandbox: String,
     addresses: Vec<IpAddr>,
@@ -51,6 +55,8 @@ struct Candidate {
     services: Vec<(Vec<IpAddr>, Option<u16>)>,
     /// The virtual addresses for which the container is currently published as a backend.
     published: Vec<IpAddr>,
+    /// Some service has a health check port, or `published` differs from the services' addresses.
+    needs_check: bool,
 }
 
 /// Checks this host's service backends, and publishes the healthy ones.
@@ -68,7 +74,6 @@ impl HealthChecker {
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut known = LastRound::default();
         loop {
-            // Without a cluster there are no services.
             if let Err(error) = self.check_backends(&mut known).await {
                 tracing::trace!(%error, "health checks skipped");
             }
@@ -83,20 +88,20 @@ impl HealthChecker {
         self.read_changes(known).await?;
         let ours = {
             let containers = self.controller.dns().containers();
-            // Skip containers that the engine has not reported yet. Also skip Swarm tasks, because
-            // the Swarm tracks their health.
-            let is_ours = |one: &&Arc<Candidate>| {
-                one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
-            };
-            let mut ours: Vec<_> = known.candidates.iter().filter(is_ours).cloned().collect();
-            for one in &mut ours {
-                // Exclude containers that the engine reports as paused or unhealthy. The port check
-                // would miss a paused one, because the kernel still accepts its connections.
-                if one.engine_endpoint.as_ref().is_some_and(|id| containers.is_unhealthy(id)) {
-                    Arc::make_mut(one).services.clear();
+            let to_check = known.candidates.values().filter_map(|one| {
+                match &one.engine_endpoint {
+                    // Skip containers that the engine has not reported yet. Also skip Swarm tasks,
+                    // because the Swarm tracks their health.
+                    Some(id) if !containers.is_own(id) => None,
+                    // Exclude containers that the engine reports as paused or unhealthy. The port
+                    // check would miss a paused one, because the kernel accepts its connections.
+                    Some(id) if containers.is_unhealthy(id) => {
+                        Some(Arc::new(Candidate { services: Vec::new(), ..Candidate::clone(one) }))
+                    }
+                    _ => one.needs_check.then(|| one.clone()),
                 }
-            }
-            ours
+            });
+            to_check.collect::<Vec<_>>()
         };
         let inconclusive = &known.inconclusive;
         let checked = futures_util::stream::iter(ours)
@@ -114,22 +119,21 @@ impl HealthChecker {
         Ok(())
     }
 
-    /// Reads the services and candidates, if the core's state has changed since the last round.
+    /// Reads the services and the changed candidates, if the core's state has changed since the
+    /// last round. Outside a cluster there are none.
     async fn read_changes(&self, known: &mut LastRound) -> Answer<()> {
-        let before = known.revision;
+        let (before, mut endpoints) = (known.revision, std::mem::take(&mut known.endpoints));
         let read = self.controller.core(move |core, _| {
-            let (node, revision) = (core.node()?, core.revision());
-            Some((revision != before).then(|| {
-                let services = services::here(node);
-                (revision, candidates(node, &services), services)
-            }))
+            let (node, revision) = (core.node(), core.revision());
+            let changes = (revision != before).then(|| {
+                let services = node.map(services::here).unwrap_or_default();
+                (services, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
+            });
+            (revision, endpoints, changes)
         });
-        let Some((revision, candidates, services)) = read.await?.ok_or_else(no_cluster)? else {
-            return Ok(());
-        };
-        (known.revision, known.candidates) = (revision, candidates);
-        if known.services != services {
-            known.services = services;
+        let changes;
+        (known.revision, known.endpoints, changes) = read.await?;
+        if changes.is_some_and(|(services, candidates)| known.update(services, candidates)) {
             // The services' DNS records have changed.
             self.controller.dns().moved.notify_one();
         }
@@ -137,32 +141,58 @@ impl HealthChecker {
     }
 }
 
-fn candidates(node: &Node, services: &[Service]) -> Vec<Arc<Candidate>> {
-    let mut by_name: BTreeMap<_, Vec<&Service>> = BTreeMap::new();
-    for service in services {
-        let key = (service.network, service.name.name.to_ascii_lowercase());
-        by_name.entry(key).or_default().push(service);
+/// The services of each network and name in lower case. Several differ in their health check port.
+type ServicesByName<'a> = BTreeMap<(NetworkId, String), Vec<&'a Service>>;
+
+impl LastRound {
+    /// Stores the services and the changed candidates. Returns whether the services have changed.
+    fn update(&mut self, services: Vec<Service>, candidates: Vec<Change<Candidate>>) -> bool {
+        let mut by_name = ServicesByName::new();
+        for service in &services {
+            let key = (service.network, service.name.name.to_ascii_lowercase());
+            by_name.entry(key).or_default().push(service);
+        }
+        let have_changed = self.services != services;
+        if have_changed {
+            self.candidates.values_mut().for_each(|one| Arc::make_mut(one).select(&by_name));
+        }
+        for (id, candidate) in candidates {
+            self.candidates.remove(&id);
+            if let Some(mut candidate) = candidate {
+                candidate.select(&by_name);
+                self.candidates.insert(id, Arc::new(candidate));
+            }
+        }
+        self.services = services;
+        have_changed
     }
-    let candidate = |endpoint: &Endpoint| {
-        let sandbox = endpoint.sandbox.as_ref()?;
-        let names: BTreeSet<_> =
-            endpoint.hostnames().iter().map(|n| n.to_ascii_lowercase()).collect();
-        let its = names.into_iter().filter_map(|name| by_name.get(&(endpoint.network, name)));
-        let its: Vec<_> = its.flatten().map(|one| (one.addresses.clone(), one.name.port)).collect();
-        let is_relevant = !its.is_empty() || !sandbox.serves.is_empty();
-        is_relevant.then(|| Candidate {
-            endpoint: endpoint.id,
-            engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
-            sandbox: sandbox.key.clone(),
-            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
-            services: its,
-            published: sandbox.serves.clone(),
-        })
-    };
-    node.endpoints().all().filter_map(candidate).map(Arc::new).collect()
 }
 
 impl Candidate {
+    fn of(endpoint: &Endpoint) -> Option<Self> {
+        let sandbox = endpoint.sandbox.as_ref()?;
+        Some(Self {
+            endpoint: endpoint.id,
+            engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
+            network: endpoint.network,
+            names: endpoint.hostnames().iter().map(|name| name.to_ascii_lowercase()).collect(),
+            sandbox: sandbox.key.clone(),
+            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+            services: Vec::new(),
+            published: sandbox.serves.clone(),
+            needs_check: true,
+        })
+    }
+
+    /// Selects the services that have one of the container's names.
+    fn select(&mut self, by_name: &ServicesByName<'_>) {
+        let named = self.names.iter().filter_map(|name| by_name.get(&(self.network, name.clone())));
+        self.services = named.flatten().map(|one| (one.addresses.clone(), one.name.port)).collect();
+        let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
+        self.needs_check =
+            self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);
+    }
+
     /// Checks this container, and returns the virtual addresses of the services for which it is a
     /// healthy backend. Also returns whether any check was inconclusive.
     async fn served(&self, inconclusive: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {

@@ -6,11 +6,12 @@ use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
-use weft_api::{Definition, NetworkId, Stamp};
+use weft_api::{Definition, EndpointId, NetworkId, Stamp};
 use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
+use crate::discovery::endpoint_changes::Change;
 use crate::engine_api::{ContainerNetwork, Containers};
 
 /// The directory of `ip netns` namespaces.
@@ -77,7 +78,7 @@ impl Joined {
     }
 
     /// The endpoint's network, unless a third-party driver provides it.
-    pub(super) fn built_in_network(&self) -> Option<NetworkId> {
+    fn built_in_network(&self) -> Option<NetworkId> {
         self.network.id.filter(|_| self.is_built_in)
     }
 
@@ -90,62 +91,103 @@ impl Joined {
     }
 }
 
-/// The sandboxes as last sent to the resolver, by the path of the namespace.
+/// The sandboxes as last sent to the resolver.
 #[derive(Debug, Default)]
-pub(super) struct Views(BTreeMap<String, Built>);
+pub(super) struct Views {
+    /// The path of each endpoint's sandbox.
+    paths: BTreeMap<EndpointId, String>,
+    by_path: BTreeMap<String, Entry>,
+    /// The paths of the sandboxes whose view also depends on the engine's data.
+    of_engine: BTreeSet<String>,
+    /// The number of endpoints in each network of the built-in driver.
+    built_in: BTreeMap<NetworkId, usize>,
+}
 
-#[derive(Debug)]
-struct Built {
-    endpoints: Vec<Joined>,
-    sandbox: Sandbox,
-    view: View,
+#[derive(Debug, Default)]
+struct Entry {
+    endpoints: BTreeMap<EndpointId, Joined>,
+    sent: Option<(Sandbox, View)>,
 }
 
 impl Views {
-    /// Groups endpoints into sandboxes. Returns the updates for new and changed sandboxes, and the
+    /// Applies changes of endpoints. Returns the updates for new and changed sandboxes, and the
     /// paths of the removed sandboxes.
     pub(super) fn update(
         &mut self,
-        mut joined: Vec<Joined>,
+        changes: Vec<Change<Joined>>,
         containers: &Containers,
     ) -> (Vec<Update>, Vec<String>) {
-        // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's
-        // resolver must serve the container, to resolve the non-Swarm network's names.
-        let local = joined.iter().filter(|one| one.behind == Upstream::Engine);
-        let local: BTreeSet<String> = local.map(|one| one.path.clone()).collect();
-        for one in &mut joined {
-            if one.behind == Upstream::Swarm && local.contains(&one.path) {
-                one.behind = Upstream::Engine;
-            }
+        let mut outdated = std::mem::take(&mut self.of_engine);
+        for (id, joined) in changes {
+            outdated.extend(self.remove(id));
+            outdated.extend(joined.map(|joined| self.insert(id, joined)));
         }
-        joined.sort_by(|a, b| a.path.cmp(&b.path).then_with(|| a.order().cmp(&b.order())));
-        let mut updates = Vec::new();
-        for endpoints in joined.chunk_by(|one, other| one.path == other.path) {
-            let path = &endpoints[0].path;
-            let before = self.0.get(path);
-            // The view of an engine's container also depends on `containers`.
-            if !local.contains(path) && before.is_some_and(|built| built.endpoints == endpoints) {
+        let (mut updates, mut removed) = (Vec::new(), Vec::new());
+        for path in outdated {
+            let Some(entry) = self.by_path.get_mut(&path).filter(|it| !it.endpoints.is_empty())
+            else {
+                self.by_path.remove(&path);
+                removed.push(path);
                 continue;
+            };
+            let endpoints = in_search_order(entry.endpoints.values().cloned().collect());
+            let view = view(&endpoints, containers);
+            let current = (sandbox(&endpoints, &view), view);
+            if entry.sent.as_ref() != Some(&current) {
+                updates.push(Update::View(current.0.clone(), current.1.clone()));
+                entry.sent = Some(current);
             }
-            let view = view(endpoints, containers);
-            let sandbox = sandbox(endpoints, &view);
-            if before.is_none_or(|built| built.sandbox != sandbox || built.view != view) {
-                updates.push(Update::View(sandbox.clone(), view.clone()));
+            if endpoints.iter().any(|one| one.behind == Upstream::Engine) {
+                self.of_engine.insert(path);
             }
-            self.0.insert(path.clone(), Built { endpoints: endpoints.to_vec(), sandbox, view });
-        }
-        let is_gone = |path: &&String| joined.binary_search_by(|one| one.path.cmp(path)).is_err();
-        let removed: Vec<String> = self.0.keys().filter(is_gone).cloned().collect();
-        for path in &removed {
-            self.0.remove(path);
         }
         (updates, removed)
     }
 
+    /// Adds an endpoint to its sandbox, and returns the sandbox's path.
+    fn insert(&mut self, id: EndpointId, joined: Joined) -> String {
+        if let Some(network) = joined.built_in_network() {
+            *self.built_in.entry(network).or_default() += 1;
+        }
+        let path = joined.path.clone();
+        self.paths.insert(id, path.clone());
+        self.by_path.entry(path.clone()).or_default().endpoints.insert(id, joined);
+        path
+    }
+
+    /// Removes an endpoint from its sandbox, and returns the sandbox's path.
+    fn remove(&mut self, id: EndpointId) -> Option<String> {
+        let path = self.paths.remove(&id)?;
+        let joined = self.by_path.get_mut(&path)?.endpoints.remove(&id)?;
+        if let Some(network) = joined.built_in_network() {
+            self.built_in.entry(network).and_modify(|count| *count -= 1);
+            self.built_in.retain(|_, count| *count > 0);
+        }
+        Some(path)
+    }
+
+    /// Returns the sandboxes' networks that the built-in driver provides.
+    pub(super) fn built_in_networks(&self) -> BTreeSet<NetworkId> {
+        self.built_in.keys().copied().collect()
+    }
+
     /// Returns the sets of the engine's own names that some sandbox searches.
     pub(super) fn engine_sets(&self) -> BTreeSet<&String> {
-        self.0.values().flat_map(|built| &built.sandbox.others).collect()
+        let sent = self.of_engine.iter().filter_map(|path| self.by_path.get(path)?.sent.as_ref());
+        sent.flat_map(|(sandbox, _)| &sandbox.others).collect()
     }
+}
+
+/// Sorts the endpoints of one sandbox.
+fn in_search_order(mut endpoints: Vec<Joined>) -> Vec<Joined> {
+    // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's resolver
+    // must serve the container, to resolve the non-Swarm network's names.
+    if endpoints.iter().any(|one| one.behind == Upstream::Engine) {
+        let of_swarm = endpoints.iter_mut().filter(|one| one.behind == Upstream::Swarm);
+        of_swarm.for_each(|one| one.behind = Upstream::Engine);
+    }
+    endpoints.sort_by_key(Joined::order);
+    endpoints
 }
 
 fn sandbox(endpoints: &[Joined], view: &View) -> Sandbox {
@@ -204,4 +246,78 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     });
     view.networks = networks.chain(by_hand.iter().map(|one| one.network.clone())).collect();
     view
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_api::NodeId;
+
+    use super::*;
+
+    /// Decodes a number into one of twelve endpoint states: two sandboxes, two networks and three
+    /// kinds of upstream server.
+    fn joined(id: u8, state: u8) -> Joined {
+        let network = NetworkId::from_bytes([state % 2; 16]);
+        let behind = [Upstream::Host, Upstream::Engine, Upstream::Swarm][usize::from(state / 4)];
+        Joined {
+            path: format!("/netns/{}", state / 2 % 2),
+            id: String::new(),
+            behind,
+            network: ViewNetwork::weft(network, format!("net{}", state % 2)),
+            is_internal: false,
+            is_swarms: behind == Upstream::Swarm,
+            is_built_in: true,
+            stamp: Stamp { lamport: id.into(), node: NodeId::from_bytes([1; 16]) },
+            engine_endpoint: None,
+            netns: None,
+        }
+    }
+
+    /// Applies changes, and keeps in `resolver` the last update for each sandbox.
+    fn apply(views: &mut Views, resolver: &mut BTreeMap<String, Update>, changes: &[(u8, u8)]) {
+        let changes = changes.iter().map(|&(id, state)| {
+            (EndpointId::from_bytes([id; 16]), (state < 12).then(|| joined(id, state)))
+        });
+        let (updates, removed) = views.update(changes.collect(), &Containers::default());
+        for update in updates {
+            let Update::View(sandbox, _) = &update else { panic!("{update:?}") };
+            assert_ne!(resolver.insert(sandbox.path.clone(), update.clone()), Some(update));
+        }
+        removed.iter().for_each(|path| assert!(resolver.remove(path).is_some(), "{path}"));
+    }
+
+    #[test]
+    fn engine_report_updates_the_view_without_a_change_of_endpoints() {
+        let inspections = |(updates, _): (Vec<Update>, _)| -> Vec<Inspection> {
+            let views = updates.into_iter().map(|update| {
+                let Update::View(_, view) = update else { panic!("{update:?}") };
+                view.inspection
+            });
+            views.collect()
+        };
+        let (mut views, mut containers) = (Views::default(), Containers::default());
+        let web = Joined { engine_endpoint: Some("e1".to_owned()), ..joined(1, 4) };
+        let attached = vec![(EndpointId::from_bytes([1; 16]), Some(web))];
+        assert_eq!(inspections(views.update(attached, &containers)), [Inspection::Pending]);
+        assert_eq!(inspections(views.update(Vec::new(), &containers)), []);
+        let network = ContainerNetwork { endpoint: "e1".to_owned(), ..Default::default() };
+        containers.put("web", vec![network]);
+        assert_eq!(inspections(views.update(Vec::new(), &containers)), [Inspection::Done]);
+    }
+
+    #[test]
+    fn incremental_updates_give_the_same_views_as_a_rebuild() {
+        // State 12 stands for an endpoint without a sandbox.
+        for code in 0..13_u32.pow(4) {
+            let [a, b, next_a, next_b] = [1, 13, 169, 2197].map(|unit| (code / unit % 13) as u8);
+            let (mut views, mut resolver) = (Views::default(), BTreeMap::new());
+            apply(&mut views, &mut resolver, &[(1, a), (2, b)]);
+            apply(&mut views, &mut resolver, &[(1, next_a)]);
+            apply(&mut views, &mut resolver, &[(2, next_b)]);
+            let (mut rebuilt, mut expected) = (Views::default(), BTreeMap::new());
+            apply(&mut rebuilt, &mut expected, &[(1, next_a), (2, next_b)]);
+            assert_eq!(resolver, expected, "{a} {b}, then {next_a} {next_b}");
+            assert_eq!(views.built_in_networks(), rebuilt.built_in_networks());
+        }
+    }
 }
