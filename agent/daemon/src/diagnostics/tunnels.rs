@@ -50,13 +50,12 @@ impl Diagnostics {
         addresses.await.unwrap_or_default()
     }
 
-    /// Returns the packet size of a full-size tunnel probe: the largest MTU among these networks.
+    /// Returns the packet size of a full-size tunnel probe: the largest of the networks' `mtus`.
     /// An encrypted network has a smaller MTU, but the encryption overhead makes its packets
     /// equally large on the wire.
-    pub(super) fn full_size(&self, networks: &[NetworkResource]) -> u32 {
+    pub(super) fn full_size(&self, mtus: impl Iterator<Item = Option<u32>>) -> u32 {
         let largest = self.controller.largest_mtu(Definition::OVERLAY);
-        let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
-        sizes.max().unwrap_or(largest)
+        mtus.map(|mtu| mtu.unwrap_or(largest).min(largest)).max().unwrap_or(largest)
     }
 
     pub(super) async fn way(&self, size: u32) -> Way {
@@ -71,7 +70,7 @@ impl Diagnostics {
         networks: &[NetworkResource],
         depth: DoctorDepth,
     ) -> Answer<Vec<Check>> {
-        let way = self.way(self.full_size(networks)).await;
+        let way = self.way(self.full_size(networks.iter().map(|network| network.mtu))).await;
         if let Some(why) = self.tunnels.broken() {
             return Ok(vec![tunnels::broken(&why)]);
         }
@@ -192,7 +191,10 @@ impl Diagnostics {
         let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
         let size = match request.size {
             Some(size) => size,
-            None => self.full_size(&self.controller.list_networks(Default::default()).await?),
+            None => {
+                let networks = self.controller.list_networks(Default::default()).await?;
+                self.full_size(networks.iter().map(|network| network.mtu))
+            }
         };
         if size > SIZE_MAX {
             let error = format!("a probe of {size} bytes does not fit in an IP packet");

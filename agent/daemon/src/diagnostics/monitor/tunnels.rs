@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use weft_agent_client::views::{Severity, Topic};
-use weft_agent_diagnostics::doctor::encryption::is_encrypted;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
@@ -85,9 +84,14 @@ impl Diagnostics {
 
     /// Returns the live peers that answer probes, and the size of a container's largest packet.
     async fn probe_targets(&self) -> Answer<(Vec<Target>, u32)> {
-        let networks = self.controller.list_networks(Default::default()).await?;
+        let networks = self.controller.node(|node, _| {
+            let definitions = node.db().definitions();
+            definitions.map(|one| (one.is_encrypted(), one.mtu)).collect::<Vec<_>>()
+        });
+        let networks = networks.await?;
         // Probe nothing if no network uses VXLAN, because a firewall may then block the VXLAN port.
-        if networks.iter().all(is_encrypted) || self.tunnels.broken().is_some() {
+        if networks.iter().all(|(is_encrypted, _)| *is_encrypted) || self.tunnels.broken().is_some()
+        {
             return Ok(Default::default());
         }
         let targets = self.controller.node(|node, _| {
@@ -103,7 +107,7 @@ impl Diagnostics {
             targets.sort_by_key(|target| (target.id < asker, target.id));
             targets
         });
-        Ok((targets.await?, self.full_size(&networks)))
+        Ok((targets.await?, self.full_size(networks.into_iter().map(|(_, mtu)| mtu))))
     }
 
     async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {
