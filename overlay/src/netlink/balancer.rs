@@ -211,9 +211,11 @@ impl Balancer {
         &mut self,
         built: impl Iterator<Item = &'a Network>,
     ) -> Result<Vec<String>, NetlinkError> {
-        let numbered =
-            built.filter_map(|one| Some((self.networks.get(&one.namespace)?.number, one)));
-        let sweep = self.program.flows.sweep(&numbered.collect())?;
+        let numbered: BTreeMap<u16, &Network> = built
+            .filter_map(|one| Some((self.networks.get(&one.namespace)?.number, one)))
+            .collect();
+        let is_vacant = |number, ip| numbered.get(&number).is_none_or(|one| one.is_vacant(ip));
+        let sweep = self.program.flows.sweep(is_vacant)?;
         self.evicted += sweep.evicted;
         for Installed { number, services } in self.networks.values_mut() {
             let is_over = |address: &IpAddr, service: &mut Service| {

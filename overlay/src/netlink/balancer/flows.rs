@@ -9,7 +9,6 @@ use aya::maps::{Array, HashMap, MapData};
 use super::program::ServiceKey;
 use crate::netlink::bpf::{self, decode_address, encode_address, field, joined};
 use crate::netlink::error::NetlinkError;
-use crate::network::Network;
 use crate::publish::Protocol;
 
 /// The size of `established_v1`. A connection has two entries.
@@ -72,12 +71,12 @@ impl Flows {
         Some(decode_address(field(&flow, 16)))
     }
 
-    /// Deletes the connections whose network or client is gone. `networks` are by number. Other
-    /// connections can end without a FIN or reset too, so if the table is three quarters full, the
-    /// least valuable are deleted until it is half full.
+    /// Deletes the connections whose client is gone, which `is_vacant` checks by network number and
+    /// address. Other connections can end without a FIN or reset too, so if the table is three
+    /// quarters full, the least valuable are deleted until it is half full.
     pub(super) fn sweep(
         &mut self,
-        networks: &BTreeMap<u16, &Network>,
+        is_vacant: impl Fn(u16, IpAddr) -> bool,
     ) -> Result<Sweep, NetlinkError> {
         let mut sweep = Sweep::default();
         // The iteration restarts if its current entry is deleted, so it needs a bound.
@@ -88,12 +87,12 @@ impl Flows {
             let number = u16::from_ne_bytes(field(key, 36));
             let [client, service, backend] =
                 [field(key, 0), field(key, 16), field(flow, 16)].map(decode_address);
-            let Some(network) = networks.get(&number).filter(|one| !one.is_vacant(client)) else {
+            if is_vacant(number, client) {
                 self.remove(key, flow)?;
                 continue;
-            };
+            }
             sweep.in_use.insert((number, service));
-            let seems_open = !network.is_vacant(backend) && !has_seen_fin(flow);
+            let seems_open = !is_vacant(number, backend) && !has_seen_fin(flow);
             connections.push((seems_open, seen_ns(flow), key, flow));
         }
         if connections.len() * 2 < ENTRIES_MAX / 4 * 3 {
@@ -128,4 +127,66 @@ fn is_reply(flow: &Flow) -> bool {
 /// The key of the other direction, which is the inverse of the translated tuple.
 fn reply_key(flow: &Flow) -> Tuple {
     joined(&[&flow[16..32], &flow[..16], &flow[34..36], &flow[32..34], &flow[36..40]])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::netlink::balancer::program::Program;
+
+    const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+    const BACKEND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
+    const GONE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 3));
+
+    fn client(number: u32) -> IpAddr {
+        Ipv4Addr::from_bits(0x0a10_0000 + number).into()
+    }
+
+    fn tuple(from: (IpAddr, u16), to: (IpAddr, u16)) -> Tuple {
+        let (addresses, ports) = ([from.0, to.0].map(encode_address), [from.1, to.1]);
+        let ports = ports.map(u16::to_be_bytes);
+        let rest = joined::<4>(&[&1_u16.to_ne_bytes(), &[Protocol::Tcp as u8, 0]]);
+        joined(&[addresses.as_flattened(), ports.as_flattened(), &rest])
+    }
+
+    /// Stores both directions of a connection to the service, as `balancer.c` does.
+    fn connect(flows: &mut Flows, (client, backend): (IpAddr, IpAddr), seen_ns: u64, state: u8) {
+        let (client, service, backend) = ((client, 40_000), (SERVICE, 80), (backend, 80));
+        let request = (tuple(client, service), tuple(client, backend), 0);
+        let reply = (tuple(backend, client), tuple(service, client), 1);
+        for (key, translated, is_reply) in [request, reply] {
+            let tail = [is_reply, state, 0, 0, 0];
+            let flow: Flow = joined(&[&translated, &seen_ns.to_ne_bytes(), &[0; 11], &tail]);
+            flows.established.insert(key, flow, 0).unwrap();
+        }
+    }
+
+    fn is_kept(flows: &Flows, client: IpAddr) -> bool {
+        flows.backend(1, Protocol::Tcp, ((client, 40_000).into(), (SERVICE, 80).into())).is_some()
+    }
+
+    #[test]
+    fn sweep_keeps_idle_connections_until_the_table_is_nearly_full_as_root() {
+        let scratch = tempfile::tempdir().unwrap();
+        let mut flows = Program::load(None, &scratch.path().join("bpf")).unwrap().flows;
+        let is_vacant = |_, address| address == GONE;
+        let limit = 98_304;
+        for number in 3..limit {
+            connect(&mut flows, (client(number), BACKEND), number.into(), 0);
+        }
+        connect(&mut flows, (client(0), BACKEND), u64::MAX, 1);
+        connect(&mut flows, (client(1), GONE), u64::MAX, 0);
+        connect(&mut flows, (GONE, BACKEND), u64::MAX, 0);
+        let sweep = flows.sweep(is_vacant).unwrap();
+        assert_eq!((sweep.evicted, sweep.in_use), (0, [(1, SERVICE)].into()));
+        assert!(!is_kept(&flows, GONE) && [0, 1, 3].iter().all(|n| is_kept(&flows, client(*n))));
+
+        // Half-closed connections and those to deleted backends go first, and then the oldest.
+        connect(&mut flows, (client(2), BACKEND), 2, 0);
+        assert_eq!(flows.sweep(is_vacant).unwrap().evicted, 32_768);
+        assert!((0..limit).all(|number| is_kept(&flows, client(number)) == (number >= 32_768)));
+        assert_eq!(flows.established.keys().count(), 2 * 65_536, "no reply entry is left behind");
+    }
 }
