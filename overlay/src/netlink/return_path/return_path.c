@@ -140,6 +140,19 @@ INLINE void fragment_key_of(const struct packet *packet, struct flow_key *key) {
   key->is_fragment = 1;
 }
 
+// Finds a flow in either table. Another CPU may move a connection to `connections_v1` between the
+// first two lookups. It adds the new entry before it deletes the old one, so the third finds it.
+INLINE struct flow *find(struct flow_key *key, int *is_established) {
+  int is_tcp = key->protocol == IPPROTO_TCP;
+  struct flow *flow = is_tcp ? lookup(&connections_v1, key) : 0;
+  *is_established = 1;
+  if (flow) return flow;
+  flow = lookup(&transient_v1, key);
+  if (!flow && is_tcp) return lookup(&connections_v1, key);
+  *is_established = 0;
+  return flow;
+}
+
 // Updates an established connection. A closed one moves to the other table for its last packets.
 INLINE void advance(struct flow_key *key, struct flow *flow, __u8 tcp_flags, __u16 fin) {
   if (tcp_flags & TCP_FIN) flow->state |= fin;
@@ -175,14 +188,14 @@ INLINE int track(struct packet *packet, const struct mac *host, int counts_unkno
   __u8 flags = packet->tcp_flags;
   int is_tcp = packet->protocol == IPPROTO_TCP;
   if (is_tcp && (flags & (TCP_SYN | TCP_ACK)) == TCP_SYN) return open_connection(&key, &fresh);
-  struct flow *flow = is_tcp ? lookup(&connections_v1, &key) : 0;
-  if (flow) {
+  int is_established;
+  struct flow *flow = find(&key, &is_established);
+  if (flow && is_established) {
     flow->seen_ns = fresh.seen_ns;
     flow->host = fresh.host;
     advance(&key, flow, flags, FIN_RECEIVED);
     return CONTINUE;
   }
-  flow = lookup(&transient_v1, &key);
   if (flow && (!is_tcp || (flow->state & CLOSED) == CLOSED)) {
     flow->seen_ns = fresh.seen_ns;
     flow->host = fresh.host;
@@ -200,9 +213,8 @@ INLINE int track(struct packet *packet, const struct mac *host, int counts_unkno
 
 // Finds the host that an outbound packet has to return through. Returns 0 if there is none.
 INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
-  int is_tcp = key->protocol == IPPROTO_TCP;
-  struct flow *established = is_tcp ? lookup(&connections_v1, key) : 0;
-  struct flow *flow = established ? established : lookup(&transient_v1, key);
+  int is_tcp = key->protocol == IPPROTO_TCP, is_established;
+  struct flow *flow = find(key, &is_established);
   if (!flow) return 0;
   __u64 now = now_ns();
   if (!is_tcp && flow->seen_ns + IDLE_TIMEOUT < now) return 0;
@@ -215,8 +227,8 @@ INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
   }
   *host = flow->host;
   flow->seen_ns = now;
-  if (established) {
-    advance(key, established, tcp_flags, FIN_SENT);
+  if (is_established) {
+    advance(key, flow, tcp_flags, FIN_SENT);
   } else if (tcp_flags & TCP_RST) {
     flow->state = CLOSED;
   }
