@@ -18,6 +18,7 @@ mod balancer;
 pub mod blocking_routes;
 mod bpf;
 pub mod bridge;
+mod codec;
 pub mod connection;
 pub mod egress;
 pub mod endpoint;

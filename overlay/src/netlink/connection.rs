@@ -15,10 +15,11 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_proto::ReplyExpectation;
-use netlink_proto::sys::{AsyncSocket, SocketAddr, protocols};
+use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket, protocols};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 
+use super::codec::Codec;
 use super::error::{NetlinkError, Refusal};
 use super::namespace::{Namespace, run_in};
 use super::watch::Cache;
@@ -47,7 +48,7 @@ pub struct Channel<T>
 where
     T: Debug + NetlinkSerializable + NetlinkDeserializable,
 {
-    driver: netlink_proto::Connection<T>,
+    driver: netlink_proto::Connection<T, TokioSocket, Codec<T>>,
     handle: netlink_proto::ConnectionHandle<T>,
     unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
     port_id: u32,
@@ -94,7 +95,8 @@ where
     fn open_here(protocol: isize) -> Result<Self, NetlinkError> {
         let failed = |source| NetlinkError::io("open a netlink socket", source);
         let (mut driver, handle, unsolicited) =
-            netlink_proto::new_connection::<T>(protocol).map_err(failed)?;
+            netlink_proto::new_connection_with_codec::<T, TokioSocket, _>(protocol)
+                .map_err(failed)?;
         driver.set_forward_ack(true);
         let socket = driver.socket_mut().socket_mut();
         socket.set_ext_ack(true).map_err(failed)?;

@@ -16,9 +16,13 @@ use weft_api::Mac;
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::namespace::Namespace;
+use super::watch::Cache;
 
 /// The interval for polling whether a link is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Above this number, a dump of all links is cheaper than a request for each.
+const SINGLE_READS_MAX: usize = 32;
 
 /// The attributes of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +55,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Decodes a kernel message.
+    /// Decodes a kernel message. It has only the attributes that `codec.rs` lists.
     fn decode(message: LinkMessage) -> Self {
         let flags = message.header.flags;
         let mut link = Self {
@@ -113,8 +117,15 @@ impl Link {
 /// When the query fails for a reason other than a missing link.
 pub async fn find(connection: &mut Connection, name: &str) -> Result<Option<Link>, NetlinkError> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().name(name).build();
-    let request = (RouteNetlinkMessage::GetLink(message), 0);
-    match connection.request(|| format!("look up link `{name}`"), request).await {
+    look_up(connection, || format!("look up link `{name}`"), message).await
+}
+
+async fn look_up(
+    connection: &mut Connection,
+    doing: impl FnOnce() -> String,
+    message: LinkMessage,
+) -> Result<Option<Link>, NetlinkError> {
+    match connection.request(doing, (RouteNetlinkMessage::GetLink(message), 0)).await {
         Ok(found) => Ok(found.into_iter().find_map(decode)),
         Err(error) if error.is(Errno::ENODEV) => Ok(None),
         Err(error) => Err(error),
@@ -144,18 +155,60 @@ pub async fn list(connection: &mut Connection) -> Result<Vec<Link>, NetlinkError
     let found = connection.dump(|| "list links".to_owned(), request).await?;
     let links: Vec<Link> = found.into_iter().filter_map(decode).collect();
     if let Some(cache) = &mut connection.cache {
-        cache.entries_mut().links = Some(links.clone());
+        let entries = cache.entries_mut();
+        entries.links = Some(links.iter().map(|link| (link.index, link.clone())).collect());
+        entries.changed_links.clear();
     }
     Ok(links)
 }
 
-/// Like [`list`], but reuses its last result if the kernel has reported no change since. The names,
+/// Like [`list`], but reads only the links for which the kernel has reported a change. The names,
 /// indexes and kinds are current. Other attributes can change without a notification.
 pub(crate) async fn list_cached(connection: &mut Connection) -> Result<Vec<Link>, NetlinkError> {
-    match connection.cache.as_mut().and_then(|cache| cache.current().links.clone()) {
-        Some(links) => Ok(links),
-        None => list(connection).await,
+    refresh(connection, |_| true).await
+}
+
+/// Like [`list_cached`], but also reads all links other than working bridge ports. The kernel
+/// reports each change of such a port's state, bridge and MTU, but not a move of its veth peer.
+pub(crate) async fn list_with_cached_ports(
+    connection: &mut Connection,
+) -> Result<Vec<Link>, NetlinkError> {
+    refresh(connection, |link| link.kind == "veth" && link.master.is_some() && link.carrier).await
+}
+
+/// Updates and returns the cached links. An unchanged link is read again unless it `is_reusable`.
+async fn refresh(
+    connection: &mut Connection,
+    is_reusable: impl Fn(&Link) -> bool,
+) -> Result<Vec<Link>, NetlinkError> {
+    // The links are taken out, so that a failure or a cancellation leaves no outdated ones behind.
+    let Some((mut links, mut outdated)) = connection.cache.as_mut().and_then(Cache::take_links)
+    else {
+        return list(connection).await;
+    };
+    outdated.extend(links.values().filter(|link| !is_reusable(link)).map(|link| link.index));
+    if outdated.len() > SINGLE_READS_MAX {
+        return list(connection).await;
     }
+    for index in outdated {
+        match find_by_index(connection, index).await? {
+            Some(link) => links.insert(index, link),
+            None => links.remove(&index),
+        };
+    }
+    let all = links.values().cloned().collect();
+    if let Some(cache) = &mut connection.cache {
+        cache.entries_mut().links = Some(links);
+    }
+    Ok(all)
+}
+
+async fn find_by_index(
+    connection: &mut Connection,
+    index: u32,
+) -> Result<Option<Link>, NetlinkError> {
+    let message = LinkMessageBuilder::<LinkUnspec>::new().index(index).build();
+    look_up(connection, || format!("look up link {index}"), message).await
 }
 
 fn decode(message: RouteNetlinkMessage) -> Option<Link> {

@@ -1,11 +1,15 @@
 //! Neighbour (ARP and NDP) entries.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::neighbour_table::{
+    NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter,
 };
 use nix::errno::Errno;
 use weft_api::Mac;
@@ -18,6 +22,29 @@ use crate::op::Neighbour;
 
 /// The errors of a removal whose entry or device is already gone.
 pub(crate) const ABSENT: [Errno; 2] = [Errno::ENOENT, Errno::ENODEV];
+
+/// Sets the interval and the number of a link's requests to resolve a neighbour, in the address
+/// family of `ip`: `ip ntable change name arp_cache dev LINK retrans MS mcast_probes COUNT`.
+pub(crate) async fn set_retries(
+    connection: &mut Connection,
+    link: u32,
+    ip: IpAddr,
+    (interval, count): (Duration, u32),
+) -> Result<(), NetlinkError> {
+    let table = if ip.is_ipv4() { "arp_cache" } else { "ndisc_cache" };
+    let mut message = NeighbourTableMessage::default();
+    message.header.family = family(ip);
+    message.attributes = vec![
+        NeighbourTableAttribute::Name(table.to_owned()),
+        NeighbourTableAttribute::Parms(vec![
+            NeighbourTableParameter::Ifindex(link),
+            NeighbourTableParameter::RetransTime(interval.as_millis() as u64),
+            NeighbourTableParameter::McastProbes(count),
+        ]),
+    ];
+    let request = (RouteNetlinkMessage::SetNeighbourTable(message), 0);
+    connection.change(|| format!("change the neighbour table `{table}`"), request).await
+}
 
 pub(crate) fn address_of(ip: IpAddr) -> NeighbourAddress {
     match ip {

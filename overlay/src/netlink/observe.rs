@@ -126,7 +126,7 @@ pub(crate) async fn network(
     host: &ObservedHost,
     wireguard: Option<&Namespace>,
 ) -> Result<ObservedNamespace, NetlinkError> {
-    let links = link::list(connection).await?;
+    let links = link::list_with_cached_ports(connection).await?;
     let encrypted = vxlan::origin_number(connection, wireguard).await?;
     let addresses = address::list(connection).await?;
     let mut observed = ObservedNamespace::default();
@@ -213,10 +213,8 @@ async fn egress_is_complete(
     host: &ObservedHost,
 ) -> Result<bool, NetlinkError> {
     let Some(pools) = host.served_pools(link).filter(|_| link.carrier) else { return Ok(false) };
-    let routes = route::list(connection).await?;
-    let is_default_route = |entry: &Entry| {
-        entry.link == link.index && entry.table == MAIN && entry.route.to.prefix() == 0
-    };
+    let routes = route::list_on(connection, link.index).await?;
+    let is_default_route = |entry: &Entry| entry.table == MAIN && entry.route.to.prefix() == 0;
     let addressed = addresses.iter().any(|(index, _)| *index == link.index);
     Ok(pools.iter().all(|pool| {
         let is_default = |e: &Entry| is_default_route(e) && e.route.to.is_ipv6() == pool.is_ipv6();

@@ -174,7 +174,7 @@ async fn destinations(
         let to = IpNetwork::new(to, header.destination_prefix_length).ok()?;
         counts.then_some((to, header.protocol))
     };
-    Ok(dump(connection).await?.into_iter().filter_map(destination).collect())
+    Ok(dump(connection, None).await?.into_iter().filter_map(destination).collect())
 }
 
 /// Reads the unicast routes with an output link, from all tables: `ip route show table all`.
@@ -182,7 +182,19 @@ async fn destinations(
 /// # Errors
 /// When the kernel refuses.
 pub async fn list(connection: &mut Connection) -> Result<Vec<Entry>, NetlinkError> {
-    Ok(dump(connection).await?.into_iter().filter_map(decode).collect())
+    Ok(dump(connection, None).await?.into_iter().filter_map(decode).collect())
+}
+
+/// Like [`list`], for one output link: `ip route show table all dev LINK`.
+pub(crate) async fn list_on(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Vec<Entry>, NetlinkError> {
+    let found = match dump(connection, Some(link)).await {
+        Err(error) if error.is(Errno::ENODEV) => Vec::new(),
+        found => found?,
+    };
+    Ok(found.into_iter().filter_map(decode).filter(|entry| entry.link == link).collect())
 }
 
 /// `ip route get ADDRESS`; empty if there is no route.
@@ -244,7 +256,7 @@ pub async fn has_default_for(
 async fn default_route_families(
     connection: &mut Connection,
 ) -> Result<Vec<AddressFamily>, NetlinkError> {
-    let families = dump(connection).await?.into_iter().filter_map(|message| {
+    let families = dump(connection, None).await?.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) = message else {
             return None;
         };
@@ -254,11 +266,15 @@ async fn default_route_families(
     Ok(families.collect())
 }
 
-async fn dump(connection: &mut Connection) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+async fn dump(
+    connection: &mut Connection,
+    link: Option<u32>,
+) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
+        message.attributes.extend(link.map(RouteAttribute::Oif));
         let request = RouteNetlinkMessage::GetRoute(message);
         found.extend(connection.dump(|| "list routes".to_owned(), request).await?);
     }

@@ -1,6 +1,7 @@
 //! Configures interfaces in a sandbox, and moves them in and out.
 
 use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
@@ -10,15 +11,16 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 use super::namespace::Namespace;
 use super::route::{self, Entry, MAIN, Onlink};
-use super::{address, link, sysctl};
+use super::{address, link, neigh, sysctl};
 use crate::op::Route;
 
-/// Sysctls that retry neighbour resolution every 20 ms, for one second in total.
+/// Neighbour resolution is retried at this interval, for one second in total.
 ///
 /// A container may send a packet before this host has the neighbour entry for the destination. The
 /// default interval of one second would delay that packet. The retries are cheap, because the local
 /// VXLAN device answers them.
-const NEIGHBOUR_RETRIES: [(&str, &str); 2] = [("retrans_time_ms", "20"), ("mcast_solicit", "50")];
+const NEIGHBOUR_RETRY: Duration = Duration::from_millis(20);
+const NEIGHBOUR_RETRIES: u32 = 50;
 
 /// The desired configuration of an interface in a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +63,7 @@ pub async fn configure(
         change = change.address(mac.octets().to_vec());
     }
     link::set(connection, &wanted.ifname, change).await?;
-    set_neighbour_retries(namespace, wanted);
+    set_neighbour_retries(connection, found.index, wanted).await;
     for address in &wanted.addresses {
         address::add(connection, found.index, *address).await?;
     }
@@ -88,21 +90,13 @@ pub async fn configure(
 }
 
 /// Speeds up neighbour retries. On failure the kernel's defaults stay, which are only slower.
-fn set_neighbour_retries(namespace: &Namespace, wanted: &Interface) {
-    let families = [
-        ("ipv4", wanted.addresses.iter().any(IpNetwork::is_ipv4)),
-        ("ipv6", wanted.addresses.iter().any(IpNetwork::is_ipv6)),
-    ];
-    let settings: Vec<_> = families
-        .into_iter()
-        .filter(|(_, present)| *present)
-        .flat_map(|(family, _)| {
-            NEIGHBOUR_RETRIES
-                .map(|(key, value)| (format!("{family}/neigh/{}/{key}", wanted.ifname), value))
-        })
-        .collect();
-    if let Err(error) = sysctl::write_all(namespace, &settings) {
-        tracing::debug!(%error, "cannot shorten the neighbour retry interval");
+async fn set_neighbour_retries(connection: &mut Connection, link: u32, wanted: &Interface) {
+    let first = |is_ipv4| wanted.addresses.iter().find(|address| address.is_ipv4() == is_ipv4);
+    for address in [first(true), first(false)].into_iter().flatten() {
+        let retries = (NEIGHBOUR_RETRY, NEIGHBOUR_RETRIES);
+        if let Err(error) = neigh::set_retries(connection, link, address.ip(), retries).await {
+            tracing::debug!(%error, "cannot shorten the neighbour retry interval");
+        }
     }
 }
 

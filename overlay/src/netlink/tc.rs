@@ -41,7 +41,7 @@ const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MI
 /// The position of a filter. Lower priorities run first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Slot {
-    priority: u16,
+    pub(super) priority: u16,
     /// The filter's handle. Handle 0 selects all filters with this priority.
     handle: u16,
     parent: TcHandle,

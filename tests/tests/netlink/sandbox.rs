@@ -28,9 +28,10 @@ async fn an_interface_is_moved_in_configured_and_moved_out() {
     assert_eq!((moved.mac, moved.mtu, moved.up), (Some(mac(1, 5)), 1300, true));
     let addresses = address::list(&mut connection).await.unwrap();
     assert!(addresses.contains(&(moved.index, net("fd09::5/64"))), "{addresses:?}");
-    for key in ["ipv4/neigh/eth0/retrans_time_ms", "ipv6/neigh/eth0/retrans_time_ms"] {
-        let asked_every_ms = sysctl::read(&inside, key).unwrap();
-        assert_eq!(asked_every_ms.as_deref(), Some("20"), "{key}");
+    for family in ["ipv4", "ipv6"] {
+        let read = |key| sysctl::read(&inside, &format!("{family}/neigh/eth0/{key}")).unwrap();
+        assert_eq!(read("retrans_time_ms").as_deref(), Some("20"), "{family}");
+        assert_eq!(read("mcast_solicit").as_deref(), Some("50"), "{family}");
     }
     assert_eq!(sandbox::free_name(&mut connection, "eth").await.unwrap(), "eth1");
 

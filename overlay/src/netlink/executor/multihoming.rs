@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::EndpointId;
+use weft_api::{EndpointId, NetworkId};
 
 use super::Executor;
 use crate::Planner;
@@ -22,17 +22,13 @@ impl Executor {
         planner: &Planner,
         sandboxes: &BTreeMap<EndpointId, &str>,
     ) {
-        let mut addresses = BTreeMap::<&str, Vec<IpAddr>>::new();
-        for (id, endpoint, _) in planner.egress_networks().flat_map(|network| network.joined()) {
-            if let Some(sandbox) = sandboxes.get(&id) {
-                addresses.entry(sandbox).or_default().extend(endpoint.peer.addresses());
-            }
-        }
+        // With one network, no container has an address in another.
+        let is_possible = planner.egress_networks().count() > 1;
+        let mut foreign =
+            if is_possible { foreign_sources(planner, sandboxes) } else { BTreeMap::new() };
         let known = std::mem::take(&mut self.single_homed);
         for network in planner.egress_networks() {
-            let all = network.joined().filter_map(|(id, ..)| addresses.get(sandboxes.get(&id)?));
-            let sources: BTreeSet<_> =
-                all.flatten().copied().filter(|ip| network.place(*ip).is_err()).collect();
+            let sources = foreign.remove(&network.id).unwrap_or_default();
             let namespace = &network.namespace;
             let unchanged = sources.is_empty() && known.contains(namespace);
             if !unchanged && let Err(error) = self.allow_sources(namespace, &sources).await {
@@ -52,4 +48,22 @@ impl Executor {
         let network = self.connections.network(namespace).await?;
         Firewall::open(&network.namespace).await?.allow_sources(sources).await
     }
+}
+
+/// Returns for each network the addresses that its containers have in other networks.
+fn foreign_sources(
+    planner: &Planner,
+    sandboxes: &BTreeMap<EndpointId, &str>,
+) -> BTreeMap<NetworkId, BTreeSet<IpAddr>> {
+    let mut addresses = BTreeMap::<&str, Vec<IpAddr>>::new();
+    for (id, endpoint, _) in planner.egress_networks().flat_map(|network| network.joined()) {
+        if let Some(sandbox) = sandboxes.get(&id) {
+            addresses.entry(sandbox).or_default().extend(endpoint.peer.addresses());
+        }
+    }
+    let sources = planner.egress_networks().map(|network| {
+        let all = network.joined().filter_map(|(id, ..)| addresses.get(sandboxes.get(&id)?));
+        (network.id, all.flatten().copied().filter(|ip| network.place(*ip).is_err()).collect())
+    });
+    sources.collect()
 }

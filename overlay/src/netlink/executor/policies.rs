@@ -137,7 +137,7 @@ impl Executor {
             return Ok(());
         }
         let connection = &mut self.connections.network(namespace).await?.connection;
-        let mut links = link::list(connection).await?;
+        let mut links = link::list_cached(connection).await?;
         links.sort_by_key(|link| link.kind != "vxlan");
         let joined = planner.built_networks().filter(|one| one.id == id).flat_map(|it| it.joined());
         let macs: BTreeMap<_, _> =
