@@ -2,6 +2,7 @@
 //! many endpoints and services uses.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -30,9 +31,11 @@ const PORT: u16 = 80;
 const ENDPOINTS: usize = 310;
 const SERVICES: usize = 100;
 /// The number of attaches and of new services whose CPU time is measured.
-const CHANGES: usize = 10;
+const CHANGES: usize = 20;
 /// The time after each change, in which the agent finishes its work for the change.
 const AFTER_CHANGE: Duration = Duration::from_millis(700);
+/// The time after the setup, in which the agent finishes its gossip and the scan of new ports.
+const AFTER_SETUP: Duration = Duration::from_secs(15);
 const IDLE: Duration = Duration::from_secs(30);
 /// Timeout for a connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -146,25 +149,31 @@ async fn create_service(bed: &Fixture, name: &str) -> anyhow::Result<IpAddr> {
 async fn busy_host(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
     let name = |number: usize| format!("service-{}", number % SERVICES);
     let mut sandboxes = Vec::new();
-    for number in 0..ENDPOINTS - CHANGES {
-        sandboxes.push(attach(bed, 0, &format!("busy-{number}"), &[&name(number)]).await?);
-    }
+    let mut attach_some = async |numbers: Range<usize>, pause: Duration| {
+        for number in numbers {
+            sandboxes.push(attach(bed, 0, &format!("busy-{number}"), &[&name(number)]).await?);
+            settle(pause).await;
+        }
+        anyhow::Ok(())
+    };
+    let host = Namespace::open(&bed.standing.hosts[0].netns)?.inode();
+    let read = || anyhow::Ok((process::cpu_with_resolver(host)?, Instant::now()));
+    attach_some(0..ENDPOINTS - 2 * CHANGES, Duration::ZERO).await?;
+    settle(AFTER_SETUP).await;
+    let without_services = read()?;
+    attach_some(ENDPOINTS - 2 * CHANGES..ENDPOINTS - CHANGES, AFTER_CHANGE).await?;
+    let without_services = (without_services, read()?);
     for number in 0..SERVICES - CHANGES {
         create_service(bed, &name(number)).await?;
     }
-    settle(Duration::from_secs(5)).await;
-    let host = Namespace::open(&bed.standing.hosts[0].netns)?.inode();
-    let read = || anyhow::Ok((process::cpu_with_resolver(host)?, Instant::now()));
+    settle(AFTER_SETUP).await;
     let start = read()?;
     for number in SERVICES - CHANGES..SERVICES {
         create_service(bed, &name(number)).await?;
         settle(AFTER_CHANGE).await;
     }
     let created = read()?;
-    for number in ENDPOINTS - CHANGES..ENDPOINTS {
-        sandboxes.push(attach(bed, 0, &format!("busy-{number}"), &[&name(number)]).await?);
-        settle(AFTER_CHANGE).await;
-    }
+    attach_some(ENDPOINTS - CHANGES..ENDPOINTS, AFTER_CHANGE).await?;
     let attached = read()?;
     settle(IDLE).await;
     let end = read()?;
@@ -186,5 +195,8 @@ async fn busy_host(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
         let (bound, result) = (format!("<= {target} {unit}"), format!("{} {unit}", short(value)));
         Row::judged(&metric, &bound, result, value <= target)
     };
-    Ok(rows.map(row).into())
+    let [idle, memory, attach, service] = rows.map(row);
+    let before = each(without_services.0, without_services.1);
+    let attach = attach.against(format!("{} ms before the first service", short(before)));
+    Ok(vec![idle, memory, attach, service])
 }
