@@ -1,7 +1,7 @@
 //! The DNS records of each network, and the construction of responses.
 //!
 //! [`Directory`] holds a resolver's state: the records from the networks' tables in a [`Zone`], and
-//! the sandboxes that it serves. [`answer`] parses a query and builds the response, or leaves the
+//! the sandboxes that it serves. [`answer()`] parses a query and builds the response, or leaves the
 //! query for an upstream server. This crate has no I/O and no clock.
 
 mod answer;

@@ -1,6 +1,6 @@
 //! Network policies: which containers may open connections to which (ADR 43).
 //!
-//! A [`Policy`] has rules, whose [`Selector`]s match the two ends of a connection. [`decide`]
+//! A [`Policy`] has rules, whose [`Selector`]s match the two ends of a connection. [`decide()`]
 //! evaluates the rules for one connection, and names the deciding rule. [`Table::compile`] turns
 //! the same rules into lookup tables for the data path. Nothing here does I/O.
 //!
