@@ -322,7 +322,9 @@ async fn a_truncated_or_corrupted_state_file_is_detected() {
     let file = testbed.hosts[1].data_dir().join("weft.redb");
     let mut whole = std::fs::read(&file).expect("the state file");
     let mut refused = 0;
-    for damage in damages(&whole) {
+    for round in 0..damages(&whole).len() {
+        // An agent that starts rewrites the file, which may then be shorter.
+        let Some(&damage) = damages(&whole).get(round) else { break };
         let bytes = damage.of(&whole);
         std::fs::write(&file, &bytes).expect("a file");
         let host = &mut testbed.hosts[1];
