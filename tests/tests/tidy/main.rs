@@ -4,6 +4,7 @@
 
 mod layers;
 mod pages;
+mod release;
 mod released_api;
 mod vocabulary;
 

@@ -108,8 +108,8 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
             format!(
                 "these containers of `{name}` are unidentified, and may be unprotected: {listed}"
             ),
-            "their node needs this release, eBPF, and access to the container engine's API; until \
-             then, no allow rule matches them by name or label",
+            "their node needs Weft 0.3.0 or later, eBPF, and access to the container engine's API; \
+             until then, no allow rule matches them by name or label",
         ));
     }
     checks.extend(describe_bypasses(&network.bypasses).map(|detail| {
