@@ -28,6 +28,7 @@ mod podman;
 pub mod policy;
 mod process;
 mod program;
+mod release;
 pub mod reporter;
 mod runtime;
 mod sandbox;
@@ -68,7 +69,8 @@ pub use machines::Machines;
 pub use nomad::Nomad;
 pub use page::Page;
 pub use podman::Podman;
-pub use program::{Ran, built, released_binary, weft_binary};
+pub use program::{Ran, built, weft_binary};
+pub use release::Release;
 pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use server::Server;
@@ -79,6 +81,9 @@ use ground::UnderlayBridge;
 /// The timeout for anything that a test waits for, with a wide margin for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between polls doubles up to this limit. Many polls start a process, and would
+/// otherwise take the CPU from the agents that they wait for.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(160);
 
 /// Hosts on one underlay.
 #[derive(Debug)]
@@ -281,12 +286,14 @@ pub async fn eventually_within<T>(
     mut look: impl AsyncFnMut() -> Option<T>,
 ) -> T {
     let deadline = Instant::now() + timeout;
+    let mut pause = POLL_INTERVAL;
     loop {
         if let Some(found) = look().await {
             return found;
         }
         assert!(Instant::now() < deadline, "not within {timeout:?}: {what}");
-        sleep(POLL_INTERVAL).await;
+        sleep(pause).await;
+        pause = (pause * 2).min(POLL_INTERVAL_MAX);
     }
 }
 

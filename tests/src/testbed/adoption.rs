@@ -8,7 +8,8 @@ use super::distribution::Distribution;
 use super::docker::{Docker, Mode};
 use super::eventually;
 use super::process::Process;
-use super::program::{Ran, built, released_binary};
+use super::program::{Ran, built, weft_binary};
+use super::release::Release;
 
 const REGISTRY_PORT: u16 = 5000;
 /// The defaults file that a fresh installation of Weft's package adds beside the configuration.
@@ -103,7 +104,11 @@ impl Docker {
     /// because each host has its own `/run`.
     pub fn swarm_command(&self, host: usize, arguments: &[&str]) -> Command {
         let config = self.testbed.hosts[host].directory().join("weft.toml");
-        let (config, weft) = (format!("WEFT_CONFIG={}", config.display()), static_weft());
+        let config = format!("WEFT_CONFIG={}", config.display());
+        // The command copies its own executable into the relay plugin, so it must be linked
+        // statically. Earlier releases always are.
+        let installed = self.testbed.hosts[host].binary();
+        let weft = if installed == weft_binary() { static_weft() } else { installed.to_owned() };
         let command = ["--ignore-environment", &config, text(&weft), "swarm"];
         self.engines[host].cli.bounded("env", &[&command, arguments].concat())
     }
@@ -116,20 +121,12 @@ impl Docker {
         Ran::of(&self.swarm_command(host, arguments).output().expect("weft starts"))
     }
 
-    /// Installs and enables the full managed plugin of the last release (`WEFT_BEFORE`) on all
-    /// hosts.
+    /// Installs and enables the full managed plugin of a release on all hosts.
     ///
     /// # Panics
     /// The agents form no cluster.
-    pub async fn install_released_plugin(&self) {
-        let plugin = self.testbed.path("released-plugin");
-        run("cp", &["--archive", text(&built("plugin", "make plugin")), text(&plugin)]);
-        let (root, released) = (plugin.join("rootfs"), released_binary());
-        run("strip", &["-o", text(&root.join("bin/weft")), text(&released)]);
-        let libraries = run("ldd", &[text(&released)]);
-        for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
-            run("cp", &["--parents", "--dereference", library, text(&root)]);
-        }
+    pub async fn install_released_plugin(&self, release: Release) {
+        let plugin = release.packages().join("plugin");
         for engine in &self.engines {
             engine.docker(&["plugin", "create", "weft", text(&plugin)]).done();
         }

@@ -156,6 +156,11 @@ impl Host {
         self.weft = weft.to_owned();
     }
 
+    /// The `weft` binary that this host runs.
+    pub(super) fn binary(&self) -> &Path {
+        &self.weft
+    }
+
     /// Uses this wall clock for agents started from now on.
     pub fn set_clock(&mut self, clock: &Clock) {
         let variables = clock.environment().into_iter();

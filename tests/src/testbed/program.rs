@@ -25,12 +25,6 @@ pub fn weft_binary() -> PathBuf {
     })
 }
 
-/// Returns the previous release's binary, from `WEFT_BEFORE`. Without that variable, it returns the
-/// current binary, and an upgrade is just a restart.
-pub fn released_binary() -> PathBuf {
-    std::env::var_os("WEFT_BEFORE").map_or_else(weft_binary, Into::into)
-}
-
 /// Returns a directory that a script created in the target directory.
 ///
 /// # Panics

@@ -21,7 +21,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{
-    Host, PATIENCE, Runtime, Testbed, addresses, eventually, pod, released_binary, weft_binary,
+    Host, PATIENCE, Release, Runtime, Testbed, addresses, eventually, pod, weft_binary,
 };
 
 const CONFIG: &str = "name_servers = \"127.0.0.1\"\nnames_listen = \"127.0.0.1:5354\"\n";
@@ -326,6 +326,7 @@ async fn nameserver_lines_may_have_comments_and_zones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
+    let released = Release::Last.binary();
     let mut testbed = with_networks(&["blue"]).await;
     let (sandbox, app) = testbed.attach(0, "blue", "app").await;
     let client = Client::inside(sandbox.namespace(), SERVER, None).unwrap();
@@ -336,7 +337,7 @@ async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
             assert_eq!(client.ask("app", PATIENCE).unwrap().unwrap().addresses, addresses(&app));
         }
     });
-    for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
+    for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
         let config = testbed.config();
         let host = &mut testbed.hosts[0];
         host.stop();

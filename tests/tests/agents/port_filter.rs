@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Sandbox, Testbed, addresses, knows, released_binary, weft_binary};
+use weft_tests::testbed::{Release, Sandbox, Testbed, addresses, knows, weft_binary};
 
 /// An address that a container uses although it is not allocated to that container.
 const FLOATING: &str = "10.71.0.200";
@@ -54,8 +54,18 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
+    upgrade_from(Release::Last).await;
+}
+
+/// Release 0.2.0 has no port filter, so the upgrade adds one to ports that carry traffic.
+#[tokio::test(flavor = "multi_thread")]
+async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade_from_0_2_0() {
+    upgrade_from(Release::V0_2_0).await;
+}
+
+async fn upgrade_from(release: Release) {
     let mut testbed = Testbed::cluster(2).await;
-    testbed.upgrade_to(&released_binary()).await;
+    testbed.upgrade_to(&release.binary()).await;
     let fixture = Fixture::attach(&testbed).await;
     let streams = fixture.targets.map(|target| fixture.client.stream_to(target));
     testbed.upgrade_to(&weft_binary()).await;

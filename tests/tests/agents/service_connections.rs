@@ -9,8 +9,7 @@ use socket2::{Domain, Socket, Type};
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::sysctl;
 use weft_tests::testbed::{
-    PATIENCE, Sandbox, Testbed, eventually, eventually_within, released_binary, weft_binary,
-    with_subnets,
+    PATIENCE, Release, Sandbox, Testbed, eventually, eventually_within, weft_binary, with_subnets,
 };
 
 use crate::port_filter::launcher_without_bpf;
@@ -240,9 +239,10 @@ async fn services_return_after_a_container_flushes_its_ruleset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_survive_a_rollback_and_an_upgrade() {
+    let released = Release::Last.binary();
     let mut fixture = Fixture::new(Balancer::Ebpf, &[]).await;
     let mut connections = Vec::new();
-    for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
+    for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
         connections.extend(fixture.connect([ANY_PORT; 2]).await);
         fixture.testbed.upgrade_to(&program).await;
         // An attach returns only once the new resolver process, which writes the service's nftables

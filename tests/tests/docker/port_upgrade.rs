@@ -1,14 +1,11 @@
 //! Connections through the host survive an upgrade and a rollback of the agent.
-//!
-//! `WEFT_BEFORE` is the path of the other release's binary. Without it, the agent is only
-//! restarted.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
 
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Docker, PATIENCE, released_binary, weft_binary};
+use weft_tests::testbed::{Docker, PATIENCE, Release, weft_binary};
 
 fn listen(namespace: &Namespace) -> TcpListener {
     run_in(namespace, || TcpListener::bind("0.0.0.0:80")).expect("the namespace").expect("a port")
@@ -29,8 +26,17 @@ fn transfer(mut from: &TcpStream, mut to: &TcpStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn published_and_egress_connections_survive_upgrade_and_rollback() {
-    let today = weft_binary();
-    let before = released_binary();
+    upgrade_and_roll_back(Release::Last).await;
+}
+
+/// Release 0.2.0 uses another packet mark and other routing rules.
+#[tokio::test(flavor = "multi_thread")]
+async fn published_and_egress_connections_survive_upgrade_and_rollback_to_0_2_0() {
+    upgrade_and_roll_back(Release::V0_2_0).await;
+}
+
+async fn upgrade_and_roll_back(release: Release) {
+    let (today, before) = (weft_binary(), release.binary());
     let mut docker = Docker::hosts(1).await;
     docker.testbed.hosts[0].install(&before);
     docker.start_agent(0).await;

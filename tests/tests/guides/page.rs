@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weft_tests::testbed::Machines;
+use weft_tests::testbed::{Machines, Release};
 
 /// Debian's name for the machine's architecture.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -19,9 +19,15 @@ pub(crate) fn blocks<const N: usize>(page: &str, heading: &str, language: &str) 
     blocks.try_into().unwrap_or_else(|all| panic!("{page}, {heading}: not {N} blocks: {all:?}"))
 }
 
-/// Installs or upgrades to a revision of the current package, with the README's command.
-pub(crate) fn install(machines: &Machines, machine: usize, revision: u8) {
+/// Installs a release's package.
+pub(crate) fn install_release(machines: &Machines, machine: usize, release: Release) {
+    let package = release.packages().join("weft.deb");
+    machines.sh(machine, &format!("apt install {}", package.display())).done();
+}
+
+/// Installs or upgrades to the current package, with the README's command.
+pub(crate) fn install(machines: &Machines, machine: usize) {
     let [command, _, _] = blocks("README.md", "Connect two Docker hosts", "sh");
-    let command = command.replace("-1_amd64", &format!("-{revision}_{ARCHITECTURE}"));
+    let command = command.replace("_amd64", &format!("_{ARCHITECTURE}"));
     machines.sh(machine, &format!("cd {}; {command}", Machines::packages().display())).done();
 }

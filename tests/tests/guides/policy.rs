@@ -10,7 +10,7 @@ const GUIDE: &str = "docs/guides/policies.md";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let swarm = Swarm::of(2, 0).await;
-    (0..2).for_each(|node| install(&swarm.0, node, 1));
+    (0..2).for_each(|node| install(&swarm.0, node));
     let [init, _] = blocks(swarm::GUIDE, "Install from the package", "sh");
     swarm.0.sh(0, &init).done();
     swarm.set_up(1, 0);

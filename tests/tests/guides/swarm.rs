@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_tests::testbed::caller::Calls;
-use weft_tests::testbed::{Machines, eventually_within};
+use weft_tests::testbed::{Machines, Release, eventually_within};
 
-use crate::page::{blocks, install};
+use crate::page::{blocks, install, install_release};
 
 pub(crate) const GUIDE: &str = "docs/guides/swarm.md";
 const STACK: &str = include_str!("stack.yml");
@@ -104,7 +104,7 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     swarm.deploy("", "shop_default").await;
 
     let calls = swarm.keep_calling();
-    (0..3).for_each(|node| install(&swarm.0, node, 1));
+    (0..3).for_each(|node| install_release(&swarm.0, node, Release::Last));
     let [init, _] = blocks(GUIDE, "Install from the package", "sh");
     swarm.0.sh(0, &init).done();
     (1..3).for_each(|node| swarm.set_up(node, 0));
@@ -120,11 +120,11 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     std::thread::scope(|scope| {
         for node in 1..3 {
             let machines = &swarm.0;
-            scope.spawn(move || install(machines, node, 2));
+            scope.spawn(move || install(machines, node));
         }
         swarm.0.sh(ENTRY, "docker node demote h1").done();
     });
-    install(&swarm.0, 0, 2);
+    install(&swarm.0, 0);
     swarm.manage("docker node ls | grep -E 'h[23] .* Leader'").await;
     swarm.manage("docker node promote h1").await;
     swarm.manage("docker node ls | grep 'h1 .* Reachable'").await;
@@ -142,7 +142,7 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     swarm.manage("docker node demote h1").await;
     swarm.manage("docker node rm --force h1").await;
     swarm.join(3, ENTRY);
-    install(&swarm.0, 3, 2);
+    install(&swarm.0, 3);
     swarm.set_up(3, ENTRY);
     swarm
         .manage("docker service ps -f desired-state=running shop_web | grep 'h4 .* Running '")

@@ -1,13 +1,10 @@
-//! Upgrades of a Swarm from the package and from the full plugin of the last release.
+//! Upgrades of a Swarm from the package and from the full plugin of release 0.2.0.
 
 use serde_json::{Value, json};
-use weft_tests::testbed::{Machines, eventually};
+use weft_tests::testbed::{Machines, Release, eventually};
 
-use crate::page::{blocks, install};
+use crate::page::{blocks, install, install_release};
 use crate::swarm::{ENTRY, GUIDE, Swarm};
-
-/// The directory of the released packages that `scripts/released a30df48 packages` builds.
-const RELEASED: &str = "/var/cache/weft/releases/a30df48/packages";
 
 async fn form_a_cluster(machines: &Machines, weft: &str) {
     let are_two = format!("{weft} members | grep -c alive | grep 2");
@@ -16,13 +13,14 @@ async fn form_a_cluster(machines: &Machines, weft: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_released_package_upgrades_under_traffic_and_then_serves_the_swarm() {
+async fn the_package_of_0_2_0_upgrades_under_traffic_and_then_serves_the_swarm() {
     let swarm = Swarm::of(2, 0).await;
     let machines = &swarm.0;
     let [enable] = blocks("docs/guides/docker.md", "Enable the plugin", "sh");
     let [create, ..] = blocks::<3>("docs/guides/docker.md", "Create a network", "sh");
     for node in 0..2 {
-        machines.sh(node, &format!("apt install {RELEASED}/weft.deb; {enable}")).done();
+        install_release(machines, node, Release::V0_2_0);
+        machines.sh(node, &enable).done();
     }
     machines.sh(0, "weft init; weft token -o token").done();
     machines.copy("token", 0, 1);
@@ -34,7 +32,7 @@ async fn the_released_package_upgrades_under_traffic_and_then_serves_the_swarm()
     machines.sh(1, "docker run -d --name ping --network blue busybox ping -i 0.02 target").done();
 
     for node in 0..2 {
-        install(machines, node, 2);
+        install(machines, node);
         machines.sh(node, "weft swarm setup").done();
     }
     let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
@@ -46,11 +44,12 @@ async fn the_released_package_upgrades_under_traffic_and_then_serves_the_swarm()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_released_plugin_migrates_to_the_package_without_losing_a_request() {
+async fn the_plugin_of_0_2_0_migrates_to_the_package_without_losing_a_request() {
     let mut swarm = Swarm::of(2, 0).await;
-    let weft = format!("{RELEASED}/plugin/rootfs/bin/weft");
+    let plugin = Release::V0_2_0.packages().join("plugin").display().to_string();
+    let weft = format!("{plugin}/rootfs/bin/weft");
     let enable = |node, settings: &str| {
-        let create = format!("docker plugin create weft {RELEASED}/plugin");
+        let create = format!("docker plugin create weft {plugin}");
         let set = format!("docker plugin set weft {settings}");
         swarm.0.sh(node, &format!("{create}; {set}; docker plugin enable weft")).done();
     };
@@ -70,7 +69,7 @@ async fn the_released_plugin_migrates_to_the_package_without_losing_a_request() 
     for node in 0..2 {
         let id = |weft: &str| swarm.0.sh(node, &format!("{weft} status --json")).json::<Value>();
         let before = id(&weft)["node"].clone();
-        install(&swarm.0, node, 1);
+        install(&swarm.0, node);
         swarm.0.sh(node, &migrate).done();
         assert_eq!(id("weft")["node"], before);
         let repeated = swarm.0.sh(node, "weft swarm migrate --json").json::<Value>();

@@ -1,8 +1,7 @@
 //! The packages and the tarball that `scripts/dist` builds.
 //!
 //! The tests use the Debian packages, or the RPM packages if `WEFT_TEST_RPM` is set
-//! (`scripts/packaged`). `WEFT_BEFORE` is the path of the previously installed binary, with its
-//! unit file next to it (`scripts/versions`). It defaults to the current build.
+//! (`scripts/packaged`).
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +11,7 @@ use cni::libcni::RuntimeConf;
 use serde_json::json;
 use tokio::task::JoinHandle;
 use weft_tests::testbed::{
-    Runtime, Sandbox, SteadyPing, Systemd, Testbed, Underlay, addresses, built, pod, weft_binary,
+    Release, Runtime, Sandbox, SteadyPing, Systemd, Testbed, Underlay, addresses, built, pod,
 };
 
 /// The paths of a manually installed binary and unit file.
@@ -73,13 +72,27 @@ struct Machine {
 }
 
 impl Machine {
-    fn install(&self, revision: u8) {
+    /// Installs the current package, unless the package manager considers it no newer than the
+    /// installed one.
+    fn install(&self) {
         if is_rpm() {
-            let package = package("weft-", &format!("-{revision}.{}.rpm", std::env::consts::ARCH));
+            let package = package("weft-", &format!("-1.{}.rpm", std::env::consts::ARCH));
+            self.systemd.run(&[&RPM[..], &["--upgrade", text(&package)]].concat()).done();
+        } else {
+            let package = package("weft_", &format!("-1_{ARCHITECTURE}.deb"));
+            let dpkg = ["dpkg", "--refuse-downgrade", "--skip-same-version", "--install"];
+            self.systemd.run(&[&dpkg[..], &[text(&package)]].concat()).done();
+        }
+    }
+
+    /// Installs the last release's package.
+    fn downgrade(&self) {
+        if is_rpm() {
+            let package = Release::Last.rpm();
             let line = [&RPM[..], &["--upgrade", "--oldpackage", text(&package)]].concat();
             self.systemd.run(&line).done();
         } else {
-            let package = package("weft_", &format!("-{revision}_{ARCHITECTURE}.deb"));
+            let package = Release::Last.packages().join("weft.deb");
             self.systemd.run(&["dpkg", "--install", text(&package)]).done();
         }
     }
@@ -89,11 +102,10 @@ impl Machine {
         self.systemd.run(if is_rpm() { &rpm } else { &["dpkg", "--remove", "weft"] }).done();
     }
 
+    /// Installs the last release's binary and unit without a package.
     fn install_by_hand(&self) {
-        let before = std::env::var_os("WEFT_BEFORE").map(PathBuf::from);
-        let today = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/weft.service");
-        let unit = before.as_ref().map_or(today, |program| program.with_extension("service"));
-        let program = before.unwrap_or_else(weft_binary);
+        let program = Release::Last.binary();
+        let unit = program.with_extension("service");
         self.systemd.run(&["cp", text(&program), BY_HAND[0]]).done();
         self.systemd.run(&["cp", text(&unit), BY_HAND[1]]).done();
         self.systemd.systemctl(&["reenable", "weft"]).done();
@@ -188,7 +200,7 @@ async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
     let far = addresses(&far)[0].to_string();
     let upgrade = |machine: &Machine| {
         machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
-        machine.install(1);
+        machine.install();
         // `weft trace` must pass even while the other host runs the previous release. Retry until
         // the upgraded agent's state has propagated.
         let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
@@ -215,7 +227,7 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
         // A configuration file from a manual installation that predates the package.
         let write = "mkdir -p /etc/weft; echo '# ours' >/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", write]).done();
-        machine.install(1);
+        machine.install();
         assert_eq!(machine.state("is-active"), "active");
         assert_eq!(machine.state("is-enabled"), "enabled");
         // The operator's edits are preserved.
@@ -223,9 +235,12 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
         machine.systemd.run(&["sh", "-c", configure]).done();
     }
     let (pings, calls) = cluster.start_workload().await;
-    for revision in [2, 1] {
-        cluster.change("/usr/bin/weft", |machine| machine.install(revision)).await;
-    }
+    let version = || last.systemd.run(&["/usr/bin/weft", "--version"]).line();
+    let current = version();
+    cluster.change("/usr/bin/weft", Machine::downgrade).await;
+    assert_ne!(version(), current);
+    cluster.change("/usr/bin/weft", Machine::install).await;
+    assert_eq!(version(), current);
     calls.lost_none().await;
     last.systemd.run(&["grep", "--quiet", "^# ours", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["grep", "--quiet", "^log = \"debug\"", "/etc/weft/weft.toml"]).done();
@@ -267,7 +282,7 @@ async fn installation_respects_the_hosts_service_policy() {
     if is_rpm() {
         shell("mkdir -p /etc/systemd/system-preset");
         shell("echo 'disable *' >/etc/systemd/system-preset/00-none.preset");
-        machine.install(1);
+        machine.install();
         assert_eq!(machine.state("is-enabled"), "disabled");
         assert_eq!(machine.state("is-active"), "inactive");
     } else {
@@ -275,7 +290,7 @@ async fn installation_respects_the_hosts_service_policy() {
         let before = machine.systemd.property("MainPID");
         shell(r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d");
         shell("chmod +x /usr/sbin/policy-rc.d");
-        machine.install(1);
+        machine.install();
         assert_eq!(machine.systemd.property("MainPID"), before);
         shell("dpkg --listfiles weft | grep changelog.Debian.gz");
     }
@@ -312,7 +327,7 @@ async fn only_a_new_installation_serves_docker_without_configuration() {
     let serves = |machine: &Machine| {
         machine.systemd.run(&["test", "-S", "/run/docker/plugins/weft.sock"]).code == 0
     };
-    cluster.machines.iter().for_each(|machine| machine.install(1));
+    cluster.machines.iter().for_each(Machine::install);
     assert!(serves(new) && !serves(upgraded));
     // Installation scripts written for release 0.2.0 append this setting, which must keep working.
     let append = r#"echo 'docker_socket = "/run/docker/plugins/weft.sock"' >>/etc/weft/weft.toml"#;

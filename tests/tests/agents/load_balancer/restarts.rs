@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use weft_tests::testbed::{PATIENCE, Testbed, released_binary, reporter, weft_binary};
+use weft_tests::testbed::{PATIENCE, Release, Testbed, reporter, weft_binary};
 
 use super::fixture::{DUAL_STACK, Fixture, sh};
 
@@ -21,6 +21,11 @@ fn keep_busy(fixture: &Fixture, stream: TcpStream) -> (mpsc::Sender<()>, JoinHan
         }
     });
     (sender, work)
+}
+
+fn translates_with_nftables(fixture: &Fixture) -> bool {
+    let rules = sh(&fixture.client.sandbox, "nft list ruleset");
+    rules.contains("dnat ip to") || rules.contains("dnat to")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,40 +59,38 @@ async fn connections_continue_while_agents_are_killed_and_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_through_nftables_continue_after_an_upgrade() {
+async fn connections_through_nftables_continue_after_an_upgrade_from_0_2_0() {
     let mut testbed = Testbed::cluster(2).await;
-    testbed.upgrade_to(&released_binary()).await;
+    testbed.upgrade_to(&Release::V0_2_0.binary()).await;
     let mut fixture = Fixture::on(testbed, DUAL_STACK).await;
     let _backend = fixture.backend(1, "far");
     let service = fixture.service()[0];
     fixture.client.reaches(service, &["far"]).await;
+    assert!(translates_with_nftables(&fixture));
     let idle = fixture.client.connect(0, service);
     let (stop, work) = keep_busy(&fixture, fixture.client.connect(0, service));
     fixture.testbed.upgrade_to(&weft_binary()).await;
     let _second = fixture.backend(0, "near");
     fixture.client.reaches(service, &["near", "far"]).await;
-    let rules = sh(&fixture.client.sandbox, "nft list ruleset");
-    assert!(!rules.contains("dnat ip to") && !rules.contains("dnat to"), "{rules}");
+    assert!(!translates_with_nftables(&fixture));
     drop(stop);
     work.join().expect("no connection failed");
     reporter::assert_echoes(&idle, 100);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_work_after_the_documented_rollback_and_an_upgrade() {
+async fn services_work_after_the_documented_rollback_to_0_2_0_and_an_upgrade() {
     let mut fixture = Fixture::new().await;
     let _backend = fixture.backend(1, "far");
     let service = fixture.service()[0];
     fixture.client.reaches(service, &["far"]).await;
-    fixture.testbed.upgrade_to(&released_binary()).await;
+    fixture.testbed.upgrade_to(&Release::V0_2_0.binary()).await;
     let guide = include_str!("../../../../docs/guides/upgrade.md");
     let step = guide.lines().find(|line| line.contains("prio 7920")).expect("the step");
     for host in &fixture.testbed.hosts {
         let run_dir = host.run_dir();
         host.run("bash", &["-c", &step.replace("/run/weft", run_dir.to_str().expect("a path"))]);
     }
-    // Without `WEFT_BEFORE` this release runs, and restores its filters when it restarts.
-    fixture.testbed.upgrade_to(&released_binary()).await;
     let _second = fixture.backend(0, "near");
     fixture.client.reaches(service, &["near", "far"]).await;
     fixture.testbed.upgrade_to(&weft_binary()).await;

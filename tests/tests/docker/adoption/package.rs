@@ -5,9 +5,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use weft_agent_client::views::TraceStatus;
 use weft_api::control::{NetworkResource, StatusResource};
-use weft_tests::testbed::{
-    Docker, Role, eventually, eventually_within, released_binary, weft_binary,
-};
+use weft_tests::testbed::{Docker, Release, Role, eventually, eventually_within, weft_binary};
 
 use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
 
@@ -38,6 +36,8 @@ async fn set_up(docker: &mut Docker) {
         docker.weft_swarm(host, &["setup", "--token-file", &token_file(docker)]).done();
     }
     docker.agents_know(docker.engines.len()).await;
+    let repeated = docker.weft_swarm(0, &["setup", "--init", "--json"]).json::<Value>();
+    assert_eq!(repeated, json!({"steps": []}));
 }
 
 /// Runs a `weft swarm` command that needs an agent restart, and restarts the agent as systemd
@@ -69,9 +69,10 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     let overlay = json!({"driver": "overlay"});
     stack::deploy(&docker, 0, &overlay).await;
     stack::runs(&docker, NETWORK, 3).await;
+    for host in &mut docker.testbed.hosts {
+        host.install(&Release::Last.binary());
+    }
     set_up(&mut docker).await;
-    let repeated = docker.weft_swarm(0, &["setup", "--init", "--json"]).json::<Value>();
-    assert_eq!(repeated, json!({"steps": []}));
 
     // Docker never changes an existing network's driver, so the Weft network needs a new name.
     let mut weft = stack::on_weft();
@@ -80,6 +81,27 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     stack::runs(&docker, "shop_weft", 3).await;
     let client = Client::on(&docker, 2, "shop_weft");
     client.reaches(3).await;
+
+    // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does. Move
+    // the Swarm's leadership to a manager whose agent is down during the election.
+    let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
+    for host in &mut docker.testbed.hosts {
+        host.install(&weft_binary());
+    }
+    docker.testbed.hosts[1].stop();
+    stack::hand_over(&docker, 0, 1).await;
+    docker.start_packaged_agent(1).await;
+    for host in [2, 0] {
+        docker.testbed.hosts[host].stop();
+        docker.start_packaged_agent(host).await;
+        docker.agents_know(3).await;
+    }
+    docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    stack::runs(&docker, "shop_weft", 3).await;
+    client.reaches(3).await;
+    calls.all_succeeded();
+    assert_eq!(stack::listed_vip(&docker, 1), vip);
+
     let host = &docker.testbed.hosts[2];
     host.weft(&["network", "inspect", "shop_weft"]).done();
     for name in ["web", SERVICE] {
@@ -96,22 +118,6 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
         (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
     })
     .await;
-
-    // Move the Swarm's leadership to a manager whose agent is down during the election.
-    let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
-    docker.testbed.hosts[1].stop();
-    stack::hand_over(&docker, 0, 1).await;
-    docker.start_packaged_agent(1).await;
-    for host in [2, 0] {
-        docker.testbed.hosts[host].stop();
-        docker.start_packaged_agent(host).await;
-        docker.agents_know(3).await;
-    }
-    docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-    stack::runs(&docker, "shop_weft", 3).await;
-    client.reaches(3).await;
-    calls.all_succeeded();
-    assert_eq!(stack::listed_vip(&docker, 1), vip);
 
     // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
     // repeat them, and so fill the engine's log.
@@ -134,11 +140,11 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn local_networks_of_the_last_release_work_beside_the_relay_in_either_boot_order() {
+async fn local_networks_of_0_2_0_work_beside_the_relay_in_either_boot_order() {
     let mut docker = Docker::without_weft(2).await;
     docker.join_swarm(1, Role::Worker);
     for host in &mut docker.testbed.hosts {
-        host.install(&released_binary());
+        host.install(&Release::V0_2_0.binary());
     }
     docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
     let local = [0, 1].map(|host| {
@@ -231,10 +237,10 @@ async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_full_plugin_of_the_last_release_migrates_without_losing_a_request() {
+async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
     let mut docker = Docker::without_weft(2).await;
     docker.join_swarm(1, Role::Worker);
-    docker.install_released_plugin().await;
+    docker.install_released_plugin(Release::V0_2_0).await;
     let mut network = stack::on_weft();
     network["ipam"] = json!({"driver": "weft:latest"});
     stack::deploy(&docker, 0, &network).await;

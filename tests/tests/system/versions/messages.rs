@@ -1,10 +1,11 @@
-//! Checks that the reference encodings (golden files) of the first version's messages stay
-//! unchanged.
+//! Checks that the reference encodings (golden files) of released messages stay unchanged.
 
 use std::fs;
 use std::path::Path;
 
-/// The golden files. Their paths are the same as in the first version.
+/// The releases whose golden files are recorded.
+const COMMITS: [&str; 2] = ["ce63d3c", "3f4cf8f"];
+/// The golden files. Their paths are the same in all releases.
 const FILES: [&str; 4] = [
     "networkdb/tests/golden/datagram-1.hex",
     "networkdb/tests/golden/membership-1.hex",
@@ -17,13 +18,14 @@ const FILES: [&str; 4] = [
 #[test]
 fn golden_message_files_are_append_only() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for file in FILES {
+    for (commit, file) in COMMITS.into_iter().flat_map(|commit| FILES.map(|file| (commit, file))) {
         let name = file.replace("/tests/golden/", "-");
-        let first = fs::read_to_string(tests.join("recorded/ce63d3c").join(name)).expect(file);
+        let released =
+            fs::read_to_string(tests.join("recorded").join(commit).join(name)).expect(file);
         let today = fs::read_to_string(tests.join("..").join(file)).expect(file);
-        for (number, (then, now)) in first.lines().zip(today.lines()).enumerate() {
-            assert_eq!(now, then, "line {} of {file}: members of ce63d3c send this", number + 1);
+        for (number, (then, now)) in released.lines().zip(today.lines()).enumerate() {
+            assert_eq!(now, then, "line {} of {file}: members of {commit} send this", number + 1);
         }
-        assert!(today.lines().count() >= first.lines().count(), "{file} lost lines");
+        assert!(today.lines().count() >= released.lines().count(), "{file} lost lines");
     }
 }

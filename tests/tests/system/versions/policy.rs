@@ -1,19 +1,18 @@
-//! Policies beside a node of an earlier release, which `WEFT_BEFORE` has to provide.
+//! Policies beside a node of release 0.2.0, which cannot enforce them.
 
 use weft_tests::testbed::policy::{Sink, send};
-use weft_tests::testbed::{Testbed, eventually, released_binary};
+use weft_tests::testbed::{Release, Testbed, eventually};
 
 const POLICY: &str = "network: blue\ndeny: [{from: label:env=test, to: name:db}]";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_node_that_joins_later_gains_no_access_and_blocks_further_policies() {
-    assert!(std::env::var_os("WEFT_BEFORE").is_some(), "run `scripts/ci system`");
     let mut testbed = Testbed::cluster(1).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
     let [db, web] = ["db", "web"].map(|name| testbed.container(0, name, "blue"));
     testbed.hosts[0].enforce(POLICY);
     let old = testbed.add_host().await;
-    testbed.hosts[old].install(&released_binary());
+    testbed.hosts[old].install(&Release::V0_2_0.binary());
     testbed.hosts[old].start(&[]);
     testbed.hosts[old].answers().await;
     testbed.join(old).await;

@@ -1,15 +1,18 @@
-//! Current agents load on-disk state that was recorded from the first version.
+//! Current agents load on-disk state that was recorded from earlier releases.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use cni::libcni::RuntimeConf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use weft_tests::callers::{engine_id, plugins, socket, start};
 use weft_tests::testbed::{Host, Runtime, Testbed, Underlay, addresses, eventually, knows};
 use weft_tests::transcript::Caller;
+
+use super::shop::{self, Shop};
 
 /// The number of hosts in a recorded cluster.
 const HOSTS: usize = 2;
@@ -89,6 +92,8 @@ async fn record(directory: &Path) {
     let (_cache, _) = testbed.attach(1, "inner", "cache").await;
     web.reaches(&addresses(&db)).await;
 
+    shop::declare(&testbed).await;
+
     let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("pod"));
     let (list, pod) = container(&runtime, sandbox.text());
     runtime.added(&list, &pod);
@@ -120,6 +125,8 @@ async fn record(directory: &Path) {
         engine_address,
     };
     fs::write(directory.join("said.json"), serde_json::to_vec(&said).expect("JSON")).expect("said");
+    let declared = shop::declarations(&hosts[0]).to_string();
+    fs::write(directory.join("declared.json"), declared).expect("a file");
     for host in &mut testbed.hosts[..HOSTS] {
         host.stop();
         copy(&host.data_dir(), &directory.join(&host.name));
@@ -129,7 +136,7 @@ async fn record(directory: &Path) {
 
 /// Starts agents of the current version on recorded data directories, as after a reboot. Checks
 /// that the cluster is unchanged, and that endpoints from before the reboot can be recreated.
-async fn check_restore(recording: &Path) {
+async fn check_restore(recording: &Path) -> Testbed {
     let said = fs::read(recording.join("said.json")).expect("the snapshot");
     let said: Snapshot = serde_json::from_slice(&said).expect("the snapshot");
     let mut testbed = Testbed::new(Underlay::V4).await;
@@ -182,6 +189,19 @@ async fn check_restore(recording: &Path) {
         names.extend(endpoints.into_iter().map(|endpoint| endpoint.name));
     }
     assert_eq!(names, ["web", "db"]);
+    testbed
+}
+
+/// Like `check_restore`, for a recording that also has a policy, an exposure and a published
+/// service. They must apply to new containers.
+async fn check_restore_with_shop(recording: &Path) {
+    let mut testbed = check_restore(recording).await;
+    let declared = fs::read(recording.join("declared.json")).expect("the listings");
+    let declared: Value = serde_json::from_slice(&declared).expect("the listings");
+    for host in &testbed.hosts {
+        assert_eq!(shop::declarations(host), declared, "{}", host.name);
+    }
+    Shop::open(&mut testbed).await.check(&testbed, "restored").await;
 }
 
 /// Simulates an engine that deletes its endpoint from before the reboot, creates another, and then
@@ -214,20 +234,24 @@ async fn check_engine_restore(testbed: &Testbed, said: &Snapshot) {
     }
 }
 
-fn recorded() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded")
+fn unpack(commit: &str) -> TempDir {
+    let directory = tempfile::tempdir().expect("a directory");
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(commit);
+    tar(&["--extract", "--gzip"], &recorded.join("state.tar.gz"), directory.path());
+    directory
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_the_first_version_is_restored() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let archive = recorded().join("ce63d3c/state.tar.gz");
-    tar(&["--extract", "--gzip"], &archive, directory.path());
-    check_restore(directory.path()).await;
+    check_restore(unpack("ce63d3c").path()).await;
 }
 
-/// With `WEFT_RECORD` set, this test also saves its recording, which is how the first version's
-/// state was recorded. See `tests/recorded/README.md` for instructions.
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_0_3_0_is_restored_with_its_policies_exposures_and_published_services() {
+    check_restore_with_shop(unpack("3f4cf8f").path()).await;
+}
+
+/// With `WEFT_RECORD` set, this test also saves its recording. See `tests/recorded/README.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_rebooted_hosts_is_restored() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -235,5 +259,5 @@ async fn state_of_rebooted_hosts_is_restored() {
     if let Some(archive) = std::env::var_os("WEFT_RECORD") {
         tar(&["--create", "--gzip", "--sparse"], Path::new(&archive), directory.path());
     }
-    check_restore(directory.path()).await;
+    check_restore_with_shop(directory.path()).await;
 }

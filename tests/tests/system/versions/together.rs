@@ -1,16 +1,11 @@
 //! Two versions in one cluster: a rolling upgrade under traffic, and a rollback.
-//!
-//! `WEFT_BEFORE` is the path of a released binary, which CI builds. Without it, both versions are
-//! the current build: the test is then a rolling restart, which validates the test itself.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
-use weft_overlay::netlink::wireguard;
-use weft_overlay::op::Origin;
-use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_binary};
+use weft_tests::testbed::{Host, Release, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
 const HOSTS: usize = 3;
 /// The index of the host whose agent is killed instead of stopped.
@@ -20,11 +15,11 @@ const LOST_MAX: u64 = 10;
 
 /// Queries a host through its own version's CLI, because the control socket's protocol may differ
 /// between versions.
-fn ask(host: &Host, arguments: &[&str]) -> Value {
+pub(super) fn ask(host: &Host, arguments: &[&str]) -> Value {
     host.weft(&[arguments, &["--json"]].concat()).json()
 }
 
-async fn answers(host: &Host) {
+pub(super) async fn answers(host: &Host) {
     eventually(&format!("the agent of {} answers", host.name), async || {
         (host.weft(&["status"]).code == 0).then_some(())
     })
@@ -48,7 +43,7 @@ fn lists(host: &Host, network: &str) -> bool {
     networks.as_array().expect("networks").iter().any(|one| one["name"] == network)
 }
 
-async fn knows(host: &Host, network: &str) {
+pub(super) async fn knows(host: &Host, network: &str) {
     let what = format!("{} knows `{network}`", host.name);
     eventually(&what, async || lists(host, network).then_some(())).await;
 }
@@ -143,8 +138,7 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_and_rollback_lose_no_packets() {
-    let today = weft_binary();
-    let before = std::env::var_os("WEFT_BEFORE").map_or_else(|| today.clone(), PathBuf::from);
+    let (today, before) = (weft_binary(), Release::Last.binary());
     let mut testbed = Testbed::new(Underlay::V4).await;
     for host in 0..HOSTS {
         testbed.add_host().await;
@@ -181,87 +175,22 @@ async fn rolling_upgrade_and_rollback_lose_no_packets() {
     replace(&mut testbed, &before, "back", &ends).await;
 }
 
-/// Counts the host's VXLAN devices that bypass WireGuard.
-async fn unencrypted_tunnels(host: &Host) -> usize {
-    let observed = host.kernel().await.observed;
-    let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-    devices.filter(|vxlan| vxlan.shape.origin != Origin::Wireguard).count()
-}
-
-/// Release 0.1.0 lacks the driver for encrypted networks. Later releases either encrypt the
-/// network, or refuse to attach to it on a kernel without WireGuard.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
-    let other = std::env::var_os("WEFT_BEFORE").map(PathBuf::from);
-    let mut testbed = Testbed::cluster(1).await;
-    let old = testbed.add_host().await;
-    if let Some(before) = &other {
-        testbed.hosts[old].install(before);
-    }
-    testbed.hosts[old].start(&[]);
-    answers(&testbed.hosts[old]).await;
-    let token = testbed.path("token");
-    let token = token.to_str().expect("a path");
-    testbed.hosts[0].weft(&["token", "-o", token]).done();
-    let seed = testbed.hosts[0].address().to_string();
-    testbed.hosts[old].weft(&["join", "--token-file", token, &seed]).done();
-    testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
-    knows(&testbed.hosts[old], "secret").await;
-    let sandbox = testbed.sandbox("web");
-    let attach = ["attach", "secret", "--netns", sandbox.text(), "--name", "web"];
-    let attached = testbed.hosts[old].weft(&attach);
-    let is_first_release = testbed.hosts[old].weft(&["--version"]).line().contains(" 0.1.0");
-    if is_first_release {
-        attached.refuses(&["driver `overlay-encrypted` is not on this node"]);
-    } else if wireguard::try_out(&testbed.hosts[old].namespace, 0).await.is_ok() {
-        attached.done();
-    } else {
-        attached.refuses(&["this kernel has no WireGuard"]);
-    }
-    assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 0);
-    // Release 0.1.0 ignores the unknown option `encrypted`, so it creates an unencrypted network. A
-    // later request to encrypt that network fails.
-    let plain = ["network", "create", "plain"];
-    let option = ["--opt", "encrypted=true"];
-    let options = if is_first_release { &option[..] } else { &[] };
-    testbed.hosts[old].weft(&[&plain[..], options].concat()).done();
-    knows(&testbed.hosts[0], "plain").await;
-    testbed.hosts[0].weft(&["network", "create", "plain", "--encrypted"]).fails(1, "plain");
-    let network = ask(&testbed.hosts[0], &["network", "inspect", "plain"]);
-    assert_eq!(network["type"], "overlay");
-    // As a control, check that `unencrypted_tunnels` detects an unencrypted tunnel of that release.
-    let control = testbed.sandbox("db");
-    testbed.hosts[old].weft(&["attach", "plain", "--netns", control.text(), "--name", "db"]).done();
-    assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 1);
-    if is_first_release {
-        testbed.hosts[0].finds("network plain", "is not encrypted").await;
-        for option in ["--multicast", "--floating"] {
-            testbed.hosts[0]
-                .weft(&["network", "create", "wire", option])
-                .refuses(&["`h2` runs 0.1.0"]);
-        }
-        let events = testbed.hosts[0].weft(&["events"]).stdout;
-        assert!(events.contains("h2 sent no events"), "{events}");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_too_old_for_access_from_hosts_is_named() {
     let mut testbed = Testbed::cluster(HOSTS).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    // Run `weft expose` and `weft unexpose`, which leave records in the state file. The earlier
-    // release must still start with that file.
+    // Run `weft expose` and `weft unexpose`, which leave records in the state file. Release
+    // 0.2.0 must still start with that file.
     knows(&testbed.hosts[2], "blue").await;
     for command in ["expose", "unexpose"] {
         testbed.hosts[2].weft(&[command, "blue"]).done();
     }
     testbed.hosts[2].stop();
-    testbed.hosts[2].install(&weft_tests::testbed::released_binary());
+    testbed.hosts[2].install(&Release::V0_2_0.binary());
     testbed.hosts[2].start(&[]);
     settled(&testbed).await;
-    let is_old = testbed.hosts[2].weft(&["expose", "--help"]).code != 0;
     for command in ["expose blue", "service create web --network blue -p 8080:80"] {
         let ran = testbed.hosts[0].weft(&command.split(' ').collect::<Vec<_>>());
-        if is_old { ran.refuses(&["node `h3`", "older release"]) } else { ran.done() }
+        ran.refuses(&["node `h3`", "older release"]);
     }
 }

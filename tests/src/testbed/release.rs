@@ -1,0 +1,56 @@
+//! Earlier releases of Weft, which `scripts/released` builds from this repository's history.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// An earlier release. Its first use on a machine builds it, which takes minutes, so get its paths
+/// before you start anything that expires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Release {
+    /// The last release in the changelog, or the version or commit in `WEFT_RELEASE`.
+    Last,
+    /// For tests of what only this version lacks or does. `make ci` does not build it.
+    V0_1_0,
+    /// For tests of what only this version lacks or does.
+    V0_2_0,
+}
+
+impl Release {
+    /// Returns the release's statically linked `weft`. Its systemd unit is in the same directory.
+    ///
+    /// # Panics
+    /// The release cannot be built.
+    pub fn binary(self) -> PathBuf {
+        self.part("agent").join("weft")
+    }
+
+    /// Returns a directory with the release's `weft.deb` and its managed plugin, `plugin`.
+    ///
+    /// # Panics
+    /// The release cannot be built.
+    pub fn packages(self) -> PathBuf {
+        self.part("packages")
+    }
+
+    /// Returns the release's RPM package.
+    ///
+    /// # Panics
+    /// The release cannot be built.
+    pub fn rpm(self) -> PathBuf {
+        self.part("rpm").join("weft.rpm")
+    }
+
+    fn part(self, part: &str) -> PathBuf {
+        let name = match self {
+            Self::Last => std::env::var("WEFT_RELEASE").unwrap_or_else(|_| "last".to_owned()),
+            Self::V0_1_0 => "0.1.0".to_owned(),
+            Self::V0_2_0 => "0.2.0".to_owned(),
+        };
+        let mut script =
+            Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released"));
+        let output = script.args([&name, part]).stderr(Stdio::inherit()).output();
+        let output = output.expect("`scripts/released` starts");
+        assert!(output.status.success(), "`scripts/released {name} {part}` failed");
+        String::from_utf8(output.stdout).expect("a path").trim_end().into()
+    }
+}
