@@ -326,15 +326,25 @@ async fn nameserver_lines_may_have_comments_and_zones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
-    let released = Release::Last.binary();
+    roll_back_and_upgrade(Release::Last).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_lookup_fails_in_a_rollback_to_0_2_0_and_an_upgrade() {
+    roll_back_and_upgrade(Release::V0_2_0).await;
+}
+
+async fn roll_back_and_upgrade(release: Release) {
+    let released = release.binary();
     let mut testbed = with_networks(&["blue"]).await;
     let (sandbox, app) = testbed.attach(0, "blue", "app").await;
-    let client = Client::inside(sandbox.namespace(), SERVER, None).unwrap();
+    let client = Client::inside(sandbox.namespace(), SERVER, None).expect("a socket");
     wait_on(&client, "app", &addresses(&app)).await;
     let (running, stopped) = mpsc::channel::<()>();
     let lookups = thread::spawn(move || {
         while stopped.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
-            assert_eq!(client.ask("app", PATIENCE).unwrap().unwrap().addresses, addresses(&app));
+            let answer = client.ask("app", PATIENCE).expect("a query").expect("a response");
+            assert_eq!(answer.addresses, addresses(&app));
         }
     });
     for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
@@ -350,5 +360,5 @@ async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
         wait_for(sandbox.namespace(), name, &addresses(&added)).await;
     }
     drop(running);
-    lookups.join().unwrap();
+    lookups.join().expect("no lookup failed");
 }

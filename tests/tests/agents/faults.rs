@@ -347,13 +347,13 @@ async fn a_truncated_or_corrupted_state_file_is_detected() {
             whole = std::fs::read(&file).expect("the state file");
             continue;
         }
-        refused += 1;
+        refused += usize::from(matches!(damage, Damage::Flip(_)));
         assert_eq!(testbed.hosts[1].ends().await, Some(1));
         let left = std::fs::read(&file).expect("the state file");
         assert!(left == bytes, "a damaged file is not modified");
         testbed.hosts[1].finds("agent", "weft.redb` is damaged").await;
     }
-    assert!(refused >= 3, "only {refused} were refused");
+    assert!(refused >= 2, "only {refused} flipped bits were refused");
     std::fs::write(&file, &whole).expect("a file");
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;

@@ -199,7 +199,7 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
 }
 
 #[tokio::test]
-async fn no_packet_is_lost_while_0_2_0_removes_the_fast_path() {
+async fn traffic_passes_while_the_fast_path_is_half_removed() {
     let (bed, endpoints) = two_hosts(Underlay::V4).await;
     let (host, a, b) = (&bed.hosts[0], &endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
