@@ -38,11 +38,10 @@ compose: ## run four test scenarios on three nodes in containers (ARGS=--json)
 check: ## run the format check, unit tests and simulators; needs no root and no packages
 	@scripts/check
 
-test: ## run the same, plus tests with real agents in namespaces and CNI; needs root
-	@scripts/setup test
+test: setup ## run the same, plus tests with real agents in namespaces and CNI; needs root
 	@scripts/test
 
-lint: ## check formatting, clippy, docs, shell scripts and eBPF objects
+lint: ## check formatting, clippy, docs, the public API, shell scripts and eBPF objects
 	@scripts/lint
 
 SEEDS ?= 0..10000
@@ -55,7 +54,7 @@ ipam: ## simulate address allocation with random schedules: SCHEDULES=100000 (do
 
 MINUTES ?= 60
 soak: setup ## run real agents under churn and faults, and track their resource use: MINUTES=60, ARGS=--json
-	@scripts/progress "building weft and the soak test (release)" $(CARGO) build --release --locked --bin weft --bin soak
+	@scripts/progress "building weft and the soak test (release)" $(CARGO) build --release --locked --features weft-tests/tools --bin weft --bin soak
 	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/release/soak --minutes $(MINUTES) $(ARGS)
 
 ENGINES ?= 26 28
@@ -65,6 +64,8 @@ engines: setup ## run the Docker tests against other Docker Engine versions: ENG
 	scripts/runtimes compose podman
 	$(CARGO) build --locked --workspace --bins --test docker
 	WEFT_PROFILE=dev scripts/plugin
+	scripts/released last agent
+	scripts/released 0.2.0 packages
 	for engine in $(ENGINES); do
 	  WEFT_TEST_ENGINE=$$engine $(CARGO) test --locked --workspace --test docker
 	done
@@ -72,13 +73,5 @@ engines: setup ## run the Docker tests against other Docker Engine versions: ENG
 bench: setup ## run the benchmarks and print the comparison
 	@scripts/bench
 
-ci: ## run lint, `make test`, the API check, and the Docker, package, browser and VM tests
-	@scripts/setup engine
-	@scripts/runtimes compose podman
-	@$(MAKE) --no-print-directory lint
-	# Tests with real agents mostly wait, so tools are built meanwhile.
-	@CARGO_TERM_QUIET=true nice -n 19 scripts/ci prepare &
-	@trap wait EXIT
-	@$(MAKE) --no-print-directory test
-	@wait $$!
+ci: setup ## run `make test`, lint, the API check, and the Docker, package, browser and VM tests
 	@scripts/ci

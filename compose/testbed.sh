@@ -173,4 +173,5 @@ step() {
   printf '%s\t%s\t%s\t%s\t%s\n' "$(basename "$0")" "$what" "$outcome" "$((end - start))" "$detail"
   [[ $outcome == ok ]] || FAILED=1
 }
+# shellcheck disable=SC2034 # Each scenario exits with it.
 FAILED=0

@@ -1,4 +1,5 @@
 # Removes all kernel network state but the link `$uplink`. It is part of other scripts.
+# shellcheck disable=SC2154 # The enclosing script sets `uplink`.
 nft flush ruleset
 for family in -4 -6; do
   tables=$(ip "$family" rule | sed -n 's/.* lookup \([0-9]*\).*/\1/p' | sort -u)

@@ -3,6 +3,7 @@
 #
 # Arguments: the host's directory, the name of the uplink. Runs in the host's namespaces.
 set -u
+# shellcheck disable=SC2034 # The appended clear_network.sh reads `uplink`.
 dir=$1 uplink=$2
 
 # Kills every process but init and this script.
