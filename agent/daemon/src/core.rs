@@ -255,7 +255,7 @@ impl Core {
             // Process a batch of every kind of input, so that a flood of one kind delays neither
             // the others nor the timeouts.
             self.take_more_streams(&mut inputs);
-            self.take_datagrams(&mut buffer);
+            self.take_datagrams(&mut buffer, Instant::now);
             self.take_more_calls(&mut inputs);
             self.take_due();
             self.drain()?;
@@ -274,9 +274,9 @@ impl Core {
         Some(Revision([self.commits, db.lamport(), db.sync_counters().records_in]))
     }
 
-    fn take_datagrams(&mut self, buffer: &mut [u8]) {
+    fn take_datagrams(&mut self, buffer: &mut [u8], clock: impl Fn() -> Instant) {
         for _ in 0..INPUTS_PER_ROUND {
-            let now = Instant::now();
+            let now = clock();
             if self.limit.held_until(now).is_some() {
                 return;
             }

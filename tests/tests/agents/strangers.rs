@@ -162,7 +162,8 @@ async fn a_flood_changes_no_state_and_blocks_no_api_call() {
         }
         assert!(flood.await.expect("the flood").expect("it leaves") > 1000);
     }
-    for name in ["gossip_other_version", "gossip_bad_auth", "datagrams_held"] {
+    // Whether the agent reaches its rate limit depends on its speed, so a unit test covers that.
+    for name in ["gossip_other_version", "gossip_bad_auth"] {
         assert!(counter(victim, name).await > 0, "{name}");
     }
     // A node that was suspected during the flood recovers.

@@ -1,4 +1,4 @@
-//! Tests how many core iterations an API call takes, with a real state file.
+//! Tests the core's iterations one at a time, with a real state file and a real socket.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use weft_networkdb::Outcome;
 use weft_overlay::netlink::{Executor, namespace};
 use weft_overlay::{Host, Planner};
 
-use super::{Channels, Core, Inputs};
+use super::{Channels, Core, Inputs, refused};
 use crate::compat::Api;
 use crate::control::{Answer, ControlApi, NetworkRef};
 use crate::controller::{self, Controller};
@@ -166,4 +166,30 @@ async fn table_write_takes_one_core_iteration_as_root() {
     let call = async move { api.delete_entry(blue(), table, "k".to_owned()).await };
     let (gone, rounds) = fixture.rounds(call).await;
     assert_eq!((gone.unwrap(), rounds), ((), 1));
+}
+
+/// Lets the core read its socket at `now`. Returns the numbers of rejections and of pauses so far.
+async fn read_at(core: &mut Core, now: Instant) -> (u64, Option<u64>) {
+    core.udp.peek_sender().await.unwrap();
+    core.take_datagrams(&mut [0; 64], || now);
+    let rejected = refused(core.node.as_ref().unwrap().db().counters());
+    (rejected, core.counters.get("datagrams_held").copied())
+}
+
+/// The clock stands still, so the limit is reached however slowly this machine rejects datagrams.
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_datagrams_pause_reading_until_the_next_window_as_root() {
+    let mut fixture = Fixture::new().await;
+    let core = &mut fixture.core;
+    let sender = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    sender.connect(core.udp.local_addr().unwrap()).await.unwrap();
+    let now = Instant::now();
+    for count in 1..=256 {
+        sender.send(&[0xff; 32]).await.unwrap();
+        assert_eq!(read_at(core, now).await, (count, (count == 256).then_some(1)));
+    }
+
+    sender.send(&[0xff; 32]).await.unwrap();
+    assert_eq!(read_at(core, now).await, (256, Some(1)), "the datagram stays in the socket");
+    assert_eq!(read_at(core, now + Duration::from_millis(10)).await, (257, Some(1)));
 }
