@@ -32,7 +32,8 @@ async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
     // The server is not the container's main process, so it can exit while the container runs.
     let sleeps = ["--network", NETWORK, "--network-alias", SERVICE];
     let servers: Vec<Container> = docker.engines.iter().map(|engine| engine.run(&sleeps)).collect();
-    let serve = |one: &Container| drop(one.exec(&["sh", "-c", &format!("({SERVER}) & sleep 0")]));
+    let server = format!("({SERVER}) & echo $! >/server.pid");
+    let serve = |one: &Container| drop(one.exec(&["sh", "-c", &server]));
     servers.iter().for_each(serve);
     let client = docker.engines[0].run(&["--network", NETWORK]);
     let caller = Caller::inside(client.sandbox().namespace());
@@ -60,7 +61,8 @@ async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
     assert!(table.contains(SERVICE) && table.contains("h1, h2"), "{table}");
 
     // A backend that fails its health check gets no connections.
-    servers[1].exec(&["killall", "httpd"]);
+    // `killall httpd` would fail if a process that answers a health check exits meanwhile.
+    servers[1].exec(&["sh", "-c", "kill $(cat /server.pid)"]);
     answered_by(&caller, address, &both[..1]).await;
     serve(&servers[1]);
     answered_by(&caller, address, &both).await;
