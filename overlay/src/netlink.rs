@@ -28,6 +28,8 @@ pub mod exempt_addresses;
 pub mod fast_path;
 pub mod fdb;
 mod flood_lists;
+#[doc(hidden)]
+pub mod host_paths;
 pub mod link;
 pub mod namespace;
 pub mod neigh;

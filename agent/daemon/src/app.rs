@@ -293,6 +293,7 @@ async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
     });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_host_routes(stop).await });
     tasks.spawn_on(controller, |this, _| async move { this.maintain_bridge_guard().await });
+    tasks.spawn(|_| crate::firewalld::maintain_zone());
     tasks.spawn_on(controller, |this, stop| async move { this.follow_host(stop).await });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_tunnel_ends(stop).await });
     tasks.spawn_on(controller, |this, _| async move {

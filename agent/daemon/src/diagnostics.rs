@@ -46,6 +46,7 @@ pub(crate) struct Diagnostics {
     incoming: peer_server::Incoming,
     watches: trace::watches::Watches,
     monitor: monitor::Monitor,
+    host_paths: doctor::HostPaths,
 }
 
 impl Diagnostics {
@@ -61,6 +62,7 @@ impl Diagnostics {
             incoming: Default::default(),
             watches: Default::default(),
             monitor: Default::default(),
+            host_paths: Default::default(),
         }
     }
 

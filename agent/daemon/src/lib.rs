@@ -18,6 +18,7 @@ pub mod docker;
 mod enforcer;
 mod engine_api;
 mod errors;
+mod firewalld;
 pub mod gossip;
 pub mod host_routes;
 pub mod identity;

@@ -9,6 +9,7 @@ pub mod endpoints;
 pub mod engine;
 pub mod fast_path;
 pub mod host;
+pub mod host_paths;
 pub mod membership;
 pub mod merge;
 pub mod policy;

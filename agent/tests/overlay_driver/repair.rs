@@ -34,8 +34,6 @@ async fn rules_routes_and_links_are_repaired_without_the_periodic_scan() {
     for (namespace, change) in [
         (host, "nft flush ruleset"),
         (host, "nft flush chain inet weft published"),
-        (host, "iptables-nft -P FORWARD DROP"),
-        (host, "iptables-nft -F FORWARD"),
         (host, "ip rule del priority 7948"),
         (host, "ip route flush table 7950"),
         (host, "ip route flush table 7951"),
@@ -58,6 +56,11 @@ async fn rules_routes_and_links_are_repaired_without_the_periodic_scan() {
             assert!(Instant::now() < deadline, "no repair after `{change}`");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+    for change in ["iptables-nft -P FORWARD DROP", "iptables-nft -F FORWARD"] {
+        tokio::time::sleep(QUIET).await;
+        let accepts = format!("until iptables-nft -S | grep -q {link}; do sleep 0.02; done");
+        sh(host, &format!("{change}; timeout {} sh -c '{accepts}'", TIMEOUT.as_secs()));
     }
     run.end().await;
 }

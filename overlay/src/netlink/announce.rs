@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{ArpEthIpv4Packet, ArpOperation, Icmpv6Type, PacketBuilder};
@@ -55,12 +55,15 @@ pub async fn send(
     sent.await.map_err(|e| NetlinkError::io("announce addresses", std::io::Error::other(e)))?
 }
 
-fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
+/// Opens a packet socket in this thread's namespace, and reads the addresses of the links.
+pub(super) fn open_socket() -> Result<(OwnedFd, BTreeMap<String, LinkAddr>), Errno> {
     // With protocol 0 the socket can send, but receives no packets.
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let opened = socket(AddressFamily::Packet, SockType::Raw, flags, None)
-        .and_then(|socket| Ok((socket, links()?)));
-    let (socket, links) = match opened {
+    Ok((socket(AddressFamily::Packet, SockType::Raw, flags, None)?, links()?))
+}
+
+fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
+    let (socket, links) = match open_socket() {
         Ok(opened) => opened,
         Err(errno) => return vec![Err(errno); announcements.len()],
     };

@@ -20,7 +20,7 @@ use super::route::{self, Entry, MAIN};
 
 /// The metric of the pool routes that are copied into the main table. The metric is high, so that
 /// other programs' routes take precedence.
-const METRIC: u32 = u32::MAX - 1;
+pub(super) const METRIC: u32 = u32::MAX - 1;
 
 /// Copies the routes of blocked pools into the main table, and removes copies that are no longer
 /// needed.

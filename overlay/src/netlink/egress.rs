@@ -12,6 +12,7 @@
 //! filter accepts the packets.
 
 pub(crate) mod policy;
+pub(crate) mod precedence;
 pub mod unreachable;
 
 use std::collections::BTreeSet;

@@ -76,6 +76,7 @@ pub struct Executor {
     /// networks.
     standing_guard: Option<bridge_guard::Target>,
     counts: peer_counters::Counts,
+    precedence: egress::precedence::Precedence,
     /// Set once the kernel is found to lack nftables support for bridges, so that the warning is
     /// logged only once.
     unguarded: bool,
@@ -116,6 +117,7 @@ impl Executor {
             single_homed: BTreeSet::new(),
             standing_guard: None,
             counts: peer_counters::Counts::default(),
+            precedence: Default::default(),
             unguarded: false,
             untracked: None,
             fast_path: None,
@@ -182,6 +184,9 @@ impl Executor {
         }
         if failures.iter().any(|(_, error)| error.lost_responses()) {
             self.connections.reset();
+        }
+        if ops.iter().any(repair::changes_egress) {
+            self.adapt_to_host().await;
         }
         failures.sort_by_key(|(position, _)| *position);
         failures
@@ -496,6 +501,7 @@ impl Executor {
         let observed = self.read_all().await;
         match &observed {
             Ok(observed) => {
+                self.adapt_to_host().await;
                 self.reconcile_floods(observed).await;
                 self.reconcile_notrack(observed).await;
                 self.reconcile_filter(observed).await;

@@ -34,17 +34,14 @@
 //! ```
 //! The host forwards a packet into a network only if the packet has MARK. A marked packet goes into
 //! the network even if the host's own routes cover the pool (`egress::policy`).
-//!
-//! An accept in one table does not override a drop in another. So if the FORWARD chain of `ip
-//! filter` or `ip6 filter` has a drop policy (Docker, ufw), accept rules for each egress link are
-//! inserted at its head, or in DOCKER-USER, which Docker leaves alone. These rules use only
-//! expressions that `iptables` can read.
 
+mod accept_rules;
 pub(crate) mod access;
 mod balancing;
 pub(crate) mod claims;
 mod connections;
 pub mod dns_redirect;
+mod effect;
 mod expression;
 pub mod firewalld;
 pub mod forward_policy;
@@ -58,6 +55,7 @@ mod peers;
 mod published;
 mod rule;
 pub mod services;
+pub(crate) mod trace;
 mod untracked;
 
 pub use crate::compat::nft::*;
@@ -66,8 +64,8 @@ use std::collections::BTreeSet;
 
 use expression::{Expressions, Is, Meta, Side, Verdict};
 use ipnetwork::IpNetwork;
+use message::Family;
 pub(crate) use message::find as find_attribute;
-use message::{Family, Verb};
 pub(crate) use rule::Firewall;
 use rule::{ChainId, Change, Hook, Place, Rule};
 
@@ -101,11 +99,6 @@ fn ours(chain: &str) -> ChainId {
 
 fn masquerade_comment(link: &str, pool: IpNetwork) -> String {
     format!("weft {link} {pool}")
-}
-
-fn accept_comment(link: &str, meta: Meta) -> String {
-    let direction = if meta == Meta::InName { "from" } else { "to" };
-    format!("weft {direction} {link}")
 }
 
 fn masquerade(pool: IpNetwork) -> Expressions {
@@ -220,12 +213,6 @@ impl Firewall {
                 }
             }
         }
-        for chain in self.dropping().await?.into_iter().filter_map(|(_, target)| target) {
-            let present = self.comments(&chain).await?;
-            for way in ways {
-                changes.extend(missing_accepts(&chain, &present, &way.host_link));
-            }
-        }
         self.transact_all("set nftables rules for egress", changes).await?;
         if is_new {
             self.keep_half_closed().await;
@@ -280,16 +267,6 @@ impl Firewall {
                 changes.extend(gone.iter().map(rule::delete_rule));
             }
         }
-        // Look for Weft's accept rules even in chains whose policy is accept, because the policy
-        // may have been drop when Weft added the rules.
-        let accept_chains = chains.into_iter().map(|chain| chain.id).filter(is_accept_chain);
-        let comments = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
-        for target in accept_chains {
-            let rules = self.rules(&target).await?;
-            let of_link =
-                |rule: &&Rule| rule.comment.as_ref().is_some_and(|c| comments.contains(c));
-            changes.extend(rules.iter().filter(of_link).map(rule::delete_rule));
-        }
         self.transact(|| format!("remove nftables rules for `{link}`"), changes).await
     }
 
@@ -312,49 +289,20 @@ impl Firewall {
             installed.shared &= base.is_complete(&self.rules(&base.chain).await?);
         }
         installed.masquerades = self.comments(&ours("postrouting")).await?;
-        for target in self.dropping().await?.into_iter().filter_map(|(_, target)| target) {
-            installed.accept_chains.push(self.comments(&target).await?);
-        }
         Ok(installed)
     }
 
     /// The third-party chains that drop forwarded packets.
     pub(crate) async fn obstacles(&mut self) -> Result<BTreeSet<Obstacle>, NetlinkError> {
-        let dropping = self.dropping().await?;
-        let obstacles = dropping.into_iter().map(|(chain, target)| {
-            let family = match chain.family {
-                Family::Any | Family::Inet => "inet",
-                Family::Ip => "ip",
-                Family::Ip6 => "ip6",
-                Family::Bridge => "bridge",
-            };
-            Obstacle {
-                chain: format!("{family} {} {}", chain.table, chain.chain),
-                handled: if target.is_some() { Handled::ByUs } else { Handled::ByNobody },
-            }
-        });
-        Ok(obstacles.collect())
-    }
-
-    /// Lists the third-party chains that drop forwarded packets. Each is paired with the chain in
-    /// which Weft puts its accept rules, or with `None` if Weft cannot handle the chain.
-    async fn dropping(&mut self) -> Result<Vec<(ChainId, Option<ChainId>)>, NetlinkError> {
-        let chains = self.chains().await?;
-        let dropping = chains.iter().filter(|chain| {
+        let dropping = self.chains().await?.into_iter().filter(|chain| {
             chain.drops && chain.hook == Some(FORWARD_HOOK) && chain.id.table != TABLE
         });
-        let with_target = dropping.map(|chain| {
-            let user = ChainId { chain: DOCKER_USER.to_owned(), ..chain.id.clone() };
-            let target = if !is_accept_chain(&chain.id) {
-                None
-            } else if chains.iter().any(|chain| chain.id == user) {
-                Some(user)
-            } else {
-                Some(chain.id.clone())
-            };
-            (chain.id.clone(), target)
+        let obstacles = dropping.map(|chain| {
+            let is_handled = accept_rules::is_iptables_forward(&chain.id);
+            let handled = if is_handled { Handled::ByUs } else { Handled::ByNobody };
+            Obstacle { chain: chain.id.to_string(), handled }
         });
-        Ok(with_target.collect())
+        Ok(obstacles.collect())
     }
 
     async fn comments(&mut self, chain: &ChainId) -> Result<BTreeSet<String>, NetlinkError> {
@@ -362,42 +310,14 @@ impl Firewall {
     }
 }
 
-/// The changes that add a link's missing accept rules to a chain. `present` holds the comments of
-/// the chain's current rules.
-fn missing_accepts(chain: &ChainId, present: &BTreeSet<String>, link: &str) -> Vec<Change> {
-    let missing = [Meta::InName, Meta::OutName].into_iter().filter_map(|meta| {
-        let comment = accept_comment(link, meta);
-        let accept = Expressions::default().link(meta, link).counter().verdict(Verdict::Accept);
-        (!present.contains(&comment)).then(|| rule::add_rule(chain, Place::Head, &comment, accept))
-    });
-    missing.collect()
+/// Whether an nftables notification is about a table that the reconciler repairs.
+pub(crate) fn affects_our_rules(body: &[u8]) -> bool {
+    table_of(body).is_some_and(|table| [TABLE, guard::TABLE, access::TABLE].contains(&table))
 }
 
-/// Whether an nftables notification is about Weft's rules, or about a new iptables chain that may
-/// need Weft's accept rules.
-pub(crate) fn affects_our_rules(kind: u16, body: &[u8]) -> bool {
-    let attributes = body.get(message::HEADER_LEN..).unwrap_or_default();
-    let has = |attribute, names: &[&str]| {
-        let value = find_attribute(attributes, attribute).and_then(|v| v.strip_suffix(b"\0"));
-        names.iter().any(|name| value == Some(name.as_bytes()))
-    };
-    let is = |verb: Verb| verb.kind() == kind;
-    let in_our_table = has(1, &[TABLE, guard::TABLE, access::TABLE]);
-    if is(Verb::NewChain) {
-        has(3, &[FORWARD, DOCKER_USER])
-    } else if is(Verb::DelRule) {
-        let comment = find_attribute(attributes, 7).and_then(rule::comment);
-        let is_ours = comment.is_some_and(|comment| comment.starts_with("weft "));
-        in_our_table || is_ours && has(2, &[FORWARD, DOCKER_USER])
-    } else {
-        in_our_table
-    }
-}
-
-/// Whether this is an iptables chain that may hold Weft's accept rules.
-fn is_accept_chain(id: &ChainId) -> bool {
-    let table = id.table == "filter" && matches!(id.family, Family::Ip | Family::Ip6);
-    table && (id.chain == FORWARD || id.chain == DOCKER_USER)
+/// The table that an nftables notification is about.
+fn table_of(body: &[u8]) -> Option<&str> {
+    message::find_text(body.get(message::HEADER_LEN..)?, 1)
 }
 
 fn masquerades(rule: &Rule, link: &str) -> bool {
@@ -411,18 +331,13 @@ pub(crate) struct InstalledRules {
     /// The shared chains are complete.
     shared: bool,
     masquerades: BTreeSet<String>,
-    /// For each third-party chain that needs Weft's accept rules, the comments of the rules in that
-    /// chain. Weft recognises its rules by their comments.
-    accept_chains: Vec<BTreeSet<String>>,
 }
 
 impl InstalledRules {
     /// Whether all rules for an egress link with these pools are installed.
     pub(crate) fn serves(&self, link: &str, pools: &BTreeSet<IpNetwork>) -> bool {
-        let accepts = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
-        let passes = |comments: &BTreeSet<String>| accepts.iter().all(|c| comments.contains(c));
         let masquerade =
             |pool: &IpNetwork| self.masquerades.contains(&masquerade_comment(link, *pool));
-        self.shared && pools.iter().all(masquerade) && self.accept_chains.iter().all(passes)
+        self.shared && pools.iter().all(masquerade)
     }
 }

@@ -111,7 +111,7 @@ async fn redirect_to_shaper(
         // Remove only the outdated filter. The qdisc must stay, because the anti-spoofing port
         // filter is attached to it.
         tc::detach(network, index, tc::LIMIT).await?;
-        let message = redirect(index, shaper);
+        let message = redirect(index, TcMirrorActionType::EgressRedir, shaper);
         let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
         network
             .change(|| format!("redirect `{port}` to its bandwidth-limiting device"), request)
@@ -120,12 +120,25 @@ async fn redirect_to_shaper(
     tc::detach(network, index, tc::OLD_LIMIT).await
 }
 
-/// A filter that redirects every frame to the egress of `shaper`.
-fn redirect(index: u32, shaper: u32) -> TcMessage {
+/// Makes all frames that a link receives arrive on `target` instead.
+pub(super) async fn redirect_to_ingress(
+    connection: &mut Connection,
+    index: u32,
+    target: u32,
+) -> Result<(), NetlinkError> {
+    tc::ensure_qdisc(connection, index, Qdisc::Ingress).await?;
+    tc::detach(connection, index, tc::LIMIT).await?;
+    let message = redirect(index, TcMirrorActionType::IngressRedir, target);
+    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
+    connection.change(|| format!("redirect link {index} to link {target}"), request).await
+}
+
+/// A filter that redirects every frame to the ingress or egress of `target`.
+fn redirect(index: u32, direction: TcMirrorActionType, target: u32) -> TcMessage {
     let mut mirror = TcMirror::default();
     mirror.generic.action = TcActionType::Stolen;
-    mirror.eaction = TcMirrorActionType::EgressRedir;
-    mirror.ifindex = shaper;
+    mirror.eaction = direction;
+    mirror.ifindex = target;
     let mut action = TcAction::default();
     action.attributes = vec![
         TcActionAttribute::Kind("mirred".to_owned()),

@@ -14,16 +14,26 @@ use nix::errno::Errno;
 
 use super::address::family;
 use super::connection::Connection;
-use super::egress;
 use super::error::{NetlinkError, Tolerate};
+use super::{blocking_routes, egress};
 use crate::op::Route;
 
-/// The errors of a route lookup for an unreachable address.
-const UNREACHABLE: [Errno; 4] =
-    [Errno::ENETUNREACH, Errno::EHOSTUNREACH, Errno::EACCES, Errno::EINVAL];
+/// The errors of a route lookup for an unreachable address. The last three are for a packet that
+/// fails the reverse path filter, a deleted input link, and a kernel without IPv6.
+const UNREACHABLE: [Errno; 7] = [
+    Errno::ENETUNREACH,
+    Errno::EHOSTUNREACH,
+    Errno::EACCES,
+    Errno::EINVAL,
+    Errno::EXDEV,
+    Errno::ENODEV,
+    Errno::EOPNOTSUPP,
+];
 
 /// The main routing table.
 pub const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+/// The table of the host's own addresses.
+pub(crate) const LOCAL: u32 = 255;
 
 /// A kernel route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,21 +170,50 @@ async fn destinations(
     table: u32,
     kinds: &[RouteType],
 ) -> Result<BTreeMap<IpNetwork, RouteProtocol>, NetlinkError> {
-    let destination = |message: RouteNetlinkMessage| {
+    let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
+    let found = all.filter(|route| route.table == table && kinds.contains(&route.kind));
+    Ok(found.map(|route| (route.to, route.protocol)).collect())
+}
+
+/// A route of any type, without its next hops.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Destination {
+    pub(crate) to: IpNetwork,
+    pub(crate) table: u32,
+    pub(crate) kind: RouteType,
+    protocol: RouteProtocol,
+    metric: u32,
+}
+
+impl Destination {
+    fn decode(message: RouteNetlinkMessage) -> Option<Self> {
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, attributes, .. }) = message else {
             return None;
         };
-        let counts =
-            kinds.contains(&header.kind) && attributes.contains(&RouteAttribute::Table(table));
-        let to = attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Destination(address) => ip(address),
-            _ => None,
-        });
-        let to = to.or_else(|| unspecified(header.address_family))?;
+        let mut to = unspecified(header.address_family)?;
+        let (mut table, mut metric) = (u32::from(header.table), 0);
+        for attribute in &attributes {
+            match attribute {
+                RouteAttribute::Destination(address) => to = ip(address)?,
+                RouteAttribute::Table(number) => table = *number,
+                RouteAttribute::Priority(number) => metric = *number,
+                _ => {}
+            }
+        }
         let to = IpNetwork::new(to, header.destination_prefix_length).ok()?;
-        counts.then_some((to, header.protocol))
+        Some(Self { to, table, kind: header.kind, protocol: header.protocol, metric })
+    }
+}
+
+/// Reads the routes of all tables, except those that Weft added.
+pub(crate) async fn of_others(
+    connection: &mut Connection,
+) -> Result<Vec<Destination>, NetlinkError> {
+    let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
+    let is_ours = |route: &Destination| {
+        egress::TABLES.contains(&route.table) || route.metric == blocking_routes::METRIC
     };
-    Ok(dump(connection, None).await?.into_iter().filter_map(destination).collect())
+    Ok(all.filter(|route| !is_ours(route)).collect())
 }
 
 /// Reads the unicast routes with an output link, from all tables: `ip route show table all`.
@@ -197,20 +236,56 @@ pub(crate) async fn list_on(
     Ok(found.into_iter().filter_map(decode).filter(|entry| entry.link == link).collect())
 }
 
-/// `ip route get ADDRESS`; empty if there is no route.
-async fn look_up(
+/// How a forwarded packet arrives.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Arrival {
+    pub(crate) from: IpAddr,
+    pub(crate) link: u32,
+    pub(crate) mark: u32,
+}
+
+/// The route that the kernel selects for a packet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Resolved {
+    pub(crate) link: u32,
+    pub(crate) table: u32,
+    /// The host's preferred source address.
+    pub(crate) source: Option<IpAddr>,
+    via: Option<IpAddr>,
+}
+
+/// `ip route get TO [from ADDRESS iif LINK mark MARK]`. `None` if there is no unicast route.
+pub(crate) async fn resolve(
     connection: &mut Connection,
-    ip: IpAddr,
-) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+    to: IpAddr,
+    arrival: Option<Arrival>,
+) -> Result<Option<Resolved>, NetlinkError> {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(ip);
-    message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-    message.attributes.push(RouteAttribute::Destination(address(ip)));
-    let request = (RouteNetlinkMessage::GetRoute(message), 0);
-    match connection.request(|| format!("look up the route to {ip}"), request).await {
-        Err(error) if UNREACHABLE.iter().any(|errno| error.is(*errno)) => Ok(Vec::new()),
-        found => found,
+    message.header.address_family = family(to);
+    message.header.destination_prefix_length = IpNetwork::from(to).prefix();
+    if to.is_ipv4() {
+        message.header.flags = RouteFlags::LookupTable;
     }
+    message.attributes.push(RouteAttribute::Destination(address(to)));
+    if let Some(Arrival { from, link, mark }) = arrival {
+        message.header.source_prefix_length = IpNetwork::from(from).prefix();
+        message.attributes.push(RouteAttribute::Source(address(from)));
+        message.attributes.extend([RouteAttribute::Iif(link), RouteAttribute::Mark(mark)]);
+    }
+    let request = (RouteNetlinkMessage::GetRoute(message), 0);
+    let found = match connection.request(|| format!("look up the route to {to}"), request).await {
+        Err(error) if UNREACHABLE.iter().any(|errno| error.is(*errno)) => return Ok(None),
+        found => found?,
+    };
+    Ok(found.into_iter().find_map(|message| {
+        let RouteNetlinkMessage::NewRoute(route) = &message else { return None };
+        let source = route.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::PrefSource(address) => ip(address),
+            _ => None,
+        });
+        let Entry { route, link, table, .. } = decode(message)?;
+        Some(Resolved { link, table, source, via: route.via })
+    }))
 }
 
 /// The result of a route lookup.
@@ -227,9 +302,7 @@ pub struct Way {
 /// # Errors
 /// When the kernel refuses for another reason.
 pub async fn way_to(connection: &mut Connection, ip: IpAddr) -> Result<Option<Way>, NetlinkError> {
-    let found = look_up(connection, ip).await?;
-    let entry = found.into_iter().find_map(decode);
-    Ok(entry.map(|Entry { route, link, .. }| Way { link, via: route.via }))
+    Ok(resolve(connection, ip, None).await?.map(|Resolved { link, via, .. }| Way { link, via }))
 }
 
 /// Whether there is a default route in either address family.

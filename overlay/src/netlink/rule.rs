@@ -1,5 +1,7 @@
 //! Policy routing rules.
 
+mod third_party;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -8,6 +10,7 @@ use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
+pub(crate) use third_party::ThirdPartyRule;
 
 use super::address::family;
 use super::connection::Connection;
@@ -170,9 +173,21 @@ pub async fn lookups(connection: &mut Connection) -> Result<Vec<Lookup>, Netlink
 }
 
 pub(crate) async fn policies(connection: &mut Connection) -> Result<Vec<Policy>, NetlinkError> {
+    Ok(dump(connection).await?.iter().filter_map(decode).collect())
+}
+
+/// Reads all rules, and separately the details of other programs' rules. Both are in order.
+pub(crate) async fn with_third_party(
+    connection: &mut Connection,
+) -> Result<(Vec<Policy>, Vec<ThirdPartyRule>), NetlinkError> {
+    let found = dump(connection).await?;
+    let others = found.iter().filter_map(ThirdPartyRule::decode).collect();
+    Ok((found.iter().filter_map(decode).collect(), others))
+}
+
+async fn dump(connection: &mut Connection) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
     let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
-    let found = connection.dump(|| "list rules".to_owned(), request).await?;
-    Ok(found.iter().filter_map(decode).collect())
+    connection.dump(|| "list rules".to_owned(), request).await
 }
 
 /// Whether there are routing rules other than the kernel's and Weft's.

@@ -106,7 +106,7 @@ pub async fn prefixes(connection: &mut Connection) -> Result<BTreeSet<IpNetwork>
     Ok(networks.collect())
 }
 
-fn is_local(ip: IpAddr) -> bool {
+pub(super) fn is_local(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_multicast(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_multicast(),

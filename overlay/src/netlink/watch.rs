@@ -7,7 +7,7 @@ use std::fmt::{self, Debug, Formatter};
 
 pub(crate) use cache::Cache;
 pub use drift::Notification;
-pub(crate) use drift::{Monitor, Scope};
+pub(crate) use drift::{Monitor, NFTABLES_GROUP, Scope, messages, subscribe};
 use futures_util::FutureExt;
 use netlink_proto::sys::protocols::NETLINK_ROUTE;
 use netlink_proto::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
@@ -18,7 +18,7 @@ use super::error::NetlinkError;
 /// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, and the routing rules of both families.
 const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400 | 0x80 | 0x4_0000;
 /// The maximum number of messages per read, so that a flood cannot delay the caller forever.
-const DRAIN_MAX: usize = 1024;
+pub(crate) const DRAIN_MAX: usize = 1024;
 
 /// Changes of the addresses, routes and rules of one namespace: `ip monitor address route rule`.
 pub struct Changes(TokioSocket);

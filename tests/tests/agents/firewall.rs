@@ -1,5 +1,7 @@
 //! Isolation holds, and traffic recovers, whatever happens to the host's firewall and routing.
 
+mod administrator;
 mod fixture;
 mod isolation;
 mod repair;
+mod routing;

@@ -59,28 +59,6 @@ async fn doctor_and_new_endpoints_follow_the_uplink_mtu() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_reports_firewalld_rejecting_egress_and_gives_the_fix() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    // The chains that firewalld 0.9 creates.
-    host.run("nft", &["add table inet firewalld"]);
-    let hook = "{ type filter hook forward priority 10; policy accept; }";
-    host.run("nft", &[&format!("add chain inet firewalld filter_FORWARD {hook}")]);
-    host.run("nft", &["add chain inet firewalld filter_FWDI_public"]);
-    host.run("nft", &["add rule inet firewalld filter_FORWARD reject"]);
-    host.finds("firewall firewalld", "it rejects forwarded packets").await;
-    let report = host.doctor();
-    let check = report.checks.iter().find(|check| check.check == "firewall firewalld");
-    let hint = check.and_then(|check| check.hint.clone()).expect("a hint");
-    assert!(hint.contains("firewall-cmd --permanent --zone=trusted --add-source=10."), "{hint}");
-    // Create the chain that the `firewall-cmd` command in the hint would create.
-    host.run("nft", &["add chain inet firewalld filter_FWDI_trusted"]);
-    host.finds_well("firewall firewalld").await;
-    testbed.ends_clean().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn doctor_reports_a_forward_chain_that_docker_left_open() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
@@ -91,6 +69,10 @@ async fn doctor_reports_a_forward_chain_that_docker_left_open() {
     host.run("iptables-nft", &["-N", "DOCKER-USER"]);
     host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
     host.finds(check, "its policy is ACCEPT").await;
+    // Engines that have this chain block unpublished ports themselves.
+    host.run("iptables-nft", &["-N", "DOCKER-FORWARD"]);
+    host.finds_well(check).await;
+    host.run("iptables-nft", &["-X", "DOCKER-FORWARD"]);
     host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
     host.finds_well(check).await;
     testbed.ends_clean().await;

@@ -184,15 +184,15 @@ async fn egress_passes_a_forward_drop_policy_without_changing_it() {
     }
     let before = listed(&host.namespace, "list table ip filter");
     assert!(is_silent(&endpoint.sandbox, OUTSIDE_V4), "the policy drops");
-    let observed = host.executor.observe().await.unwrap();
-    assert_eq!(observed.namespaces[NETWORK].way_out, None, "egress is reported as incomplete");
+    host.executor.observe().await.unwrap();
+    assert!(pings(&endpoint.sandbox, OUTSIDE_V4), "a scan adds the accept rules");
     let obstacles = uplink::obstacles(&host.namespace).await.unwrap();
     let chains: Vec<_> = obstacles.iter().map(|obstacle| obstacle.chain.as_str()).collect();
     assert_eq!(chains, ["ip filter FORWARD", "ip6 filter FORWARD"]);
 
     let way = host.way_out();
     let ensure = KernelOp::EnsureWayOut { namespace: NETWORK.to_owned(), way: way.clone() };
-    host.apply(vec![ensure.clone(), ensure.clone()]).await;
+    host.apply(vec![ensure.clone(), ensure]).await;
     assert!(pings(&endpoint.sandbox, OUTSIDE_V4));
     assert!(pings(&endpoint.sandbox, outside_v6()));
     let rules = listed(&host.namespace, "list table ip filter");
@@ -200,15 +200,7 @@ async fn egress_passes_a_forward_drop_policy_without_changing_it() {
     assert_eq!(rules.matches("weft to wf-a").count(), 1, "{rules}");
     assert!(host.executor.observe().await.unwrap().namespaces[NETWORK].way_out.is_some());
 
-    // If Docker's `DOCKER-USER` chain exists, the rules go there.
-    nft(&host.namespace, "add chain ip filter DOCKER-USER");
-    nft(&host.namespace, "insert rule ip filter FORWARD jump DOCKER-USER");
-    host.apply(vec![ensure]).await;
-    let user = listed(&host.namespace, "list chain ip filter DOCKER-USER");
-    assert!(user.contains("weft from wf-a"), "{user}");
     host.apply(vec![KernelOp::RemoveWayOut { namespace: NETWORK.to_owned(), way }]).await;
-    nft(&host.namespace, "flush chain ip filter FORWARD");
-    nft(&host.namespace, "delete chain ip filter DOCKER-USER");
     assert_eq!(listed(&host.namespace, "list table ip filter"), before);
     assert!(!listed(&host.namespace, "list tables").contains("weft\n"));
 }
@@ -229,7 +221,7 @@ async fn flushed_rules_are_detected_and_restored() {
 async fn leftover_egress_is_removed_by_name_alone() {
     let (mut bed, _endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
-    assert_eq!(routing_rules(&host.namespace).await, 8);
+    assert_eq!(routing_rules(&host.namespace).await, 9);
     // Deleting the network's namespace also deletes its veth on the host, but leaves the host's
     // routing and nftables rules.
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
@@ -270,7 +262,7 @@ async fn iptables_can_read_our_rules_in_its_table() {
     let ensure = KernelOp::EnsureWayOut { namespace, way };
     assert!(host.executor.apply(vec![ensure]).await.is_empty());
     assert!(pings(&endpoint.sandbox, OUTSIDE_V4));
-    let rules = iptables("-S DOCKER-USER");
+    let rules = iptables("-S FORWARD");
     assert!(rules.contains("-i wf-a") && rules.contains("-o wf-a"), "{rules}");
     assert!(rules.contains("weft from wf-a"), "{rules}");
 }

@@ -4,6 +4,7 @@ mod cluster;
 mod compose;
 mod conflicts;
 mod engine;
+mod host_paths;
 mod swarm;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -14,12 +15,12 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
-use weft_api::control::{Check, CheckStatus, ListFilter, NetworkResource};
+use weft_api::control::{Check, CheckStatus, ListFilter};
 use weft_node::endpoints::Endpoint;
 use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::nft::{Handled, firewalld, forward_policy};
-use weft_overlay::netlink::{NetlinkError, neighbour_tables, uplink};
+use weft_overlay::netlink::{neighbour_tables, uplink};
 
+pub(super) use self::host_paths::HostPaths;
 use super::directory::Directory;
 use super::monitor::pool_usage;
 use crate::control::Answer;
@@ -42,7 +43,7 @@ impl Diagnostics {
         // A node outside a cluster has no networks.
         let networks =
             self.controller.list_networks(ListFilter::default()).await.unwrap_or_default();
-        checks.extend(obstacles(&networks).await);
+        checks.extend(self.host_paths.checks(address, &networks, depth).await);
         checks.extend(neighbour_tables());
         checks.push(doctor::disk(
             &self.controller.settings().data_dir,
@@ -168,29 +169,6 @@ pub async fn kernel() -> Vec<Check> {
             })
             .collect(),
         Err(error) => vec![doctor::kernel("namespaces", Err(error.to_string()))],
-    }
-}
-
-async fn obstacles(networks: &[NetworkResource]) -> Vec<Check> {
-    let found = async {
-        let host = Namespace::current()?;
-        let obstacles = uplink::obstacles(&host).await?;
-        let firewalld = firewalld::rejects(&host).await?;
-        let open = forward_policy::is_open_with_docker(&host).await?;
-        Ok::<_, NetlinkError>((obstacles, firewalld, open))
-    };
-    match found.await {
-        Ok((obstacles, firewalld, open)) => obstacles
-            .into_iter()
-            .map(|obstacle| doctor::obstacle(&obstacle.chain, obstacle.handled == Handled::ByUs))
-            .chain(firewalld.then(|| doctor::firewalld(networks)))
-            .chain(open.then(doctor::open_forwarding))
-            .collect(),
-        Err(error) => vec![Check::warn(
-            "firewall",
-            format!("cannot read the nftables ruleset: {error}"),
-            "run `modprobe nf_tables`; networks with egress need nftables",
-        )],
     }
 }
 

@@ -18,7 +18,6 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_overlay::netlink::nft::Obstacle;
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
@@ -98,9 +97,6 @@ pub struct OverlayTask {
     claimed: BTreeSet<Subject>,
     /// When a repair of each kind was last recorded in the journal.
     repairs_noted: BTreeMap<&'static str, Instant>,
-    /// The host's firewall chains that drop forwarded packets, as read at the start of the last
-    /// scan.
-    obstacles: BTreeSet<Obstacle>,
     /// Whether the kernel state for exposed networks and published services must be updated,
     /// because their settings or the networks' interfaces have changed.
     pub(super) is_access_outdated: bool,
@@ -186,7 +182,6 @@ impl OverlayTask {
             journal: Journal::default(),
             claimed: BTreeSet::new(),
             repairs_noted: BTreeMap::new(),
-            obstacles: BTreeSet::new(),
             is_access_outdated: true,
         }
     }
@@ -199,7 +194,6 @@ impl OverlayTask {
 
     /// Runs until `stop` or until all handles are dropped. The data path stays in the kernel.
     pub async fn run(mut self, stop: CancellationToken) {
-        self.obstacles = repair::obstacles().await;
         if let Err(error) = self.executor.subscribe() {
             tracing::warn!(%error, "cannot watch for kernel changes; only the periodic scan will \
                  repair them");
@@ -235,6 +229,7 @@ impl OverlayTask {
                 }
                 () = sleep_until(refresh.due()) => {
                     let start = Instant::now();
+                    self.executor.adapt_to_host().await;
                     self.executor.refresh_fast_path().await;
                     refresh.ran(start, Instant::now());
                 }

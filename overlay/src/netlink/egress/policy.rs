@@ -13,7 +13,9 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use super::{DISCARD_TABLE, GROUP, MARK, RULE_PRIORITY, TABLE, default_prefix_max, everything};
+use super::{
+    DISCARD_TABLE, GROUP, MARK, RULE_PRIORITY, TABLE, default_prefix_max, everything, precedence,
+};
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::route::MAIN;
@@ -31,6 +33,20 @@ pub(super) fn lookup(pool: IpNetwork, table: u32, priority: u32) -> Policy {
     Policy::new(Lookup { to: everything(pool), table, priority, mark: None, suppress: None })
 }
 
+/// The rule for the packets that Weft's nftables rules admitted, in a pool's address family.
+pub(super) fn marked(pool: IpNetwork, priority: u32) -> Policy {
+    let mut rule = lookup(pool, TABLE, priority);
+    rule.lookup.mark = Some(MARK);
+    rule
+}
+
+/// The pools that have rules.
+pub(super) fn pools(present: &[Policy]) -> impl Iterator<Item = IpNetwork> {
+    let is_of_pool =
+        |rule: &&Policy| **rule == own_routes_first(rule.lookup.to, OWN_ROUTES_PRIORITY);
+    present.iter().filter(is_of_pool).map(|rule| rule.lookup.to)
+}
+
 /// The rule that makes the host's own routes take precedence over a pool's route. The rule ignores
 /// default routes, and Weft's routes in the main table (see `blocking_routes`).
 pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
@@ -42,11 +58,9 @@ pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
 /// The four rules that a pool needs. Only `own_routes_first` is specific to the pool. The others
 /// are shared by all pools of its address family.
 fn rules(pool: IpNetwork) -> [Policy; 4] {
-    let mut marked = lookup(pool, TABLE, MARK_PRIORITY);
-    marked.lookup.mark = Some(MARK);
     let local = Policy { input: Some("lo".to_owned()), ..lookup(pool, TABLE, RULE_PRIORITY) };
     let discard = lookup(pool, DISCARD_TABLE, DISCARD_PRIORITY);
-    [marked, own_routes_first(pool, OWN_ROUTES_PRIORITY), local, discard]
+    [marked(pool, MARK_PRIORITY), own_routes_first(pool, OWN_ROUTES_PRIORITY), local, discard]
 }
 
 /// Whether this or an earlier release created the rule.
@@ -64,7 +78,7 @@ fn is_ours(rule: &Policy) -> bool {
 /// not use.
 fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
     let applies = rule.lookup.to == pool || rule.lookup.to == everything(pool);
-    applies && is_ours(rule) && !rules(pool).contains(rule)
+    applies && is_ours(rule) && !rules(pool).contains(rule) && !precedence::is_ours(rule)
 }
 
 /// Whether all routing rules that an address pool needs are `present`, and none that an earlier

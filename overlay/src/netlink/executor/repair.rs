@@ -10,8 +10,15 @@ use crate::netlink::egress;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::watch::Notification;
 use crate::observed::Observed;
-use crate::op::{Egress, KernelOp};
+use crate::op::{Egress, KernelOp, Place};
 use crate::publish::PublishedPort;
+
+pub(super) fn changes_egress(op: &KernelOp) -> bool {
+    match op {
+        KernelOp::RemoveLink { place: Place::Host, name } => crate::names::is_ours(name),
+        op => matches!(op, KernelOp::EnsureWayOut { .. } | KernelOp::RemoveWayOut { .. }),
+    }
+}
 
 impl Executor {
     /// Subscribes to changes of our nftables rules, routing rules, routes and links.
@@ -26,6 +33,22 @@ impl Executor {
     /// called. Links that this executor removes are reported too. Cancel safe.
     pub async fn notification(&mut self) -> Notification {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
+    }
+
+    /// Updates the firewall and routing rules whose place depends on other programs' rules. Call it
+    /// when those change. A failure is logged, and the next call or scan tries again.
+    #[doc(hidden)]
+    pub async fn adapt_to_host(&mut self) {
+        let adapted = async {
+            let (host, firewall) = self.connections.outside().await?;
+            firewall.reconcile_accept_rules().await.and(self.precedence.reconcile(host).await)
+        };
+        if let Err(error) = adapted.await {
+            tracing::warn!(%error, "cannot adapt to the host's firewall and routing rules");
+            if error.lost_responses() {
+                self.connections.reset();
+            }
+        }
     }
 
     /// Restores the host's rules and routes for all networks in one step, and returns the
@@ -63,6 +86,7 @@ impl Executor {
         if !ways.is_empty() {
             let (host, firewall) = self.connections.outside().await?;
             egress::restore(host, firewall, ways).await?;
+            self.adapt_to_host().await;
         }
         if published.is_empty() {
             return Ok(());

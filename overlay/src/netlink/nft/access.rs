@@ -17,7 +17,7 @@
 //! containers that connect to a published port, get the host's address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use weft_api::access::PortMapping;
@@ -111,6 +111,23 @@ impl Firewall {
         let changes = tables.into_iter().flat_map(|table| table.changes).collect();
         self.transact(|| format!("set the rules of table `{TABLE}`"), changes).await?;
         Ok(count)
+    }
+
+    /// Reads the published ports of the services that have backends.
+    pub(crate) async fn service_ports(
+        &mut self,
+    ) -> Result<BTreeSet<(SocketAddr, Protocol)>, NetlinkError> {
+        let mut found = BTreeSet::new();
+        let unspecified: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        for (family, any) in FAMILIES.into_iter().zip(unspecified) {
+            let chain = ChainId { family, table: TABLE.to_owned(), chain: PUBLISHED.to_owned() };
+            found.extend(self.comments(&chain).await?.iter().filter_map(|comment| {
+                let port: PortMapping = comment.strip_prefix("weft port ")?.parse().ok()?;
+                let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
+                Some((SocketAddr::new(port.address.unwrap_or(any), port.port), protocol))
+            }));
+        }
+        Ok(found)
     }
 
     /// The number of rules in the IPv4 and IPv6 `weft-access` tables together.

@@ -18,6 +18,8 @@ const FIRST_SMALL: u32 = 8;
 pub(super) const PORT_REGISTER: u32 = 2;
 /// The register of the verdict (NFT_REG_VERDICT).
 const VERDICT_REGISTER: u32 = 0;
+/// The verdict code of `jump` (NFT_JUMP).
+pub(super) const JUMP: u32 = (-3i32).cast_unsigned();
 
 /// A connection's mark (NFT_CT_MARK).
 const CONNECTION_MARK: u32 = 3;
@@ -29,6 +31,7 @@ pub(crate) enum Meta {
     Mark = 3,
     InName = 6,
     OutName = 7,
+    Trace = 12,
     Protocol = 15,
     Transport = 16,
     InGroup = 21,
@@ -262,6 +265,12 @@ impl Expressions {
         self.load_meta(Meta::Mark).with_bit(bit).push("meta", kept)
     }
 
+    /// Reports each further rule that matches the packet: `meta nftrace set 1`.
+    pub(crate) fn trace(self) -> Self {
+        let kept = Attributes::default().number(2, Meta::Trace as u32).number(3, REGISTER);
+        self.load(REGISTER, &[1]).push("meta", kept)
+    }
+
     fn load_connection_mark(self) -> Self {
         self.push("ct", Attributes::default().number(1, REGISTER).number(2, CONNECTION_MARK))
     }
@@ -347,7 +356,6 @@ impl Expressions {
 
     /// Calls another chain: `jump CHAIN`.
     pub(crate) fn jump(self, chain: &str) -> Self {
-        const JUMP: u32 = (-3i32).cast_unsigned();
         let code = Attributes::default().number(1, JUMP).text(2, chain);
         let data = Attributes::default().nest(2, code);
         self.push("immediate", Attributes::default().number(1, VERDICT_REGISTER).nest(2, data))

@@ -7,7 +7,10 @@ use super::{DOCKER_USER, FORWARD, FORWARD_HOOK, Firewall};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
 
-/// Whether Docker Engine's rules are installed and the FORWARD policy is accept.
+/// A chain of Engine 28 and later, which block unpublished ports under any policy.
+const DOCKER_FORWARD: &str = "DOCKER-FORWARD";
+
+/// Whether the FORWARD policy is accept although Docker Engine's rules rely on drop.
 ///
 /// # Errors
 /// When the kernel has no nftables.
@@ -15,7 +18,8 @@ pub async fn is_open_with_docker(host: &Namespace) -> Result<bool, NetlinkError>
     let chains = Firewall::open(host).await?.chains().await?;
     let mut filter =
         chains.iter().filter(|chain| chain.id.family == Family::Ip && chain.id.table == "filter");
-    let dockers = filter.clone().any(|chain| chain.id.chain == DOCKER_USER);
+    let has = |name| filter.clone().any(|chain| chain.id.chain == name);
+    let dockers = has(DOCKER_USER) && !has(DOCKER_FORWARD);
     let accepts = filter
         .any(|chain| chain.id.chain == FORWARD && chain.hook == Some(FORWARD_HOOK) && !chain.drops);
     Ok(dockers && accepts)

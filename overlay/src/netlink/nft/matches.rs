@@ -40,8 +40,18 @@ impl Expressions {
     /// `ct original proto-dst PORT`.
     pub(super) fn original_destination_port(self, port: u16) -> Self {
         const DESTINATION_PORT: u32 = 12;
+        self.original_port(DESTINATION_PORT, port)
+    }
+
+    /// `ct original proto-src PORT`.
+    pub(super) fn original_source_port(self, port: u16) -> Self {
+        const SOURCE_PORT: u32 = 11;
+        self.original_port(SOURCE_PORT, port)
+    }
+
+    fn original_port(self, key: u32, port: u16) -> Self {
         const ORIGINAL: [u8; 1] = [0];
-        let field = Attributes::default().number(1, REGISTER).number(2, DESTINATION_PORT);
+        let field = Attributes::default().number(1, REGISTER).number(2, key);
         self.push("ct", field.bytes(3, &ORIGINAL)).compare(Is::Equal, &port.to_be_bytes())
     }
 

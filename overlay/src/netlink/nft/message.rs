@@ -117,8 +117,7 @@ impl NftMessage {
 
     /// Finds a string attribute.
     pub(crate) fn text(&self, kind: u16) -> Option<&str> {
-        let value = self.attribute(kind)?;
-        std::str::from_utf8(value.strip_suffix(b"\0").unwrap_or(value)).ok()
+        find_text(self.bytes.get(HEADER_LEN..)?, kind)
     }
 }
 
@@ -147,6 +146,16 @@ impl NetlinkDeserializable for NftMessage {
 /// Finds an attribute by type.
 pub(crate) fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     each(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+/// Finds a string attribute, which ends at its first NUL byte.
+pub(crate) fn find_text(attributes: &[u8], wanted: u16) -> Option<&str> {
+    std::str::from_utf8(find(attributes, wanted)?.split(|byte| *byte == 0).next()?).ok()
+}
+
+/// Finds a 32-bit attribute.
+pub(crate) fn find_number(attributes: &[u8], wanted: u16) -> Option<u32> {
+    find(attributes, wanted)?.try_into().ok().map(u32::from_be_bytes)
 }
 
 /// Iterates over attributes as (type, value), up to the first malformed one.

@@ -1,5 +1,6 @@
 //! nf_tables messages for tables, chains and rules.
 
+use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use netlink_proto::ReplyExpectation;
 use netlink_proto::sys::protocols;
 use nix::errno::Errno;
 
+use super::effect::{self, Effect};
 use super::expression::Expressions;
-use super::message::{Attributes, Family, NftMessage, Verb, find};
+use super::message::{Attributes, Family, NftMessage, Verb, find, find_text};
 use crate::netlink::connection::{Channel, message_of};
 use crate::netlink::error::{NetlinkError, Refusal};
 use crate::netlink::namespace::Namespace;
@@ -39,6 +41,19 @@ impl ChainId {
     }
 }
 
+/// Formats the chain in `nft` notation: `ip filter FORWARD`.
+impl fmt::Display for ChainId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = match self.family {
+            Family::Any | Family::Inet => "inet",
+            Family::Ip => "ip",
+            Family::Ip6 => "ip6",
+            Family::Bridge => "bridge",
+        };
+        write!(f, "{family} {} {}", self.table, self.chain)
+    }
+}
+
 /// An installed chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Chain {
@@ -52,14 +67,18 @@ pub(crate) struct Chain {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) chain: ChainId,
-    pub(crate) handle: Vec<u8>,
+    pub(crate) handle: u64,
     pub(crate) comment: Option<String>,
+    pub(crate) effect: Effect,
+    /// The first value that the rule compares with, read as an interface name.
+    pub(crate) link: Option<String>,
 }
 
 /// Where in its chain a new rule goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    Head,
+    /// Before the rule with this handle.
+    Before(u64),
     Tail,
 }
 
@@ -123,9 +142,9 @@ pub(crate) fn add_rule(
     user_data.extend(comment.as_bytes());
     user_data.push(0);
     let attributes = chain.attributes().nest(4, expressions.into_attributes()).bytes(7, &user_data);
-    let flags = match place {
-        Place::Head => NLM_F_CREATE,
-        Place::Tail => NLM_F_CREATE | NLM_F_APPEND,
+    let (attributes, flags) = match place {
+        Place::Before(handle) => (attributes.number64(6, handle), NLM_F_CREATE),
+        Place::Tail => (attributes, NLM_F_CREATE | NLM_F_APPEND),
     };
     (NftMessage::new(Verb::NewRule, chain.family, attributes), flags)
 }
@@ -177,7 +196,7 @@ pub(crate) fn list_rules(chain: &ChainId) -> NftMessage {
 
 /// `nft delete rule FAMILY TABLE CHAIN handle NUMBER`.
 pub(crate) fn delete_rule(rule: &Rule) -> Change {
-    let attributes = rule.chain.attributes().bytes(3, &rule.handle);
+    let attributes = rule.chain.attributes().number64(3, rule.handle);
     (NftMessage::new(Verb::DelRule, rule.chain.family, attributes), 0)
 }
 
@@ -275,8 +294,21 @@ fn decode_rule(message: &NftMessage) -> Option<Rule> {
         table: message.text(1)?.to_owned(),
         chain: message.text(2)?.to_owned(),
     };
-    let handle = message.attribute(3)?.to_vec();
-    Some(Rule { chain, handle, comment: message.attribute(7).and_then(comment) })
+    let expressions = message.attribute(4).unwrap_or_default();
+    let data = |wanted| effect::expressions(expressions).find(|(name, _)| *name == wanted);
+    // `iptables-restore` stores a comment as a match.
+    let restored = || find_text(data("comment")?.1, 3).map(str::to_owned);
+    Some(Rule {
+        chain,
+        handle: handle(message.attribute(3)?)?,
+        comment: message.attribute(7).and_then(comment).or_else(restored),
+        effect: Effect::of(expressions),
+        link: data("cmp").and_then(|(_, data)| find_text(find(data, 3)?, 1)).map(str::to_owned),
+    })
+}
+
+pub(super) fn handle(attribute: &[u8]) -> Option<u64> {
+    attribute.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Finds the comment among a rule's user data, a list of type-length-value records.

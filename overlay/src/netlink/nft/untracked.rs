@@ -168,7 +168,7 @@ impl Firewall {
     }
 }
 
-fn is_ours(table: &str) -> bool {
+pub(super) fn is_ours(table: &str) -> bool {
     table == super::TABLE || table.starts_with("weft-")
 }
 
@@ -182,7 +182,7 @@ fn mentions_port(expressions: &[u8], port: u16) -> bool {
 }
 
 /// Whether the host has `iptables-legacy` rules, which nftables cannot read.
-fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
+pub(super) fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
     run_in(host, || {
         let tables = ["ip_tables_names", "ip6_tables_names"];
         tables.iter().any(|name| {

@@ -19,7 +19,7 @@ use crate::netlink::nft::{affects_our_rules, find_attribute};
 /// RTNLGRP_LINK, RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF, as bits.
 const LINK_GROUPS: u32 = 1 | 1 << 23 | 1 << 24;
 /// NFNLGRP_NFTABLES, as a bit.
-const NFTABLES_GROUP: u32 = 1 << 6;
+pub(crate) const NFTABLES_GROUP: u32 = 1 << 6;
 /// XFRMGRP_POLICY.
 const IPSEC_POLICY_GROUP: u32 = 8;
 /// The size of the socket's receive buffer in bytes. An overflow only causes one extra full check
@@ -35,7 +35,8 @@ pub struct Notification {
     /// The link that was deleted, set down or taken off its bridge; `None` for other changes.
     pub link: Option<String>,
     /// The change affects the host's own configuration and none of Weft's objects. It needs no
-    /// repair, but may change which packets can take the eBPF fast path.
+    /// repair, but may change where Weft's rules belong, and which packets can take the eBPF fast
+    /// path.
     pub is_foreign: bool,
 }
 
@@ -66,16 +67,7 @@ impl Monitor {
             Scope::Ipsec => (NETLINK_XFRM, IPSEC_POLICY_GROUP),
             Scope::Host | Scope::Network => (NETLINK_ROUTE, GROUPS | LINK_GROUPS),
         };
-        let runtime = tokio::runtime::Handle::current();
-        let opened = run_in(namespace, || -> io::Result<Self> {
-            let _runtime = runtime.enter();
-            let mut socket = TokioSocket::new(protocol)?;
-            socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
-            // Ignore a failure. The default buffer size also works, but overflows more often.
-            let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
-            Ok(Self { socket, scope })
-        });
-        opened?.map_err(|error| NetlinkError::io("subscribe to kernel notifications", error))
+        Ok(Self { socket: subscribe(namespace, protocol, groups)?, scope })
     }
 
     /// Polls for a relevant change that was not requested by the socket with port ID `own`.
@@ -107,7 +99,7 @@ impl Monitor {
         let attribute = |header: usize, kind| find_attribute(body.get(header..)?, kind);
         let value = |header, kind| number(attribute(header, kind)?, 0);
         let is_relevant = match (self.scope, kind) {
-            (Scope::Ruleset, _) => affects_our_rules(kind, body),
+            (Scope::Ruleset, _) => affects_our_rules(body),
             (Scope::Host | Scope::Network, libc::RTM_NEWLINK | libc::RTM_DELLINK) => {
                 let name = text(attribute(16, libc::IFLA_IFNAME)?)?;
                 let is_ours = self.scope == Scope::Network || names::is_ours(name);
@@ -145,6 +137,24 @@ impl Debug for Monitor {
     }
 }
 
+/// Opens a socket that receives these multicast groups in a namespace. Needs a tokio runtime.
+pub(crate) fn subscribe(
+    namespace: &Namespace,
+    protocol: isize,
+    groups: u32,
+) -> Result<TokioSocket, NetlinkError> {
+    let runtime = tokio::runtime::Handle::current();
+    let opened = run_in(namespace, || -> io::Result<TokioSocket> {
+        let _runtime = runtime.enter();
+        let mut socket = TokioSocket::new(protocol)?;
+        socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+        // Ignore a failure. The default buffer size also works, but overflows more often.
+        let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
+        Ok(socket)
+    });
+    opened?.map_err(|error| NetlinkError::io("subscribe to kernel notifications", error))
+}
+
 /// Whether a `struct ifinfomsg` reports that an existing link was set down. A new link is down too,
 /// but can be told apart because it reports all flags as changed.
 fn was_set_down(link: &[u8]) -> Option<bool> {
@@ -154,7 +164,7 @@ fn was_set_down(link: &[u8]) -> Option<bool> {
 }
 
 /// Splits a datagram into the type, the requester's port ID and the body of each message.
-pub(super) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     std::iter::from_fn(move || {
         let length = number(datagram, 0)? as usize;
         let body = datagram.get(HEADER_LEN..length)?;

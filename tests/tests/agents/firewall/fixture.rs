@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use weft_api::control::NetworkCreate;
+use weft_api::control::{CheckStatus, NetworkCreate};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually, with_subnets};
@@ -40,6 +40,15 @@ impl Fixture {
 
     pub(super) fn lan(&self) -> &Host {
         &self.testbed.hosts[1]
+    }
+
+    /// Doctor's findings about the host's firewall and routing.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let topics = ["firewall", "routing", "repairs"];
+        let found = self.host().doctor().checks.into_iter().filter(|check| {
+            check.status != CheckStatus::Ok && topics.iter().any(|one| check.check.starts_with(one))
+        });
+        found.map(|check| format!("{}: {}", check.check, check.detail)).collect()
     }
 }
 
@@ -102,4 +111,11 @@ pub(super) async fn never_arrives(sender: &UdpSocket, to: &[IpAddr], receiver: &
         let sources = exchange(sender, to, receiver).await;
         assert!(sources.is_empty(), "datagrams for {to:?} arrived from {sources:?}");
     }
+}
+
+/// Waits until datagrams no longer arrive.
+pub(super) async fn stops(sender: &UdpSocket, to: &[IpAddr], receiver: &UdpSocket) {
+    let is_lost = async || exchange(sender, to, receiver).await.is_empty().then_some(());
+    eventually(&format!("no datagram arrives at {to:?}"), is_lost).await;
+    never_arrives(sender, to, receiver).await;
 }

@@ -1,13 +1,10 @@
 //! Repairs differences (drift) between the kernel's state and the desired state.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
-use weft_overlay::netlink::nft::Obstacle;
 use weft_overlay::netlink::watch::Notification;
-use weft_overlay::netlink::{Namespace, uplink};
-use weft_overlay::{Drift, Kind, names};
+use weft_overlay::{Drift, names};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
@@ -44,7 +41,6 @@ impl OverlayTask {
 
     /// Compares the kernel's state with the desired state, and repairs the differences.
     pub(super) async fn reconcile(&mut self) -> Scan {
-        let earlier_obstacles = std::mem::replace(&mut self.obstacles, obstacles().await);
         let start = Instant::now();
         let observed = match self.executor.observe().await {
             Ok(observed) => observed,
@@ -58,11 +54,6 @@ impl OverlayTask {
         let repair =
             self.planner.reconcile_without(&observed, self.knowledge, &self.unreachable.all());
         for (kind, drift) in &repair.drift {
-            // Do not report a repair if another program has just added a firewall chain. The new
-            // chain lacks Weft's accept rules, but none of Weft's state was damaged.
-            if *kind == Kind::WayOut && !obstacles().await.is_subset(&earlier_obstacles) {
-                continue;
-            }
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
             // Rate-limit the journal events, because another program may make the same change
@@ -93,10 +84,4 @@ impl OverlayTask {
         self.note_conflicts();
         Scan { took, failed }
     }
-}
-
-/// Returns the host's firewall chains that drop forwarded packets.
-pub(super) async fn obstacles() -> BTreeSet<Obstacle> {
-    let Ok(host) = Namespace::current() else { return BTreeSet::new() };
-    uplink::obstacles(&host).await.unwrap_or_default()
 }

@@ -1,0 +1,72 @@
+//! Assigns the egress links to a firewalld zone that forwards their traffic.
+//!
+//! Other programs cannot change firewalld's nftables table, so Weft uses its D-Bus interface, as
+//! Docker does. The assignment is runtime configuration, and uses a wildcard so that it applies to
+//! a new network's first packet.
+
+mod bus;
+
+use std::io;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::nft::firewalld::Watcher;
+
+use self::bus::{Bus, Interface};
+
+const ZONES: Interface = Interface {
+    service: "org.fedoraproject.FirewallD1",
+    object: "/org/fedoraproject/FirewallD1",
+    name: "org.fedoraproject.FirewallD1.zone",
+};
+const LINKS: &str = "weft-+";
+/// firewalld does not respond while it reloads.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Checks the assignment whenever firewalld changes its rules. Runs until it is cancelled.
+pub(crate) async fn maintain_zone() {
+    let watcher = match Namespace::current().and_then(Watcher::open) {
+        Ok(watcher) => watcher,
+        Err(error) => return tracing::debug!(%error, "cannot watch for firewalld"),
+    };
+    let (mut pause, mut last_error) = (PAUSE_MIN, None);
+    loop {
+        // The system bus can belong to another network namespace, as in `weft lab`.
+        let assigned = match watcher.is_active().await {
+            Ok(true) => timeout(TIMEOUT, assign()).await.unwrap_or_else(|late| Err(late.into())),
+            Ok(false) => Ok(()),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        if let Err(error) = assigned {
+            if last_error.replace(error.to_string()) != last_error {
+                tracing::warn!(%error, "cannot assign `{LINKS}` to a firewalld zone; retrying");
+            }
+            let _ = timeout(pause, watcher.changed()).await;
+            pause = PAUSE_MAX.min(pause * 2);
+        } else {
+            (pause, last_error) = (PAUSE_MIN, None);
+            watcher.changed().await;
+        }
+        sleep(PAUSE_MIN).await;
+    }
+}
+
+/// Assigns the links to Docker's zone, whose policies then apply to both. Keeps a zone that the
+/// administrator chose.
+async fn assign() -> io::Result<()> {
+    let mut bus = Bus::system().await?;
+    if !bus.call(&ZONES, "getZoneOfInterface", &[LINKS]).await?.is_empty() {
+        return Ok(());
+    }
+    let zone = match bus.call(&ZONES, "addInterface", &["docker", LINKS]).await {
+        Err(error) if error.to_string().starts_with("INVALID_ZONE") => {
+            bus.call(&ZONES, "addInterface", &["trusted", LINKS]).await?
+        }
+        zone => zone?,
+    };
+    tracing::info!(zone, "assigned `{LINKS}` to a firewalld zone");
+    Ok(())
+}

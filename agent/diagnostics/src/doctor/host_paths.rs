@@ -1,0 +1,95 @@
+//! Reports the routing rules and firewall rules that cut off a network's traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnetwork::IpNetwork;
+use weft_api::control::{Check, NetworkResource};
+use weft_overlay::netlink::host_paths::{Diversion, Outcome, Probe, Traffic};
+
+const LISTED_MAX: usize = 6;
+
+/// Returns one warning for each routing rule.
+pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
+    let mut rules = BTreeMap::<_, BTreeSet<String>>::new();
+    for Diversion { pool, traffic, priority, action } in diversions {
+        let network = network(*pool, networks);
+        let family = if pool.is_ipv4() { 4 } else { 6 };
+        rules.entry((priority, family, action)).or_default().insert(match traffic {
+            Traffic::FromHost => format!("from this host to {network}"),
+            Traffic::FromOutside => format!("from outside to {network}"),
+            Traffic::Egress => format!("from {network} to the outside"),
+        });
+    }
+    let checks = rules.into_iter().map(|((priority, family, action), packets)| {
+        Check::warn(
+            format!("routing rule {priority}"),
+            format!("this IPv{family} rule (`{action}`) takes the packets {}", listed(&packets)),
+            format!(
+                "`ip -{family} rule show priority {priority}` prints the rule; unless this is \
+                 intended, exclude the networks' subnets from the rule or from its table"
+            ),
+        )
+    });
+    checks.collect()
+}
+
+/// Returns one warning for each firewall rule or policy that dropped a probe.
+pub fn firewall(probes: &[Probe], networks: &[NetworkResource]) -> Vec<Check> {
+    let mut rules = BTreeMap::<_, Vec<&Probe>>::new();
+    for probe in probes {
+        let rule = match &probe.outcome {
+            Outcome::Forwarded | Outcome::Unknown => continue,
+            Outcome::Dropped { chain, handle } => Some((chain.as_str(), *handle)),
+            Outcome::DroppedByLegacyRules => None,
+        };
+        rules.entry(rule).or_default().push(probe);
+    }
+    rules.into_iter().map(|(rule, probes)| dropped(rule, &probes, networks)).collect()
+}
+
+fn dropped(
+    rule: Option<(&str, Option<u64>)>,
+    probes: &[&Probe],
+    networks: &[NetworkResource],
+) -> Check {
+    let describe = |Probe { pool, from, to, protocol, .. }: &&Probe| match pool {
+        Some(pool) => format!("egress from {} to {to}", network(*pool, networks)),
+        None => format!("published port {}/{protocol} from {from}", to.port()),
+    };
+    let traffic = listed(&probes.iter().map(describe).collect());
+    let Some((chain, handle)) = rule else {
+        return Check::warn(
+            "firewall iptables-legacy",
+            format!("a rule outside nftables blocked these probes: {traffic}"),
+            "unless this is intended, run `iptables-legacy -A FORWARD -i weft-+ -j ACCEPT`, and \
+             the same with `-o`; for IPv6, use `ip6tables-legacy`",
+        );
+    };
+    let cause = handle.map_or("the policy".to_owned(), |one| format!("the rule with handle {one}"));
+    let detail = format!("{cause} of chain `{chain}` blocked these probes: {traffic}");
+    if !chain.starts_with("inet firewalld ") {
+        let hint = "`nft --handle list ruleset` shows the chain; unless this is intended, accept \
+                    packets from and to the interfaces `weft-*` there";
+        return Check::warn(format!("firewall {chain}"), detail, hint);
+    }
+    let hint = if probes.iter().any(|probe| probe.pool.is_some()) {
+        "unless this is intended, run `firewall-cmd --permanent --zone=trusted \
+         --change-interface=weft-+ && firewall-cmd --reload`"
+    } else {
+        "unless this is intended, set `StrictForwardPorts=no` in /etc/firewalld/firewalld.conf, \
+         and check `firewall-cmd --list-all-policies`"
+    };
+    Check::warn(format!("firewall {}", "firewalld"), detail, hint)
+}
+
+fn network(pool: IpNetwork, networks: &[NetworkResource]) -> String {
+    let owner = networks.iter().find(|one| one.subnets.iter().any(|subnet| subnet.pool == pool));
+    owner.map_or(pool.to_string(), |network| format!("`{}`", network.name))
+}
+
+fn listed(items: &BTreeSet<String>) -> String {
+    let mut shown: Vec<_> = items.iter().take(LISTED_MAX).cloned().collect();
+    let more = items.len() - shown.len();
+    shown.extend((more > 0).then(|| format!("and {more} more")));
+    shown.join(", ")
+}

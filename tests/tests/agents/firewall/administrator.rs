@@ -1,0 +1,98 @@
+//! The administrator's firewall rules apply to Weft's traffic, and doctor names them.
+
+use super::fixture::{Fixture, PORT, arrives, never_arrives, route_by_default, sh, stops, udp};
+
+/// Docker's chains, as engines before 28 create them.
+const DOCKER: &str = "iptables-nft -N DOCKER-USER; iptables-nft -A DOCKER-USER -j RETURN
+    iptables-nft -I FORWARD -j DOCKER-USER; iptables-nft -P FORWARD DROP";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ban_applies_wherever_and_whenever_it_is_added() {
+    let fixture = Fixture::new().await;
+    let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    let ban = |port| format!("-p udp --dport {port} -j DROP");
+    let [allowed, before, appended, restored] =
+        [0, 1, 2, 3].map(|offset| udp(&fixture.lan().namespace, "::", PORT + offset));
+    sh(
+        host,
+        &DOCKER.replacen(';', &format!("; iptables-nft -A DOCKER-USER {};", ban(PORT + 1)), 1),
+    );
+    arrives(&sender, &lan, &allowed).await;
+    never_arrives(&sender, &lan, &before).await;
+
+    sh(host, &format!("iptables-nft -A FORWARD {}", ban(PORT + 2)));
+    stops(&sender, &lan, &appended).await;
+
+    sh(host, "iptables-nft-save -t filter | iptables-nft-restore");
+    // A ruleset that was saved under release 0.3.0 has Weft's rules above the bans.
+    let link = &fixture.blue.network;
+    let saved = format!(
+        "-I DOCKER-USER {}\n-I DOCKER-USER -i {link} -m comment --comment \"weft from {link}\" \
+         -j ACCEPT",
+        ban(PORT + 3)
+    );
+    sh(host, &format!("echo '*filter\n{saved}\nCOMMIT' | iptables-nft-restore --noflush"));
+    stops(&sender, &lan, &restored).await;
+    arrives(&sender, &lan, &allowed).await;
+    let rules = sh(host, "iptables-nft -S");
+    assert_eq!(rules.matches(&format!("weft from {link}")).count(), 1, "{rules}");
+    assert_eq!(fixture.problems(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_final_reject_counts_as_the_policy_unless_it_stops_docker_too() {
+    let fixture = Fixture::new().await;
+    let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    let receiver = udp(&fixture.lan().namespace, "::", PORT);
+    for change in [
+        "iptables-nft -A FORWARD -j REJECT",
+        "iptables-nft -N final; iptables-nft -A final -j REJECT; iptables-nft -N empty
+         iptables-nft -F FORWARD; iptables-nft -A FORWARD -j final
+         iptables-nft -A FORWARD -j empty",
+        DOCKER,
+    ] {
+        sh(host, change);
+        arrives(&sender, &lan, &receiver).await;
+    }
+    sh(host, "iptables-nft -I FORWARD -j DROP");
+    fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
+    never_arrives(&sender, &lan, &receiver).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_names_a_chain_only_if_it_blocks_a_probe_and_no_probe_leaves() {
+    let fixture = Fixture::new().await;
+    let (host, lan) = (fixture.host(), fixture.lan());
+    route_by_default(host, lan);
+    let count = "nft 'table inet seen { chain in { type filter hook prerouting priority 0; \
+        ip daddr 198.51.100.0/24 counter; ip6 daddr 2001:db8::/32 counter; }; }'";
+    sh(&lan.namespace, count);
+    let nft = |command: &str| sh(&host.namespace, &format!("nft '{command}'"));
+    let check = "firewall inet mine forward";
+    nft("table inet mine { chain forward { type filter hook forward priority 5; policy drop; }; }");
+    host.finds(check, "the policy of chain").await;
+    host.finds(check, "egress from `green` to [2001:db8:").await;
+    nft("add rule inet mine forward ct state established accept");
+    nft("add rule inet mine forward iifname \"weft-*\" accept");
+    fixture.blue.sandbox.reaches(&lan.addresses()).await;
+    assert_eq!(fixture.problems(), [""; 0]);
+
+    let (backend, _) = fixture.testbed.attach(0, "blue", "web").await;
+    host.weft(&["service", "create", "web", "--network", "blue", "-p", "5000:5000/udp"]).done();
+    let (client, server) = (udp(&lan.namespace, "::", 0), udp(backend.namespace(), "::", PORT));
+    nft("add rule inet mine forward reject");
+    host.finds(check, "published port 5000/udp").await;
+    never_arrives(&client, &host.addresses(), &server).await;
+    nft("insert rule inet mine forward oifname \"weft-*\" accept");
+    arrives(&client, &host.addresses(), &server).await;
+    assert_eq!(fixture.problems(), [""; 0]);
+
+    sh(&host.namespace, "iptables-legacy -P FORWARD DROP");
+    host.finds("firewall iptables-legacy", "egress from `blue`").await;
+    let seen = sh(&lan.namespace, "nft list table inet seen");
+    assert_eq!(seen.matches("packets 0 ").count(), 2, "{seen}");
+    let left = sh(&host.namespace, "nft list tables; ip link");
+    assert!(!left.contains("probe"), "{left}");
+}
