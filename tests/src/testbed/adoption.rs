@@ -54,19 +54,13 @@ fn run(program: &str, arguments: &[&str]) -> String {
 }
 
 impl Docker {
-    /// Starts engines without Weft, each with its own `/var/lib`. The first one is the manager of a
-    /// new Swarm.
+    /// Starts engines without Weft. The first one is the manager of a new Swarm.
     ///
     /// # Panics
     /// Without root or Docker.
     pub async fn without_weft(hosts: usize) -> Self {
         let mut docker = Self::hosts_with(hosts, &Distribution::under_test()).await;
         docker.mode = Mode::Swarm;
-        for (engine, host) in docker.engines.iter().zip(&docker.testbed.hosts) {
-            let own = host.directory().join("var-lib");
-            let script = r#"mkdir "$1" && mount --bind "$1" /var/lib"#;
-            engine.cli.entrance().run_script(script, &[own.as_os_str()]);
-        }
         let registry = format!("--insecure-registry={}", docker.registry_address());
         docker.start(&[&registry]).await;
         let address = docker.testbed.hosts[0].address().to_string();

@@ -4,9 +4,13 @@ use std::path::{Path, PathBuf};
 
 use super::world::Entrance;
 
-/// Environment variable with the major version of the engine under test, one of [`MADE`]. The
-/// default is the machine's engine.
+/// Environment variable that selects the engine under test: one of [`MADE`], or the absolute path
+/// of a directory with engine binaries. The default is the machine's engine.
 const UNDER_TEST: &str = "WEFT_TEST_ENGINE";
+/// Environment variable with the firewall backend of the engine under test.
+const FIREWALL: &str = "WEFT_TEST_FIREWALL";
+/// Without the feature, an engine with the nftables backend refuses to join a Swarm.
+const NFTABLES: [&str; 2] = ["--firewall-backend=nftables", "--feature=swarm-nftables=true"];
 /// The engines that `scripts/engines` installs, oldest first.
 const MADE: [&str; 2] = ["26", "28"];
 /// The directory in which `scripts/engines` installs the engines.
@@ -14,15 +18,17 @@ const ROOTS: &str = "/var/cache/weft/engines";
 const INSTALL: &str = include_str!("distribution/install.sh");
 
 /// The programs that a host runs. The host's disk and other state are separate.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Distribution {
     root: Option<PathBuf>,
+    /// A directory of programs that take precedence over those in `root`.
+    binaries: Option<PathBuf>,
 }
 
 impl Distribution {
     /// The machine's own programs.
     pub fn of_machine() -> Self {
-        Self { root: None }
+        Self { root: None, binaries: None }
     }
 
     /// The distribution of the engine under test.
@@ -30,7 +36,18 @@ impl Distribution {
     /// # Panics
     /// The distribution is not installed.
     pub fn under_test() -> Self {
-        under_test().map_or_else(Self::of_machine, |number| Self::made(MADE[number]))
+        match std::env::var(UNDER_TEST).unwrap_or_default().as_str() {
+            "" => Self::of_machine(),
+            version if MADE.contains(&version) => Self::made(version),
+            directory => {
+                assert!(
+                    directory.starts_with('/') && Path::new(directory).join("dockerd").is_file(),
+                    "{UNDER_TEST}={directory} is neither one of {MADE:?} nor the absolute path of \
+                     a directory that contains `dockerd`"
+                );
+                Self { binaries: Some(directory.into()), ..Self::made(MADE[MADE.len() - 1]) }
+            }
+        }
     }
 
     /// Returns the distributions to upgrade through, from the machine's engine to the engine under
@@ -39,28 +56,46 @@ impl Distribution {
     /// # Panics
     /// A distribution is not installed.
     pub fn up_to_the_one_under_test() -> Vec<Self> {
-        let made = &MADE[..=under_test().unwrap_or(0)];
-        let made = made.iter().map(|version| Self::made(version));
-        [Self::of_machine()].into_iter().chain(made).collect()
+        let last = Self::under_test();
+        let last = if last.root.is_some() { last } else { Self::made(MADE[0]) };
+        let earlier = MADE.into_iter().map(Self::made).take_while(|made| *made != last);
+        [Self::of_machine()].into_iter().chain(earlier).chain([last.clone()]).collect()
     }
 
     fn made(version: &str) -> Self {
-        Self { root: Some(root_of(version)) }
+        Self { root: Some(root_of(version)), binaries: None }
     }
 
     /// Installs the programs on a host. Processes started there from now on use them.
     pub(super) fn install(&self, entrance: Entrance) {
         if let Some(root) = &self.root {
-            entrance.run_script(INSTALL, &[root.as_os_str()]);
+            let binaries = self.binaries.clone().unwrap_or_default();
+            entrance.run_script(INSTALL, &[root.as_os_str(), binaries.as_os_str()]);
         }
+    }
+
+    /// The flags that select the firewall backend. The older engines of an upgrade get none.
+    pub(super) fn firewall_flags(&self) -> &'static [&'static str] {
+        if uses_nftables() && *self == Self::under_test() { &NFTABLES } else { &[] }
     }
 }
 
-/// The index in [`MADE`] of the engine under test, or `None` for the machine's engine.
-fn under_test() -> Option<usize> {
-    let version = std::env::var(UNDER_TEST).ok().filter(|version| !version.is_empty())?;
-    let found = MADE.iter().position(|made| *made == version);
-    Some(found.unwrap_or_else(|| panic!("{UNDER_TEST}={version} is none of {MADE:?}")))
+fn uses_nftables() -> bool {
+    match std::env::var(FIREWALL).unwrap_or_default().as_str() {
+        "" | "iptables" => false,
+        "nftables" => true,
+        other => panic!("{FIREWALL}={other} is neither `iptables` nor `nftables`"),
+    }
+}
+
+/// Sets IP forwarding as on a freshly booted host, instead of inheriting the machine's setting.
+///
+/// The engine sets the `FORWARD` policy to `DROP` only if forwarding was off. With the nftables
+/// backend, the engine requires the administrator to enable forwarding.
+pub(super) fn reset_forwarding(entrance: Entrance) {
+    let script = r#"tee /proc/sys/net/ipv{4,6}/conf/{all,default}/forwarding <<<"$1" >/dev/null"#;
+    let value = if uses_nftables() { "1" } else { "0" };
+    entrance.run_script(script, &[value.as_ref()]);
 }
 
 /// The root directory of the Debian release that has this engine version.

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use nix::mount::{MntFlags, umount2};
 use tokio::runtime::Runtime;
 
-use super::distribution::Distribution;
+use super::distribution::{Distribution, reset_forwarding};
 use super::engine::{Engine, IMAGE};
 use super::ground::UPLINK;
 use super::world::Entrance;
@@ -79,11 +79,12 @@ impl Docker {
     /// As [`Docker::hosts`], with the engines of a distribution.
     pub(super) async fn hosts_with(hosts: usize, distribution: &Distribution) -> Self {
         let (testbed, entrances) = isolated_hosts(hosts).await;
-        for entrance in &entrances {
-            distribution.install(*entrance);
-        }
-        let engine =
-            |(host, entrance): (&Host, _)| Engine::new(&host.name, entrance, host.directory());
+        let engine = |(host, entrance): (&Host, _)| {
+            reset_forwarding(entrance);
+            let mut engine = Engine::new(&host.name, entrance, host.directory());
+            engine.install(distribution);
+            engine
+        };
         let engines = testbed.hosts.iter().zip(entrances).map(engine).collect();
         Self { engines, testbed, mode: Mode::Standalone }
     }
@@ -136,7 +137,9 @@ impl Docker {
             self.testbed.hosts[host].kill();
         }
         let directory = self.testbed.hosts[host].directory();
-        self.engines[host].cli.entrance().reboot(directory, UPLINK);
+        let entrance = self.engines[host].cli.entrance();
+        entrance.reboot(directory, UPLINK);
+        reset_forwarding(entrance);
     }
 
     /// Starts a distribution's engine on the data of the host's stopped engine.
@@ -145,7 +148,7 @@ impl Docker {
     /// The engine does not start.
     pub async fn upgrade(&mut self, host: usize, distribution: &Distribution) {
         let engine = &mut self.engines[host];
-        distribution.install(engine.cli.entrance());
+        engine.install(distribution);
         engine.start(&[]);
         engine.answers().await;
     }

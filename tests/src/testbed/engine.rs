@@ -1,6 +1,7 @@
 //! A Docker engine in a test host's namespaces, and its command line.
 
 use std::fs::{self, File};
+use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,6 +9,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 
 use super::container::Container;
+use super::distribution::Distribution;
 use super::eventually;
 use super::process::Process;
 use super::program::Ran;
@@ -22,6 +24,8 @@ const LOG_LINES: usize = 30;
 const COMMAND_SECONDS: &str = "120";
 /// The engine's settings. Each container gets an init process, so that it exits on SIGTERM.
 const SETTINGS: &str = r#"{"init": true}"#;
+/// The host's `/etc/docker/daemon.json`, relative to the engine's directory.
+const SETTINGS_FILE: &str = "etc/daemon.json";
 
 /// A real `dockerd`, running or stopped, with its own containerd.
 #[derive(Debug)]
@@ -33,6 +37,7 @@ pub struct Engine {
     entrance: Entrance,
     directory: PathBuf,
     cgroup: String,
+    firewall_flags: &'static [&'static str],
     process: Option<Process>,
 }
 
@@ -48,10 +53,25 @@ impl Engine {
     /// namespaces the engine runs.
     pub(super) fn new(name: &str, entrance: Entrance, host: &Path) -> Self {
         let directory = host.join("docker");
-        fs::write(directory.join("daemon.json"), SETTINGS).expect("a file");
+        fs::write(directory.join(SETTINGS_FILE), SETTINGS).expect("a file");
+        symlink("../host-run/docker.sock", directory.join("docker.sock")).expect("a link");
         let cli = Cli { directory: directory.clone(), entrance };
         let cgroup = world::cgroup(host);
-        Self { name: name.to_owned(), cli, entrance, directory, cgroup, process: None }
+        Self {
+            name: name.to_owned(),
+            cli,
+            entrance,
+            directory,
+            cgroup,
+            firewall_flags: &[],
+            process: None,
+        }
+    }
+
+    /// Installs a distribution's programs on the host, for the engine's next start.
+    pub(super) fn install(&mut self, distribution: &Distribution) {
+        distribution.install(self.entrance);
+        self.firewall_flags = distribution.firewall_flags();
     }
 
     /// Starts the engine with the extra arguments `more`, such as `--live-restore`.
@@ -59,24 +79,13 @@ impl Engine {
     /// # Panics
     /// The engine cannot be started.
     pub fn start(&mut self, more: &[&str]) {
-        let place =
-            |flag: &str, name: &str| format!("{flag}{}", self.directory.join(name).display());
-        let mut command = Command::new("dockerd");
+        // The testing guide lists every difference from a stock engine. The soft limit is systemd's
+        // default for a service.
+        let mut command = Command::new("prlimit");
         command
-            .args([
-                place("--host=unix://", "docker.sock"),
-                // The default socket, where a managed plugin expects its engine.
-                "--host=unix:///run/docker.sock".to_owned(),
-                place("--data-root=", "data"),
-                "--pidfile=/run/docker.pid".to_owned(),
-                place("--config-file=", "daemon.json"),
-                format!("--cgroup-parent=/{}", self.cgroup),
-            ])
-            .args([
-                "--storage-driver=vfs",
-                "--exec-opt=native.cgroupdriver=cgroupfs",
-                "--log-level=warn",
-            ])
+            .args(["--nofile=1024:", "dockerd", "--log-level=warn"])
+            .arg(format!("--cgroup-parent=/{}", self.cgroup))
+            .args(self.firewall_flags)
             .args(more);
         let log = File::options().create(true).append(true).open(self.directory.join("log"));
         self.process = Some(Process::spawn_in(self.entrance, &command, log.expect("a log file")));
@@ -122,8 +131,17 @@ impl Engine {
     /// # Panics
     /// The engine is not running.
     pub fn reload(&mut self, settings: &str) {
-        fs::write(self.directory.join("daemon.json"), settings).expect("a file");
+        fs::write(self.directory.join(SETTINGS_FILE), settings).expect("a file");
         self.process.as_mut().expect("an engine that runs").signal(Signal::SIGHUP);
+    }
+
+    /// The engine's major version, such as 28.
+    ///
+    /// # Panics
+    /// The engine is not running.
+    pub fn major_version(&self) -> u32 {
+        let version = self.docker(&["version", "--format={{.Server.Version}}"]).line();
+        version.split('.').next().and_then(|major| major.parse().ok()).expect("a version")
     }
 
     /// Runs `docker`.
@@ -191,7 +209,7 @@ impl Engine {
 
 /// Prefers the client packaged with the engine, because a newer client rejects some commands that
 /// the engine supports.
-fn client() -> &'static str {
+pub(super) fn client() -> &'static str {
     let beside_engine = "/usr/bin/docker";
     if Path::new(beside_engine).exists() { beside_engine } else { "docker" }
 }

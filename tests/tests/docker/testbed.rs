@@ -12,6 +12,10 @@ async fn engines_run_side_by_side_and_containers_outlive_a_killed_one_with_live_
     docker.start(&["--live-restore"]).await;
     let mut pings = Vec::new();
     for engine in &docker.engines {
+        assert_eq!(
+            engine.docker(&["info", "--format={{.DockerRootDir}}"]).line(),
+            "/var/lib/docker"
+        );
         engine.docker(&["network", "create", "own"]).line();
         let near = engine.run(&["--network", "own", "--name", "near"]);
         let far = engine.run(&["--network", "own", "--name", "far"]);

@@ -15,6 +15,12 @@ for line in "${mounts[@]}"; do
   # Another test may have just removed this mount.
   [[ $point == "$dir/host-run" ]] || mount --make-private "$point" 2>/dev/null
 done
+# Drop the private copies of the machine's mounts in /var/lib: runc would find them although hidden.
+for ((i = ${#mounts[@]} - 1; i >= 0; i--)); do
+  read -r _ _ _ _ point _ <<<"${mounts[i]}"
+  [[ $point != /var/lib/* ]] || umount --lazy "$point" 2>/dev/null
+done
+mount --bind "$dir/var-lib" /var/lib || exit
 mount --make-rshared / || exit
 mount -t proc proc /proc || exit
 # Paths that are hard-coded in the engine.

@@ -6,7 +6,7 @@
 set -u
 dir=$1 group=$2 inside=$3
 
-mkdir -p "$dir"/host-run/{docker/plugins,containerd,lock,weft} "$dir"/docker/{etc,plugins}
+mkdir -p "$dir"/host-run/{docker/plugins,containerd,lock,weft} "$dir"/docker/{etc,plugins} "$dir/var-lib"
 # Share the host's /run, so that the test can see the agent's pins from outside.
 mount --bind "$dir/host-run" "$dir/host-run"
 mount --make-private "$dir/host-run"
@@ -28,7 +28,7 @@ done
 # glob must expand to nothing: a literal `*` would match every cgroup.
 shopt -s nullglob
 groups=(-path "*/$group*")
-for plugin in "$dir"/docker/data/plugins/*/config.json; do
+for plugin in "$dir"/var-lib/docker/plugins/*/config.json; do
   plugin=${plugin%/*}
   groups+=(-o -path "*/${plugin##*/}*")
 done

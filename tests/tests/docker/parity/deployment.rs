@@ -56,10 +56,7 @@ impl Deployment {
         std::fs::write(&layer, [0; 1024]).expect("a file");
         let lan = docker.testbed.add_host().await;
         let (hosts, lan) = (&docker.testbed.hosts, &docker.testbed.hosts[lan]);
-        for (engine, host) in docker.engines.iter().zip(hosts) {
-            // Set Docker's usual policy manually. An engine sets it only if IP forwarding was off,
-            // and a new namespace inherits the machine's forwarding setting.
-            host.run("iptables", &["-P", "FORWARD", "DROP"]);
+        for engine in &docker.engines {
             run(engine, &format!("import {} {IMAGE}", layer.display()));
         }
         // Route the containers' subnets from the LAN machine to the first host, as any machine on a
