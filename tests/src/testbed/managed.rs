@@ -4,14 +4,23 @@ use weft_api::control::{ClusterState, Secret};
 
 use super::distribution::Distribution;
 use super::docker::Docker;
-use super::engine::Engine;
+use super::engine::{Engine, client};
 use super::eventually;
-use super::program::built;
+use super::program::{Ran, built};
 
 /// The plugin's name in the engines.
 const PLUGIN: &str = "weft";
 /// The plugin setting that an engine outside a Swarm needs.
 const LOCAL: &str = "WEFT_DOCKER_SCOPE=local";
+/// With the client `$0`, creates the plugin `$2` from `$1` on the host whose directory is `$3`. The
+/// engine would spend seconds compressing the test build's executable, so that is added afterwards.
+const CREATE: &str = r#"set -euo pipefail
+mkdir "$3/plugin"
+tar -C "$1" --exclude=./rootfs/bin/weft -c . | tar -C "$3/plugin" -x
+"$0" plugin create "$2" "$3/plugin"
+bin=$3/var-lib/docker/plugins/$("$0" plugin inspect --format '{{.ID}}' "$2")/rootfs/bin
+ln "$1/rootfs/bin/weft" "$bin" || cp "$1/rootfs/bin/weft" "$bin"
+"#;
 
 impl Docker {
     /// Starts standalone engines with the managed plugin. The plugins' agents form a cluster.
@@ -36,8 +45,9 @@ impl Docker {
         docker.start(&[]).await;
         let plugin = built("plugin", "make plugin");
         let plugin = plugin.to_str().expect("a path of ours");
-        for engine in &docker.engines {
-            engine.docker(&["plugin", "create", PLUGIN, plugin]).line();
+        for (engine, host) in docker.engines.iter().zip(&docker.testbed.hosts) {
+            let mut create = engine.cli.bounded("bash", &["-c", CREATE, client(), plugin, PLUGIN]);
+            Ran::of(&create.arg(host.directory()).output().expect("bash starts")).done();
         }
         docker
     }
