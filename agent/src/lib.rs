@@ -34,6 +34,7 @@ pub fn program() -> std::process::ExitCode {
     let _socket = weft_agent_swarm::agent_plugin::listen(std::env::args_os().next().as_deref());
     commands::answer_shell();
     commands::run(std::env::args_os(), async |config, stop| {
-        Ok(app::App::bind(config).await?.run(stop).await?)
+        let app = app::App::bind(config).await?;
+        app.run(stop).await.map_err(weft_agent_daemon::state_guard::failure)
     })
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
@@ -40,7 +41,7 @@ use crate::overlay_driver::{OverlayDriver, OverlayTask};
 use crate::plugins::{PluginTimeouts, Plugins};
 use crate::policies::Policies;
 use crate::registry::Registry;
-use crate::store::Store;
+use crate::state_guard;
 use crate::supervisor::{Supervisor, TaskGroup};
 
 /// Maximum number of incoming streams queued for the core.
@@ -86,6 +87,7 @@ impl App {
             return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));
         }
+        raise_limits();
         make_directory(&config.data_dir, 0o700)?;
         make_directory(&config.run_dir, 0o755)?;
         let server = Server::bind(&config.socket, ServerLimits::default())?;
@@ -98,8 +100,7 @@ impl App {
         };
         let runtime = describe(&config);
         runtime.keep(&config.socket);
-        let store = Store::open(&runtime.state)
-            .map_err(|error| Failure::failed(error.to_string()).with_hint(error.hint()))?;
+        let store = state_guard::open(&runtime.state, &config.run_dir)?;
         let (udp, listener) = bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config).await?;
         let secrets = SharedSecrets::default();
@@ -111,13 +112,8 @@ impl App {
             rest: config.rest,
         };
         let (core, inputs, Channels { handle, events, operations }) =
-            Core::open(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
-                Failure::failed(format!(
-                    "cannot load the state in `{}`: {error:#}",
-                    config.data_dir.display()
-                ))
-                .with_hint("move the directory aside and join again as a new node")
-            })?;
+            Core::open(settings, store, udp, secrets.clone(), taken, now)
+                .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
             vtep: config.advertise,
@@ -464,6 +460,18 @@ fn describe(config: &Config) -> RuntimeInfo {
         state: config.data_dir.join("weft.redb"),
         namespace: Namespace::current().ok().map(|own| own.inode()),
         run_dir: config.run_dir.clone(),
+    }
+}
+
+/// Raises the soft limits to the hard limits, for the agent and the resolver that it starts.
+///
+/// Each published port and container needs descriptors, and Linux 5.10 counts eBPF maps as locked
+/// memory. On that kernel, the eBPF loader also removes the hard limit if it has the capability.
+fn raise_limits() {
+    for limit in [Resource::RLIMIT_NOFILE, Resource::RLIMIT_MEMLOCK] {
+        if let Err(error) = getrlimit(limit).and_then(|(_, hard)| setrlimit(limit, hard, hard)) {
+            tracing::warn!(%error, "cannot raise the limit on open files or locked memory");
+        }
     }
 }
 

@@ -31,6 +31,7 @@ pub mod panics;
 pub mod plugins;
 mod policies;
 pub mod registry;
+pub mod state_guard;
 pub mod store;
 mod supervisor;
 mod third_party;

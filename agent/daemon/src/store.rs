@@ -69,8 +69,14 @@ impl StoreError {
                  older copy, which would roll back the node's state"
             }
             Self::Newer { .. } => "run the version that wrote it, or a later one",
-            Self::Io { .. } => "check that the data directory exists and that root may write it",
-            Self::Commit(_) => "check the disk (space, errors) and start the agent again",
+            Self::Io { .. } => {
+                "free some space if the disk is full, and check that root may write to the data \
+                 directory"
+            }
+            Self::Commit(_) => {
+                "free some space or repair the disk, then start the agent again; keep the state \
+                 file"
+            }
         }
     }
 }
@@ -139,10 +145,16 @@ impl Store {
 
     fn check_format(&self, path: &Path) -> Result<(), StoreError> {
         let damaged = |reason: String| StoreError::Damaged { path: path.to_owned(), reason };
-        let write = self.db.begin_write().map_err(|e| damaged(e.to_string()))?;
+        let failed = |error: redb::Error| {
+            if let redb::Error::Io(source) = error {
+                return StoreError::Io { path: path.to_owned(), source };
+            }
+            damaged(error.to_string())
+        };
+        let write = self.db.begin_write().map_err(|e| failed(e.into()))?;
         let fresh = {
-            let mut table = write.open_table(STATE).map_err(|e| damaged(e.to_string()))?;
-            let found = table.get(FORMAT_KEY).map_err(|e| damaged(e.to_string()))?;
+            let mut table = write.open_table(STATE).map_err(|e| failed(e.into()))?;
+            let found = table.get(FORMAT_KEY).map_err(|e| failed(e.into()))?;
             let found = found.map(|value| value.value().to_vec());
             match found {
                 None => {

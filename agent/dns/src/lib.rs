@@ -33,7 +33,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe;
@@ -120,7 +119,6 @@ pub fn run() -> ExitCode {
     };
     // Without this, tools such as `ps` would show the name of the `/proc/self/exe` link.
     let _ = nix::sys::prctl::set_name(c"weft-resolver");
-    raise_files_max();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
     let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve(&socket))) else {
@@ -134,13 +132,6 @@ pub fn run() -> ExitCode {
     };
     let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&report).unwrap_or_default());
     ExitCode::FAILURE
-}
-
-/// Raises the open file limit to its maximum, because each container needs several descriptors.
-fn raise_files_max() {
-    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
-    }
 }
 
 /// The state that the tasks of all sandboxes share.

@@ -270,6 +270,18 @@ async fn a_full_disk_stops_the_agent_and_loses_no_acknowledged_write() {
         testbed.hosts[1].finds("agent", "exited: cannot store the state").await;
         testbed.hosts[1].finds("agent", "No space left on device").await;
     }
+    // Without its unused pages, the file has no room even for the first write of a start.
+    let host = &mut testbed.hosts[1];
+    let file = host.data_dir().join("weft.redb");
+    disk.empty();
+    redb::Database::open(&file).unwrap().compact().unwrap();
+    host.run("fallocate", &["--dig-holes", file.to_str().unwrap()]);
+    disk.fill();
+    host.start(&[]);
+    assert_eq!(host.ends().await, Some(1));
+    let log = host.log();
+    assert!(!log.contains("aside"), "the advice would discard intact state");
+    assert_eq!(log.matches("hint: free some space").count(), 3);
     containers[1].sandbox.reaches(&containers[0].addresses).await;
     disk.empty();
     testbed.hosts[1].start(&[]);

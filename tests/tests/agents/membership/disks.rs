@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use weft_tests::testbed::{Host, Testbed};
+use weft_tests::testbed::{Host, Testbed, eventually};
 
 use super::fixture::{Pair, hints, ip, join, node_id, sees_failed, start, token_file};
 
@@ -44,6 +44,34 @@ async fn peers_refuse_a_clone_that_cannot_reach_its_original() {
     let members = testbed.hosts[0].client.members().await.unwrap();
     let known = members.iter().find(|member| member.id == original).unwrap();
     assert_eq!(known.address.ip(), testbed.hosts[1].address());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_without_state_deletes_running_networks_only_on_request() {
+    let mut testbed = Testbed::cluster(2).await;
+    let pair = Pair::attach(&testbed).await;
+    let host = &mut testbed.hosts[1];
+    host.stop();
+    let file = host.data_dir().join("weft.redb");
+    fs::write(&file, "").unwrap();
+    // The last round shows that a refused start creates no state file.
+    for condition in ["empty", "missing", "missing"] {
+        host.start(&[]);
+        assert_eq!(host.ends().await, Some(1));
+        host.finds("agent", &format!("weft.redb` is {condition}")).await;
+        if condition == "empty" {
+            fs::remove_file(&file).unwrap();
+        }
+    }
+    pair.connects().await;
+
+    let consent = host.run_dir().join("discard-networks");
+    assert!(host.log().contains(&format!("`touch {}`", consent.display())));
+    fs::write(&consent, "").unwrap();
+    start(host, &[]).await;
+    assert!(!consent.exists(), "the file applies to one start");
+    eventually("the networks are gone", async || host.kernel().await.is_clean().then_some(()))
+        .await;
 }
 
 async fn reinstall(host: &mut Host, arguments: &[&str]) {
