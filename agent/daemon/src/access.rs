@@ -12,6 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::Mutex;
 use weft_agent_client::access::{ExposeRequest, ExposureResource, ServiceSpec};
+use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_api::access::Publication;
 use weft_api::control::{ControlError, ServiceResource};
 use weft_api::{Definition, EndpointId, NetworkId};
@@ -104,6 +105,11 @@ impl HostAccess {
             return services.create_service_at(service, &addresses).await;
         };
         let definition = self.controller.definition(&NetworkRef::new(&service.network)).await?;
+        // Labels are exempt, so that their other ports open. `weft doctor` reports the closed one.
+        let closed = publication.ports.iter().find_map(|port| missing_family(&definition, port));
+        if let Some((error, hint)) = closed {
+            return Err(ControlError::invalid(error).with_hint(hint));
+        }
         let _publishing = self.publishing.lock().await;
         self.check_publication(&definition, &service.name, &publication).await?;
         let created = services.create_service_at(service, &addresses).await?;

@@ -80,7 +80,7 @@ pub(crate) struct ServiceOptions {
     /// Accept only these clients on the published ports; can be repeated
     #[arg(long, value_name = "CIDR", requires = "publish", value_delimiter = ',')]
     pub(crate) from: Vec<IpNetwork>,
-    /// On the published ports, send all connections of a client address to the same backend
+    /// On the published ports, keep each client address on one backend until the backends change
     #[arg(long, requires = "publish")]
     pub(crate) sticky: bool,
     /// On the published ports, use the node's own backends if it has a healthy one

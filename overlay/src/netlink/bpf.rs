@@ -1,25 +1,49 @@
 //! Loads eBPF objects, and gives access to their programs and maps.
 
+use std::error::Error;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::{fs, io};
+use std::{fs, io, iter};
 
 use aya::maps::{Map, MapData, MapError};
 use aya::programs::SchedClassifier;
+use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 
 use super::error::NetlinkError;
 use super::namespace::on_own_thread;
 
-pub(super) fn failed(
-    doing: &str,
-    error: impl std::error::Error + Send + Sync + 'static,
-) -> NetlinkError {
-    NetlinkError::io(doing, io::Error::other(error))
+/// Converts an error of the loader, whose own messages mostly omit the errno.
+pub(super) fn failed(doing: &str, error: impl Error + 'static) -> NetlinkError {
+    let first: &(dyn Error + 'static) = &error;
+    let chain = || iter::successors(Some(first), |&error| error.source());
+    // Maps are created in random order. With the map's name, each retry would log a new warning.
+    let is_creation =
+        chain().any(|error| matches!(error.downcast_ref(), Some(MapError::CreateError { .. })));
+    let mut text = if is_creation { "cannot create a map".to_owned() } else { error.to_string() };
+    if let Some(cause) = chain().find_map(|error| error.downcast_ref::<io::Error>()) {
+        if !text.contains(&cause.to_string()) {
+            text = format!("{text}: {cause}");
+        }
+        if cause.raw_os_error() == Some(Errno::EPERM as i32) && is_locked_memory_limited() {
+            text.push_str(
+                "; this kernel counts eBPF against RLIMIT_MEMLOCK, so give the agent \
+                 CAP_SYS_RESOURCE or remove that limit",
+            );
+        }
+    }
+    NetlinkError::io(doing, io::Error::other(text))
+}
+
+/// Whether a limit on locked memory applies to eBPF. Linux 5.11 and later charge the cgroup.
+fn is_locked_memory_limited() -> bool {
+    KernelVersion::current().is_ok_and(|kernel| kernel < KernelVersion::new(5, 11, 0))
+        && getrlimit(Resource::RLIMIT_MEMLOCK).is_ok_and(|(soft, _)| soft != RLIM_INFINITY)
 }
 
 pub(super) fn program(loaded: &mut Ebpf, name: &str) -> Result<OwnedFd, NetlinkError> {

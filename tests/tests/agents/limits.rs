@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::{EndpointState, MemberState};
+use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Host, Page, Ran, Testbed, addresses, eventually, knows, weft_binary};
 
 /// Returns the arguments of the first `weft` command in an error's hint.
@@ -85,6 +86,33 @@ async fn the_hint_reattaches_an_endpoint_whose_namespace_is_gone() {
     command.push(new.text());
     host.weft(&command).done();
     client.reaches(&addresses(&web)).await;
+}
+
+/// Restarts the agents under a program that restricts them.
+async fn restart_under(testbed: &mut Testbed, restriction: &str) {
+    let (source, launcher) = (testbed.path("launcher"), testbed.path("weft"));
+    let script = format!("#!/bin/sh\nexec {restriction} {} \"$@\"\n", weft_binary().display());
+    std::fs::write(&source, script).expect("a file");
+    // Another process writes the executable. A concurrent fork could otherwise inherit the open
+    // file, which would cause ETXTBSY.
+    testbed.hosts[0].run_agent(Command::new("install").args([&source, &launcher])).done();
+    testbed.upgrade_to(&launcher).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_ports_exceed_the_soft_file_limit_and_a_closed_port_names_its_cause() {
+    let mut testbed = Testbed::cluster(1).await;
+    restart_under(&mut testbed, "prlimit --nofile=128:").await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "blue"]).done();
+    let (web, _) = testbed.attach(0, "blue", "web").await;
+    let _server = Reporter::start(web.namespace(), "web", 80);
+    let mut create = host.command(&["service", "create", "web", "--network", "blue"]);
+    host.run_agent(create.args((1023..=1086).map(|port| format!("-p{port}:80")))).line();
+    reporter::reaches(&host.namespace, (host.address(), 1086).into()).await;
+
+    restart_under(&mut testbed, "setpriv --bounding-set -net_bind_service").await;
+    testbed.hosts[0].finds("host-access", "Permission denied").await;
 }
 
 #[test]

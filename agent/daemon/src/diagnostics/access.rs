@@ -5,7 +5,7 @@ use weft_agent_diagnostics::doctor;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::access::PortMapping;
 use weft_api::control::{Check, ControlError, ErrorKind};
-use weft_node::access;
+use weft_node::{Node, access};
 
 use super::Diagnostics;
 use super::peer_client::Timeouts;
@@ -29,7 +29,8 @@ impl Diagnostics {
         let (is_used, refused) = state.await?;
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
-        Ok(doctor::access::checks(&status, is_used))
+        let closed = self.controller.node(|node, _| ports_without_family(node)).await?;
+        Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 
     /// Checks that every live node can load the eBPF programs that route replies, and can open
@@ -61,4 +62,16 @@ impl Diagnostics {
         listed.extend((more > 0).then(|| format!("and {more} more nodes")));
         Err(ControlError::new(first.kind, listed.join("; ")).with_hint(hint))
     }
+}
+
+/// Reports the published ports whose network lacks their IP family.
+fn ports_without_family(node: &Node) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for ((network, _), published) in access::published(node) {
+        let Some(network) = node.db().definition(network) else { continue };
+        let ports = published.publication.ports.iter();
+        let closed = ports.filter_map(|port| doctor::access::missing_family(network, port));
+        checks.extend(closed.map(|(detail, hint)| Check::warn("host-access", detail, hint)));
+    }
+    checks
 }

@@ -1,5 +1,7 @@
 //! The checks of exposed networks and published services.
 
+use weft_api::Definition;
+use weft_api::access::PortMapping;
 use weft_api::control::Check;
 use weft_overlay::netlink::executor::AccessStatus;
 
@@ -15,11 +17,20 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
         ));
     }
     for port in &status.busy_ports {
-        checks.push(Check::fail(
-            "host-access",
-            format!("published port `{port}` is closed here: another program or service uses it"),
-            format!("`ss -lntup 'sport = :{}'` shows the program", port.port),
-        ));
+        let (cause, hint) = match status.port_errors.get(port) {
+            Some(error) => (
+                error.as_str(),
+                "the agent needs CAP_NET_BIND_SERVICE for ports below 1024, and two open files \
+                 per port"
+                    .to_owned(),
+            ),
+            None => (
+                "another program or service uses it",
+                format!("`ss -lntup 'sport = :{}'` shows the program", port.port),
+            ),
+        };
+        let detail = format!("published port `{port}` is closed here: {cause}");
+        checks.push(Check::fail("host-access", detail, hint));
     }
     if status.evicted_flows > 0 {
         checks.push(Check::warn(
@@ -44,4 +55,20 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
         checks.push(Check::ok("host-access", detail));
     }
     checks
+}
+
+/// Returns the problem and its hint if the port's address is of an IP family that the network
+/// lacks. Weft does not translate between families.
+pub fn missing_family(network: &Definition, port: &PortMapping) -> Option<(String, &'static str)> {
+    let is_ipv4 = port.address?.is_ipv4();
+    if network.subnets.iter().any(|subnet| subnet.pool.is_ipv4() == is_ipv4) {
+        return None;
+    }
+    let (family, hint) = if is_ipv4 {
+        ("IPv4", "publish on an IPv6 address, or use a network with an IPv4 subnet")
+    } else {
+        ("IPv6", "publish on an IPv4 address, or use a network created with `--ipv6`")
+    };
+    let name = &network.name;
+    Some((format!("cannot publish `{port}`: network `{name}` has no {family} subnet"), hint))
 }

@@ -4,6 +4,7 @@
 //! This covers the eBPF filters that send replies back through the forwarding host (the return
 //! path), the host's NAT rules, and the reservations of published ports.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -29,6 +30,9 @@ pub struct AccessStatus {
     pub error: Option<String>,
     /// The published ports that are closed here, because another program uses them.
     pub busy_ports: BTreeSet<PortMapping>,
+    /// The errors of those `busy_ports` that are closed for another reason.
+    #[doc(hidden)]
+    pub port_errors: BTreeMap<PortMapping, String>,
     /// The number of TCP segments whose connection had been evicted from the full eBPF flow table,
     /// which records the host that replies must go through.
     pub evicted_flows: u64,
@@ -219,15 +223,18 @@ impl Executor {
         let AccessState { reserved, status, .. } = &mut self.access;
         reserved.retain(|port, _| ports.iter().any(|ports| ports.contains(port)));
         status.busy_ports.clear();
+        status.port_errors.clear();
         // After a network partition, two services may publish the same port. Every host gives the
         // port to the first service in this list.
         let mut used = BTreeSet::new();
         for ports in ports {
             ports.retain(|port| {
-                if !reserved.contains_key(port)
-                    && let Ok(sockets) = reserve(&self.connections.host, *port)
-                {
-                    reserved.insert(*port, sockets);
+                if let Entry::Vacant(entry) = reserved.entry(*port) {
+                    match reserve(&self.connections.host, *port) {
+                        Ok(sockets) => _ = entry.insert(sockets),
+                        Err(NetlinkError::PortTaken { .. }) => {}
+                        Err(error) => _ = status.port_errors.insert(*port, error.to_string()),
+                    }
                 }
                 let is_open = reserved.contains_key(port) && used.insert(*port);
                 status.busy_ports.extend((!is_open).then_some(*port));

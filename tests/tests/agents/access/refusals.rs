@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use serde_json::{Value, json};
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Host, eventually, reporter};
+use weft_tests::testbed::{Host, Release, Testbed, eventually, reporter, weft_binary};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, weft};
 use crate::port_filter::launcher_without_bpf;
@@ -54,6 +54,8 @@ async fn invalid_requests_are_refused() {
     weft(host, "network create closed --internal").done();
     weft(host, "expose closed").refuses(&["is internal"]);
     weft(host, "service create web --network closed -p 1:1").refuses(&["is internal"]);
+    weft(host, "network create four").done();
+    weft(host, "service create web --network four -p [fd98::1]:8081:80").refuses(&["--ipv6"]);
     weft(host, &format!("{PUBLISH} -p 8080:81")).refuses(&["the same host port"]);
     weft(host, &format!("{PUBLISH} --ip 192.0.2.1")).refuses(&["not in a subnet of `blue`"]);
     let taken = fixture.web.addresses[0];
@@ -75,10 +77,22 @@ async fn a_node_without_ebpf_is_named_and_services_keep_working() {
     third.start(&[]);
     fixture.testbed.settled().await;
     for command in [PUBLISH, "expose blue"] {
-        weft(&fixture.nodes()[0], command).refuses(&["node `h3`", "eBPF"]);
+        // The text has no map's name, which would vary and make the agent repeat its warnings.
+        let cause = "cannot create a map: Function not implemented (os error 38)";
+        weft(&fixture.nodes()[0], command).refuses(&["node `h3`", "eBPF", cause]);
     }
     assert_nothing_exists(&fixture.nodes()[0]);
     let (client, _) = fixture.testbed.attach(2, "blue", "client").await;
     let service = fixture.create_service("");
     reporter::reaches(client.namespace(), (service.addresses[0], PORT).into()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_an_ipv6_port_of_an_ipv4_network_after_an_upgrade() {
+    let mut testbed = Testbed::cluster(1).await;
+    testbed.upgrade_to(&Release::Last.binary()).await;
+    weft(&testbed.hosts[0], "network create blue").done();
+    weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
+    testbed.upgrade_to(&weft_binary()).await;
+    testbed.hosts[0].finds("host-access", "has no IPv6 subnet").await;
 }
