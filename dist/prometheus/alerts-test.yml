@@ -17,6 +17,9 @@ tests:
         values: 45x60
       - series: 'weft_pool_addresses{job="weft", instance="a", network="blue", pool="p", state="free"}'
         values: 5x60
+      - { series: 'weft_pool_available_ratio{job="weft", network="blue", pool="p"}', values: 0.05x60 }
+      - { series: 'weft_pool_available_ratio{job="weft", network="swarm", pool="10.0.1.0/24"}', values: 0.05x60 }
+      - { series: 'weft_pool_available_ratio{job="weft", network="old", pool="10.0.2.1/32"}', values: 0x60 }
       - { series: 'weft_kernel_operations_failed_total{job="weft", instance="b"}', values: 0+1x60 }
       - { series: 'weft_repairs_total{job="weft", instance="b", fault="missing"}', values: 0+1x60 }
       - { series: 'weft_tunnel_up{job="weft", instance="b", peer="a"}', values: 0x60 }
@@ -35,7 +38,7 @@ tests:
           - { labels: '{alertname="WeftTunnelDropped"}', value: 1 }
           - { labels: '{alertname="WeftTunnelDown"}', value: 1 }
           - { labels: '{alertname="WeftServiceDown"}', value: 1 }
-          - { labels: '{alertname="WeftPoolNearlyFull"}', value: 1 }
+          - { labels: '{alertname="WeftPoolNearlyFull"}', value: 2 }
           - { labels: '{alertname="WeftKernelRefuses"}', value: 1 }
           - { labels: '{alertname="WeftRepairs"}', value: 1 }
           - { labels: '{alertname="WeftLookNeeded"}', value: 1 }

@@ -78,10 +78,13 @@ groups:
           summary: Service {{ $labels.service }} in {{ $labels.network }} has no healthy backend
           description: Run `weft service inspect` and `weft trace` to see why the backends are down.
 
+      # Only the ratio counts the addresses that a Swarm allocates. For such a network, release 0.3.0
+      # reports the gateway's address as a full pool.
       - alert: WeftPoolNearlyFull
         expr: >-
           sum by (job, network, pool) (weft_pool_addresses{job="weft", network!="", state="used"})
           > 0.9 * sum by (job, network, pool) (weft_pool_addresses{job="weft", network!=""})
+          or min by (job, network, pool) (weft_pool_available_ratio{job="weft", pool!~"[0-9.]+/32|.+/128"}) < 0.1
         for: 10m
         labels:
           severity: warning

@@ -1,6 +1,8 @@
 //! Engines in a Swarm: the leader allocates for the whole Swarm, and each node calls its own
 //! plugin.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
 use weft_api::control::{MemberState, NetworkCreate};
@@ -313,7 +315,7 @@ async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn weft_allocates_nothing_in_a_network_with_the_swarms_own_ipam() {
-    let (testbed, callers) = plugins(2, GLOBAL, "").await;
+    let (testbed, callers) = plugins(2, GLOBAL, "metrics = '127.0.0.1:9464'").await;
     let (subnet, gateway) = ("10.0.1.0/24", json!("10.0.1.1/24"));
     let body = allocation(ONE, subnet, &gateway, &json!({"network": NAME}));
     let options = callers[0].call("NetworkDriver.AllocateNetwork", body)["Options"].clone();
@@ -334,6 +336,20 @@ async fn weft_allocates_nothing_in_a_network_with_the_swarms_own_ipam() {
     }
     let service = ["service", "create", "web", "--network", NAME];
     host.weft(&service).fails(1, "the Swarm allocates the addresses");
+
+    // The usage is that of the whole subnet, in which the gateway and one task have addresses.
+    let join = json!({"NetworkID": ONE, "EndpointID": "e1", "SandboxKey": sandbox.text()});
+    callers[1].call("NetworkDriver.Join", join);
+    let checks = testbed.hosts[1].doctor().checks;
+    assert!(!checks.iter().any(|check| check.check.starts_with("pool")), "{checks:?}");
+    let sample = format!(r#"_ratio{{network="{NAME}",pool="{subnet}"}} {}"#, 252.0 / 254.0);
+    let mut scrape = Command::new("busybox");
+    scrape.args(["wget", "-Y", "off", "-qO-", "http://127.0.0.1:9464/metrics"]);
+    eventually("the metric counts the task", async || {
+        testbed.hosts.iter().find_map(|host| host.run_agent(&mut scrape).stdout.find(&sample))
+    })
+    .await;
+    assert!(!host.weft(&["events"]).stdout.contains("addresses left"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,7 +38,10 @@ impl PoolUsage {
         reserved: impl IntoIterator<Item = IpAddr>,
         failed_shares: BTreeMap<NodeId, (String, u128)>,
     ) -> Self {
-        let pool = subnet.range.unwrap_or(subnet.pool);
+        // A range of only the gateway stops Weft from allocating, because another allocator, such
+        // as the Swarm's, assigns the whole subnet.
+        let gateway = subnet.gateway.map(IpNetwork::from);
+        let pool = subnet.range.filter(|range| Some(*range) != gateway).unwrap_or(subnet.pool);
         let bits = if pool.is_ipv4() { 32 } else { 128 } - u32::from(pool.prefix());
         let ends = [subnet.pool.network(), subnet.pool.broadcast()];
         let unusable = ends.iter().filter(|end| pool.is_ipv4() && pool.contains(**end)).count();
