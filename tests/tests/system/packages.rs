@@ -122,6 +122,15 @@ impl Machine {
         self.systemd.systemctl(&[word, "weft.service"]).stdout.trim().to_owned()
     }
 
+    /// Lists the firewall rules, routing rules and `tc` filters.
+    fn rules(&self) -> String {
+        let list = "nft --stateless list ruleset; ip -4 rule; ip -6 rule; \
+                    ip -4 route show table all; tc filter show dev eth0 ingress";
+        let listed = self.systemd.run(&["sh", "-ec", list]);
+        assert_eq!(listed.code, 0, "{listed:?}");
+        listed.stdout
+    }
+
     /// Lists the files that a package or an agent may have left behind.
     fn files(&self) -> String {
         let places = ["/etc", "/opt", "/run/weft", "/usr", "/var/lib", "/var/cache", "/var/log"];
@@ -222,7 +231,11 @@ async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
 async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     let cluster = Cluster::boot().await;
     let (last, host) = (&cluster.machines[1], &cluster.testbed.hosts[1]);
-    let before = last.files();
+    // The drop policy makes Weft add rules. The others are the administrator's, and must stay.
+    let configure = "iptables -P FORWARD DROP; ip rule add priority 7953 lookup 100; \
+                     iptables -A INPUT -p udp --dport 7950 -m comment --comment 'weft gossip'";
+    last.systemd.run(&["sh", "-ec", configure]).done();
+    let (before, rules) = (last.files(), last.rules());
     for machine in &cluster.machines {
         // A configuration file from a manual installation that predates the package.
         let write = "mkdir -p /etc/weft; echo '# ours' >/etc/weft/weft.toml";
@@ -260,6 +273,11 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
         return;
     }
 
+    last.install();
+    host.is_one_of(2).await;
+    host.weft(&["service", "create", "far", "--network", "blue", "-p", "8080:80"]).line();
+    last.remove();
+
     // Imitate Weft running as a Docker managed plugin, which has its socket at this path and uses
     // the same data directory. Purging the package must then keep the data.
     let plugin = "import socket, time; s = socket.socket(1); s.bind('/host/run/weft/weft.sock')";
@@ -271,7 +289,8 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     last.systemd.run(&["dpkg", "--purge", "weft"]).done();
     assert_eq!(last.files(), before, "files that are left");
     let kernel = host.kernel().await;
-    assert!(kernel.is_clean() && kernel.tables.is_empty(), "{kernel:?}");
+    assert!(kernel.links.is_empty(), "{kernel:?}");
+    assert_eq!(last.rules(), rules);
 }
 
 #[tokio::test(flavor = "multi_thread")]
