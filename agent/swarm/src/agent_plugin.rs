@@ -59,7 +59,8 @@ pub(crate) async fn install(
     settings: &[(String, String)],
     failure_file: &Path,
 ) -> Result<(), Failure> {
-    let (executable, config) = (archive::executable()?, config(settings));
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let (executable, config) = (archive::executable()?, config(settings, &kernel));
     let digest = xxh3_64_with_seed(config.to_string().as_bytes(), xxh3_64(&executable));
     let name = format!("{NAME}:{digest:016x}");
     let (current, old): (Vec<_>, Vec<_>) =
@@ -110,7 +111,13 @@ async fn start(node: &mut LocalNode, plugin: &Plugin) -> Result<(), Failure> {
     })
 }
 
-fn config(settings: &[(String, String)]) -> Value {
+fn config(settings: &[(String, String)], kernel: &str) -> Value {
+    let mut capabilities = vec!["CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_SYS_ADMIN"];
+    // Linux 5.10 counts eBPF maps against a hard limit that the agent must raise. Later kernels do
+    // not, and requesting a capability that the engine lacks would keep the plugin from starting.
+    if kernel.starts_with("5.10.") {
+        capabilities.push("CAP_SYS_RESOURCE");
+    }
     let environment = settings.iter().map(|(name, value)| json!({"name": name, "value": value}));
     json!({
         "description": format!("Weft {}: the agent", env!("CARGO_PKG_VERSION")),
@@ -124,7 +131,7 @@ fn config(settings: &[(String, String)]) -> Value {
         "env": environment.collect::<Vec<_>>(),
         "interface": {"socket": SOCKET, "types": ["weft.agent/1.0"]},
         "network": {"type": "host"},
-        "linux": {"capabilities": ["CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_SYS_ADMIN"]},
+        "linux": {"capabilities": capabilities},
         "mounts": [
             {"source": "/run", "destination": "/host/run", "type": "bind",
              "options": ["rbind", "rshared"]},
@@ -135,4 +142,16 @@ fn config(settings: &[(String, String)]) -> Value {
         // namespaces that the agent bind-mounts would then be destroyed when the plugin stops.
         "propagatedMount": "/propagated",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_linux_5_10_gets_the_capability_to_raise_limits() {
+        let may_raise = |kernel| config(&[], kernel).to_string().contains("CAP_SYS_RESOURCE");
+        assert!(may_raise("5.10.0-32-amd64\n"));
+        assert!(!may_raise("5.15.10-generic\n"));
+    }
 }
