@@ -273,7 +273,7 @@ impl Table {
             return;
         }
         let chain = format!("port-{}", self.last_map);
-        self.add_balancer(&chain, slots, service.publication.sticky, Some(port.target));
+        self.add_balancer(&chain, slots, service.publication.sticky, Some((protocol, port.target)));
         if service.publication.from.is_empty() {
             self.add(PUBLISHED, &comment, matching.clone().jump(&chain));
         }
@@ -294,13 +294,24 @@ impl Table {
         }
     }
 
-    fn add_balancer(&mut self, chain: &str, slots: &[IpAddr], sticky: bool, port: Option<u16>) {
+    /// `target` is the protocol and the backends' port.
+    fn add_balancer(
+        &mut self,
+        chain: &str,
+        slots: &[IpAddr],
+        sticky: bool,
+        target: Option<(u8, u16)>,
+    ) {
         self.last_map += 1;
         self.changes.push(rule::add_called_chain(&self.chain(chain)));
         let map = maps::map_to_addresses(self.family, TABLE, self.last_map, slots.iter().copied());
         self.changes.extend(map);
         let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
-        let marked = Expressions::default().mark_connection(CONNECTION_MARK).mark_packet(MARK);
+        // Without a match on the protocol, `nft` cannot load a saved ruleset that has this rule.
+        let (protocol, port) = target.unzip();
+        let matching = protocol.map(|protocol| Expressions::default().transport(protocol));
+        let marked =
+            matching.unwrap_or_default().mark_connection(CONNECTION_MARK).mark_packet(MARK);
         let slot =
             if sticky { marked.hash_of_source(self.family, count) } else { marked.random(count) };
         let dnat = slot.dnat_by_map(self.family, (maps::ANONYMOUS_NAME, self.last_map), port);
