@@ -1,4 +1,4 @@
-//! Assigns the egress links to a firewalld zone that forwards their traffic.
+//! Assigns the egress links to Docker's firewalld zone, which forwards their traffic.
 //!
 //! Other programs cannot change firewalld's nftables table, so Weft uses its D-Bus interface, as
 //! Docker does. The assignment is runtime configuration, and uses a wildcard so that it applies to
@@ -61,12 +61,12 @@ async fn assign() -> io::Result<()> {
     if !bus.call(&ZONES, "getZoneOfInterface", &[LINKS]).await?.is_empty() {
         return Ok(());
     }
-    let zone = match bus.call(&ZONES, "addInterface", &["docker", LINKS]).await {
-        Err(error) if error.to_string().starts_with("INVALID_ZONE") => {
-            bus.call(&ZONES, "addInterface", &["trusted", LINKS]).await?
-        }
-        zone => zone?,
-    };
-    tracing::info!(zone, "assigned `{LINKS}` to a firewalld zone");
+    match bus.call(&ZONES, "addInterface", &["docker", LINKS]).await {
+        Ok(zone) => tracing::info!(zone, "assigned `{LINKS}` to a firewalld zone"),
+        // Any zone that forwards also opens the host's ports. On a host that does not yet trust
+        // containers, the administrator decides that.
+        Err(error) if error.to_string().starts_with("INVALID_ZONE") => {}
+        Err(error) => return Err(error),
+    }
     Ok(())
 }

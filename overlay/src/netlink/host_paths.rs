@@ -5,7 +5,7 @@ mod routing;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use firewall::{Probe, probe_firewall};
+pub use firewall::{Probe, Subject, probe_firewall};
 use ipnetwork::IpNetwork;
 pub use routing::{Diversion, Traffic, check_routing};
 

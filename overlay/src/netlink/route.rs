@@ -30,6 +30,9 @@ const UNREACHABLE: [Errno; 7] = [
     Errno::EOPNOTSUPP,
 ];
 
+const BLOCKING: [RouteType; 3] =
+    [RouteType::BlackHole, RouteType::Unreachable, RouteType::Prohibit];
+
 /// The main routing table.
 pub const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 /// The table of the host's own addresses.
@@ -161,8 +164,7 @@ pub(crate) async fn blocking(
     connection: &mut Connection,
     table: u32,
 ) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
-    let kinds = [RouteType::BlackHole, RouteType::Unreachable, RouteType::Prohibit];
-    Ok(destinations(connection, table, &kinds).await?.into_keys().collect())
+    Ok(destinations(connection, table, &BLOCKING).await?.into_keys().collect())
 }
 
 async fn destinations(
@@ -186,6 +188,10 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
+    pub(crate) fn blocks(&self) -> bool {
+        BLOCKING.contains(&self.kind)
+    }
+
     fn decode(message: RouteNetlinkMessage) -> Option<Self> {
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, attributes, .. }) = message else {
             return None;

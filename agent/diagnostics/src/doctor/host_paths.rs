@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::host_paths::{Diversion, Outcome, Probe, Traffic};
+use weft_overlay::netlink::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
 
 const LISTED_MAX: usize = 6;
 
@@ -52,17 +52,23 @@ fn dropped(
     probes: &[&Probe],
     networks: &[NetworkResource],
 ) -> Check {
-    let describe = |Probe { pool, from, to, protocol, .. }: &&Probe| match pool {
-        Some(pool) => format!("egress from {} to {to}", network(*pool, networks)),
-        None => format!("published port {}/{protocol} from {from}", to.port()),
+    let describe = |Probe { subject, from, to, protocol, .. }: &&Probe| match subject {
+        Subject::Egress(pool) => format!("egress from {} to {to}", network(*pool, networks)),
+        Subject::Reply(pool) => format!("UDP replies to {}", network(*pool, networks)),
+        Subject::PublishedPort => format!("published port {}/{protocol} from {from}", to.port()),
     };
-    let traffic = listed(&probes.iter().map(describe).collect());
+    // Blocked replies add nothing if the rule blocks the requests too.
+    let blocks_egress = probes.iter().any(|probe| matches!(probe.subject, Subject::Egress(_)));
+    let shown = probes
+        .iter()
+        .filter(|probe| !(blocks_egress && matches!(probe.subject, Subject::Reply(_))));
+    let traffic = listed(&shown.map(describe).collect());
     let Some((chain, handle)) = rule else {
         return Check::warn(
             "firewall iptables-legacy",
             format!("a rule outside nftables blocked these probes: {traffic}"),
-            "unless this is intended, run `iptables-legacy -A FORWARD -i weft-+ -j ACCEPT`, and \
-             the same with `-o`; for IPv6, use `ip6tables-legacy`",
+            "`iptables-legacy -S` and `ip6tables-legacy -S` show the rules; unless this is \
+             intended, accept packets from and to `weft-+` ahead of the rule that blocks them",
         );
     };
     let cause = handle.map_or("the policy".to_owned(), |one| format!("the rule with handle {one}"));
@@ -72,9 +78,12 @@ fn dropped(
                     packets from and to the interfaces `weft-*` there";
         return Check::warn(format!("firewall {chain}"), detail, hint);
     }
-    let hint = if probes.iter().any(|probe| probe.pool.is_some()) {
+    let hint = if chain.contains("PREROUTING") {
+        "unless this is intended, check `IPv6_rpfilter` in /etc/firewalld/firewalld.conf"
+    } else if probes.iter().any(|probe| probe.subject != Subject::PublishedPort) {
         "unless this is intended, run `firewall-cmd --permanent --zone=trusted \
-         --change-interface=weft-+ && firewall-cmd --reload`"
+         --change-interface=weft-+ && firewall-cmd --reload`; containers then also reach all \
+         ports of this host"
     } else {
         "unless this is intended, set `StrictForwardPorts=no` in /etc/firewalld/firewalld.conf, \
          and check `firewall-cmd --list-all-policies`"

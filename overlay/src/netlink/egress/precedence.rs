@@ -19,7 +19,7 @@ use super::policy::{self, MARK_PRIORITY};
 use super::{DISCARD_TABLE, GROUP, TABLE, stands_for_default};
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::route::{self, Destination, MAIN};
+use crate::netlink::route::{self, Destination, LOCAL, MAIN};
 use crate::netlink::rule::{self, Lookup, Policy, ThirdPartyRule};
 
 /// The kernel gives a rule without a priority the number below the lowest one in use. wg-quick
@@ -29,6 +29,8 @@ const PRIORITY_MIN: u32 = 2;
 const FREE_MOVES: u32 = 10;
 /// The pause before the next move. It doubles with each further move, and has no limit.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
+/// A rule that returns to an earlier priority after this time is a reconnect, and not a reaction.
+const REACTION_MAX: Duration = Duration::from_secs(5);
 /// After this time without a need to move, earlier moves no longer count.
 const RESET_AFTER: Duration = Duration::from_secs(600);
 
@@ -45,7 +47,10 @@ impl Precedence {
         let (rules, mut others) = rule::with_third_party(host).await?;
         others.retain(|rule| (PRIORITY_MIN + 1..MARK_PRIORITY).contains(&rule.lookup.priority));
         let needs_routes = policy::pools(&rules).any(|pool| pool.is_ipv6() || !others.is_empty());
-        let routes = if needs_routes { route::of_others(host).await? } else { Vec::new() };
+        let mut routes = if needs_routes { route::of_others(host).await? } else { Vec::new() };
+        routes.retain(|Destination { table, .. }| {
+            [MAIN, LOCAL].contains(table) || others.iter().any(|rule| rule.lookup.table == *table)
+        });
         for (is_ipv6, limit) in [(false, &mut self.ipv4), (true, &mut self.ipv6)] {
             let pools: Vec<_> =
                 policy::pools(&rules).filter(|to| to.is_ipv6() == is_ipv6).collect();
@@ -88,20 +93,21 @@ fn first_diverting(
     };
     let (mut first, mut is_blocked) = (None, false);
     for rule in rules.iter().rev().filter(|rule| overlaps_some(rule.destinations())) {
-        if rule.blocks() {
+        // The main table would have the route of a bridge.
+        let is_main = rule.lookup.table == MAIN;
+        let found = routes
+            .iter()
+            .filter(|route| route.table == rule.lookup.table && overlaps_some(route.to));
+        let (blocking, routed): (Vec<&Destination>, Vec<_>) =
+            found.filter(|route| route.kind != RouteType::Throw).partition(|route| route.blocks());
+        if rule.blocks() || !is_main && routed.is_empty() && !blocking.is_empty() {
             is_blocked = true;
             continue;
         }
-        // The main table would have the route of a bridge.
-        let is_main = rule.lookup.table == MAIN;
-        let routed = routes
-            .iter()
-            .filter(|route| route.table == rule.lookup.table && route.kind != RouteType::Throw);
-        let mut routed = routed.map(|route| route.to);
-        let takes_some = is_main || rule.is_general() && routed.clone().any(overlaps_some);
+        let takes_some = is_main || rule.is_general() && !routed.is_empty();
         let takes_all = rule.is_general()
             && covers_all(rule.destinations())
-            && (is_main || routed.any(covers_all));
+            && (is_main || routed.iter().any(|route| covers_all(route.to)));
         if takes_all || takes_some && !is_blocked {
             (first, is_blocked) = (Some(rule.lookup.priority), false);
         }
@@ -156,12 +162,17 @@ async fn replace(
         let is_in_order = table == TABLE || earlier.iter().all(|rule| kept.contains(&rule));
         if is_in_order && wanted.contains(rule) { kept.push(rule) } else { outdated.push(rule) }
     }
-    // In reverse order, so that a rule that discards never matches an admitted packet.
-    for rule in outdated.into_iter().rev() {
+    let (misplaced, unwanted): (Vec<_>, Vec<_>) =
+        outdated.into_iter().partition(|rule| wanted.contains(rule));
+    for rule in misplaced {
         rule::remove_policy(host, rule).await?;
     }
     for rule in wanted.iter().filter(|rule| !kept.contains(rule)) {
         rule::ensure_policy(host, rule).await?;
+    }
+    // In reverse order, so that a rule that discards never matches an admitted packet.
+    for rule in unwanted.into_iter().rev() {
+        rule::remove_policy(host, rule).await?;
     }
     Ok(())
 }
@@ -171,6 +182,7 @@ async fn replace(
 struct MoveLimit {
     moves: u32,
     moved_at: Option<Instant>,
+    lowest: Option<u32>,
     is_paused: bool,
 }
 
@@ -184,9 +196,13 @@ impl MoveLimit {
             }
             return needed;
         }
+        if !self.is_paused && elapsed >= REACTION_MAX && needed >= self.lowest {
+            self.moves = 0;
+        }
         let factor = self.moves.checked_sub(FREE_MOVES).map_or(0, |more| 2u32.saturating_pow(more));
         if elapsed >= FIRST_PAUSE * factor {
-            *self = Self { moves: self.moves + 1, moved_at: Some(now), is_paused: false };
+            let lowest = needed.min(self.lowest.or(needed));
+            *self = Self { moves: self.moves + 1, moved_at: Some(now), lowest, is_paused: false };
             return needed;
         }
         if !std::mem::replace(&mut self.is_paused, true) {
@@ -201,10 +217,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reconnects_are_followed_without_limit() {
+        let (mut limit, start) = (MoveLimit::default(), Instant::now());
+        for now in (0..100).map(|round| start + REACTION_MAX * round) {
+            for (current, needed) in [(None, Some(99)), (Some(99), Some(97)), (Some(97), None)] {
+                assert_eq!(limit.select(current, needed, now), needed);
+            }
+        }
+    }
+
+    #[test]
     fn a_contest_dies_down_and_is_forgotten_once_it_ends() {
         let (mut limit, start) = (MoveLimit::default(), Instant::now());
         let at = |minute: u64| start + Duration::from_secs(minute * 60);
-        let mut moves = |minute: &u64| limit.select(None, Some(99), at(*minute)).is_some();
+        let mut moves =
+            |minute: &u64| limit.select(None, Some(5000 - *minute as u32), at(*minute)).is_some();
         let moved: Vec<_> = (0..1440).filter(&mut moves).skip(FREE_MOVES as usize).collect();
         assert_eq!(moved, [10, 12, 16, 24, 40, 72, 136, 264, 520, 1032]);
         assert_eq!(limit.select(None, None, at(1440)), None);

@@ -1,5 +1,5 @@
-//! Sends the first packet of a connection through the host's firewall, for each pool's egress and
-//! for each published port. No probe leaves the host.
+//! Sends packets through the host's firewall: a request and a reply for each pool's egress, and a
+//! request for each published port. No probe leaves the host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -33,11 +33,22 @@ const PORTS_MAX: usize = 64;
 /// The time after which no further probe is sent.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The traffic for which a probe stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    /// A new connection from this pool.
+    Egress(IpNetwork),
+    /// A reply to this pool.
+    Reply(IpNetwork),
+    /// A new connection to a published port.
+    PublishedPort,
+}
+
 /// A packet, and what the firewall did with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// The pool whose egress is probed, or `None` for a published port.
-    pub pool: Option<IpNetwork>,
+    /// The kind of traffic.
+    pub subject: Subject,
     /// The source address.
     pub from: IpAddr,
     /// The destination, before NAT.
@@ -58,7 +69,7 @@ pub struct Probe {
 pub async fn probe_firewall(host: &Namespace, own: IpAddr) -> Result<Vec<Probe>, NetlinkError> {
     let connection = &mut Connection::open(host).await?;
     let mut probes = plan(host, &pools(connection, own).await?).await?;
-    let egress = probes.iter().filter(|probe| probe.pool.is_some());
+    let egress = probes.iter().filter(|probe| matches!(probe.subject, Subject::Egress(_)));
     let outside = Vec::from_iter(egress.map(|probe| probe.to.ip()).collect::<BTreeSet<_>>());
     if outside.is_empty() {
         return Ok(Vec::new());
@@ -82,18 +93,36 @@ async fn plan(host: &Namespace, pools: &[Pool]) -> Result<Vec<Probe>, NetlinkErr
         let Some(outside) = &pool.outside else { continue };
         let (from, to) = (middle(pool.subnet), (outside.address, EGRESS_PORT).into());
         let (protocol, outcome, link) = (Protocol::Tcp, Outcome::Unknown, pool.link);
-        probes.push(Probe { pool: Some(pool.subnet), from, to, protocol, outcome, link });
+        probes.push(Probe {
+            subject: Subject::Egress(pool.subnet),
+            from,
+            to,
+            protocol,
+            outcome,
+            link,
+        });
+        let inbound = |subject, port, protocol| {
+            let (from, to) = (outside.address, SocketAddr::new(outside.host, port));
+            Probe {
+                subject,
+                from,
+                to,
+                protocol,
+                outcome: Outcome::Unknown,
+                link: outside.link.index,
+            }
+        };
+        probes.push(inbound(Subject::Reply(pool.subnet), SOURCE_PORT, Protocol::Udp));
         // A port on another address is for clients that arrive on another interface.
         let is_public = |ip: IpAddr| {
             ip == outside.host || ip.is_unspecified() && ip.is_ipv4() == outside.host.is_ipv4()
         };
         let public: BTreeSet<_>;
         (public, ports) = ports.into_iter().partition(|(to, _)| is_public(to.ip()));
-        probes.extend(public.into_iter().take(PORTS_MAX).map(|(to, protocol)| {
-            let (from, to) = (outside.address, (outside.host, to.port()).into());
-            let link = outside.link.index;
-            Probe { pool: None, from, to, protocol, outcome: Outcome::Unknown, link }
-        }));
+        let public = public.into_iter().take(PORTS_MAX);
+        probes.extend(
+            public.map(|(to, protocol)| inbound(Subject::PublishedPort, to.port(), protocol)),
+        );
     }
     Ok(probes)
 }
@@ -124,9 +153,15 @@ async fn send(
                 redirected => redirected?,
             }
         }
+        if let Subject::Reply(pool) = probe.subject {
+            tracer.add_flow(middle(pool), probe.from, probe.to.ip()).await?;
+        }
         sendto(socket.as_raw_fd(), &frame(probe), address, MsgFlags::empty()).map_err(failed)?;
         let Some(outcome) = tracer.outcome().await else { break };
         probe.outcome = outcome;
+        if let Subject::Reply(_) = probe.subject {
+            tracer.remove_flow(probe.from, probe.to.ip()).await?;
+        }
     }
     Ok(())
 }

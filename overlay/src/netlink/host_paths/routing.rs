@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_route::route::RouteType;
 use netlink_packet_route::rule::RuleAction;
 
 use super::{middle, pools};
@@ -93,9 +92,7 @@ fn yields(
         (RuleAction::ToTable, Some(found)) => best.is_some_and(|route| {
             route.table == found.table && Some(route.to.prefix()) > rule.lookup.suppress
         }),
-        (RuleAction::ToTable, None) => {
-            best.is_some_and(|route| !matches!(route.kind, RouteType::Unicast | RouteType::Throw))
-        }
+        (RuleAction::ToTable, None) => best.is_some_and(Destination::blocks),
         (_, result) => result.is_none(),
     }
 }

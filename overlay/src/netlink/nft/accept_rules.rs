@@ -7,7 +7,7 @@
 //! -A FORWARD -j DOCKER-USER            # the administrator's rules, and those of other programs
 //! -A FORWARD -i LINK -j ACCEPT
 //! -A FORWARD -o LINK -j ACCEPT
-//! -A FORWARD -j REJECT                 # a default that is written as a rule
+//! -A FORWARD -j REJECT                 # a default, if Docker's bridges bypass it too
 //! ```
 //! The rules use only expressions that `iptables` can read.
 
@@ -91,7 +91,8 @@ impl Firewall {
         forward: &Chain,
         rules: &[Rule],
     ) -> Result<Option<usize>, NetlinkError> {
-        // A rule ahead of Docker's also stops Docker's bridges, so it is never a default.
+        // A refusal is a default only if Docker's bridges bypass it. Otherwise it may be the kill
+        // switch of a VPN.
         let after_docker = rules.iter().rposition(jumps_to_docker).map(|index| index + 1);
         let refusal = after_docker.and_then(|first| {
             (first..rules.len()).find(|index| rules[*index].effect == Effect::Refuses)
@@ -101,11 +102,12 @@ impl Firewall {
             let effects = match &rules[index].effect {
                 _ if is_ours(&rules[index]) => continue,
                 // ufw logs and rejects in chains of their own.
-                Effect::Jumps(chain) => {
+                Effect::Jumps(chain) if after_docker.is_some() || chain.starts_with("ufw") => {
                     let target = ChainId { chain: chain.clone(), ..forward.id.clone() };
                     self.rules(&target).await?.into_iter().map(|rule| rule.effect).collect()
                 }
-                effect => vec![effect.clone()],
+                Effect::Logs => vec![Effect::Logs],
+                _ => break,
             };
             if !effects.iter().all(|effect| matches!(effect, Effect::Logs | Effect::Refuses)) {
                 break;

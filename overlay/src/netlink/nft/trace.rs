@@ -6,19 +6,24 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use netlink_packet_core::NLM_F_CREATE;
 use netlink_proto::sys::protocols::NETLINK_NETFILTER;
 use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
 use nix::errno::Errno;
 use tokio::time::{Instant, timeout_at};
 
 use super::expression::{Expressions, Field, Is, Side, Verdict};
-use super::message::{Family, HEADER_LEN, find, find_number, find_text};
+use super::message::{
+    Attributes, Family, HEADER_LEN, NftMessage, Tracked, find, find_number, find_text,
+};
 use super::rule::{self, ChainId, Hook, Place};
 use super::untracked::{has_legacy_rules, is_ours};
 use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use crate::netlink::egress::CONNECTION_MARK;
 use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::netlink::namespace::Namespace;
 use crate::netlink::watch;
+use crate::publish::Protocol;
 
 const TABLE: &str = "weft-probe";
 /// The source port of all probes. It is above Linux's range of ephemeral ports.
@@ -79,6 +84,25 @@ impl Event {
 
 fn chain(name: &str) -> ChainId {
     ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+}
+
+fn family(ip: IpAddr) -> Family {
+    if ip.is_ipv4() { Family::Ip } else { Family::Ip6 }
+}
+
+/// Appends an address as an attribute of the IPv4 type or the IPv6 type.
+fn with_address(attributes: Attributes, [v4, v6]: [u16; 2], ip: IpAddr) -> Attributes {
+    match ip {
+        IpAddr::V4(ip) => attributes.bytes(v4, &ip.octets()),
+        IpAddr::V6(ip) => attributes.bytes(v6, &ip.octets()),
+    }
+}
+
+/// The conntrack tuple of a UDP flow with [`SOURCE_PORT`] at both ends (enum ctattr_tuple).
+fn tuple(from: IpAddr, to: IpAddr) -> Attributes {
+    let (new, port) = (Attributes::default, SOURCE_PORT.to_be_bytes());
+    let ports = new().bytes(1, &[Protocol::Udp as u8]).bytes(2, &port).bytes(3, &port);
+    new().nest(1, with_address(with_address(new(), [1, 3], from), [2, 4], to)).nest(2, ports)
 }
 
 /// The temporary table, and the subscription to its events.
@@ -174,6 +198,38 @@ impl Tracer {
             }
         }
         outcome
+    }
+
+    /// Adds the conntrack entry of a masqueraded UDP flow, so that a probe can be its reply.
+    pub(crate) async fn add_flow(
+        &mut self,
+        container: IpAddr,
+        outside: IpAddr,
+        host: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        const LIFETIME_SECONDS: u32 = 5;
+        // Both tuples, the source NAT, the timeout and the mark (enum ctattr_type).
+        let entry = Attributes::default()
+            .nest(1, tuple(container, outside))
+            .nest(2, tuple(outside, container))
+            .nest(6, with_address(Attributes::default(), [1, 4], host))
+            .number(7, LIFETIME_SECONDS)
+            .number(8, CONNECTION_MARK);
+        self.remove_flow(outside, host).await?;
+        let request = (NftMessage::of_connections(Tracked::New, family(host), entry), NLM_F_CREATE);
+        self.firewall.0.change(|| "add a probe's conntrack entry".to_owned(), request).await
+    }
+
+    /// Removes the entry of [`Self::add_flow`], if it exists.
+    pub(crate) async fn remove_flow(
+        &mut self,
+        outside: IpAddr,
+        host: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let reply = Attributes::default().nest(2, tuple(outside, host));
+        let request = (NftMessage::of_connections(Tracked::Delete, family(host), reply), 0);
+        let doing = || "remove a probe's conntrack entry".to_owned();
+        self.firewall.0.change(doing, request).await.tolerate(&[Errno::ENOENT])
     }
 
     /// Removes the table.

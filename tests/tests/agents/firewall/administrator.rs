@@ -41,18 +41,15 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_final_reject_counts_as_the_policy_unless_it_stops_docker_too() {
+async fn a_final_reject_counts_as_the_policy_only_if_docker_bypasses_it() {
     let fixture = Fixture::new().await;
     let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
     let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
     let receiver = udp(&fixture.lan().namespace, "::", PORT);
-    for change in [
-        "iptables-nft -A FORWARD -j REJECT",
-        "iptables-nft -N final; iptables-nft -A final -j REJECT; iptables-nft -N empty
-         iptables-nft -F FORWARD; iptables-nft -A FORWARD -j final
-         iptables-nft -A FORWARD -j empty",
-        DOCKER,
-    ] {
+    sh(host, "iptables-nft -A FORWARD -o tun -j ACCEPT; iptables-nft -A FORWARD -j REJECT");
+    fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
+    never_arrives(&sender, &lan, &receiver).await;
+    for change in [DOCKER, "iptables-nft -A FORWARD -i br0 -j ACCEPT"] {
         sh(host, change);
         arrives(&sender, &lan, &receiver).await;
     }
@@ -74,8 +71,9 @@ async fn doctor_names_a_chain_only_if_it_blocks_a_probe_and_no_probe_leaves() {
     nft("table inet mine { chain forward { type filter hook forward priority 5; policy drop; }; }");
     host.finds(check, "the policy of chain").await;
     host.finds(check, "egress from `green` to [2001:db8:").await;
-    nft("add rule inet mine forward ct state established accept");
     nft("add rule inet mine forward iifname \"weft-*\" accept");
+    host.finds(check, "probes: UDP replies to `blue`, UDP replies to `green`").await;
+    nft("add rule inet mine forward ct state established accept");
     fixture.blue.sandbox.reaches(&lan.addresses()).await;
     assert_eq!(fixture.problems(), [""; 0]);
 
@@ -95,4 +93,20 @@ async fn doctor_names_a_chain_only_if_it_blocks_a_probe_and_no_probe_leaves() {
     assert_eq!(seen.matches("packets 0 ").count(), 2, "{seen}");
     let left = sh(&host.namespace, "nft list tables; ip link");
     assert!(!left.contains("probe"), "{left}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_ruleset_with_a_published_service_loads_again() {
+    let fixture = Fixture::new().await;
+    let host = fixture.host();
+    let (backend, _) = fixture.testbed.attach(0, "blue", "web").await;
+    let create = "service create web --network blue -p 5000:5000/udp -p 8080:80";
+    host.weft(&create.split(' ').collect::<Vec<_>>()).done();
+    host.weft(&["expose", "blue"]).done();
+    let client = || udp(&fixture.lan().namespace, "::", 0);
+    let server = udp(backend.namespace(), "::", PORT);
+    arrives(&client(), &host.addresses(), &server).await;
+    sh(&host.namespace, r#"saved=$(nft list ruleset); echo "flush ruleset; $saved" | nft -f -"#);
+    arrives(&client(), &host.addresses(), &server).await;
+    backend.reaches(&fixture.lan().addresses()).await;
 }

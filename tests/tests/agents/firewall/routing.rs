@@ -56,6 +56,8 @@ async fn a_full_tunnel_carries_egress_and_its_kill_switch_holds() {
     let (host, inside) = (&fixture.host().namespace, fixture.blue.sandbox.namespace());
     let (sender, direct) = (udp(inside, "::", 0), udp(&fixture.lan().namespace, "::", PORT));
     let rules = || sh(host, "ip rule; ip -6 rule");
+    // No rule looks up this table.
+    sh(host, "ip route add 10.0.0.0/8 dev eth0 table 77");
     let original = rules();
     for vpn in [WG_QUICK, TAILSCALE] {
         change_rules(&fixture, "add", vpn);
@@ -105,6 +107,11 @@ async fn a_blocking_rule_is_obeyed_and_named() {
     fixture.host().finds("routing rule 9000", "from `green` to the outside").await;
     let receiver = udp(fixture.blue.sandbox.namespace(), "::", PORT);
     never_arrives(&udp(host, "::", 0), &fixture.blue.addresses[..1], &receiver).await;
+
+    sh(host, "ip route add blackhole default table 100");
+    sh(host, "ip rule add priority 300 to 10.61.0.0/24 table 100; ip rule del priority 200");
+    never_arrives(&udp(host, "::", 0), &fixture.blue.addresses[..1], &receiver).await;
+    fixture.host().finds("routing rule 300", "from outside to `blue`").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
