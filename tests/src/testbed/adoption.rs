@@ -149,7 +149,10 @@ impl Docker {
             serde_json::json!({"version": "0.1", "storage": storage, "http": {"addr": address}});
         fs::write(&config, settings.to_string()).expect("a file");
         let log = File::create(self.testbed.path("h1/registry.log")).expect("a log file");
-        let mut serve = Command::new("docker-registry");
+        // Another distribution's `/usr` hides the machine's program from the host.
+        let program = self.testbed.path("h1/docker-registry");
+        run("cp", &["/usr/bin/docker-registry", text(&program)]);
+        let mut serve = Command::new(program);
         serve.arg("serve").arg(config);
         Registry {
             address,

@@ -397,12 +397,16 @@ impl Host {
     /// # Panics
     /// The program cannot be started.
     pub fn weft_there(&self, arguments: &[&str]) -> Ran {
-        let mut command = self.command(arguments);
+        self.run_there(self.command(arguments))
+    }
+
+    /// Runs a command in all of the host's namespaces, and so with the host's own programs.
+    pub(super) fn run_there(&self, mut command: Command) -> Ran {
         if let Some(world) = &self.world {
             command = world.entrance().enter(&command);
         }
         let ran = run_in(&self.namespace, || command.output()).expect("the namespace");
-        Ran::of(&ran.expect("weft starts"))
+        Ran::of(&ran.expect("the program starts"))
     }
 
     /// Attaches a sandbox with the defaults.

@@ -7,7 +7,6 @@ use tokio::time::{Instant, sleep};
 use weft_agent::control::HeldByEngine;
 use weft_api::control::{ListFilter, NetworkResource};
 use weft_overlay::names;
-use weft_overlay::netlink::namespace::run_in;
 
 use super::docker::{Docker, Mode};
 use super::{Host, PATIENCE, POLL_INTERVAL, Testbed, eventually};
@@ -161,11 +160,12 @@ async fn part_of(host: &Host, network: &NetworkResource) -> Vec<String> {
 
 /// Returns the ruleset's lines that contain `word`, from Weft's table and the engine's chains.
 fn rules_with(host: &Host, word: &str) -> Vec<String> {
-    let list = || Command::new("nft").args(["list", "ruleset"]).output().expect("nft starts");
-    let listed = run_in(&host.namespace, list).expect("the namespace");
-    assert!(listed.status.success(), "nft lists the rules: {listed:?}");
-    let text = String::from_utf8_lossy(&listed.stdout);
-    let lines = text.lines().filter(|line| line.contains(word));
+    // The machine's older `nft` crashes on the rules of an engine with the nftables backend.
+    let mut list = Command::new("nft");
+    list.args(["list", "ruleset"]);
+    let listed = host.run_there(list);
+    listed.done();
+    let lines = listed.stdout.lines().filter(|line| line.contains(word));
     lines.map(|line| format!("firewall: {}", line.trim())).collect()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::process::Command;
 
 use weft_agent::control::Detail;
 use weft_tests::testbed::caller::Caller;
@@ -34,10 +35,19 @@ fn create_service(docker: &Docker) {
     assert!(Path::new(NGINX).exists(), "`{NGINX}` is missing: run `scripts/setup engine` first");
     let config = docker.testbed.path("nginx.conf");
     std::fs::write(&config, CONFIG).expect("a file");
-    let paths = ["/usr", "/lib", "/lib64", config.to_str().expect("a path")];
-    let paths = paths.into_iter().filter(|path| Path::new(path).exists());
-    let mounts: Vec<_> =
-        paths.map(|path| format!("--mount=type=bind,src={path},dst={path},readonly")).collect();
+    // Another distribution's `/usr` hides the machine's programs from the hosts.
+    let root = docker.testbed.path("nginx");
+    let copy = r#"mkdir "$1" && cp --parents "$0" $(ldd "$0" | grep -o '/[^ ]*') "$1""#;
+    let copied = Command::new("sh").args(["-c", copy, NGINX]).arg(&root).status();
+    assert!(copied.expect("sh starts").success(), "nginx and its libraries are copied");
+    let paths = ["usr", "lib", "lib64"].map(|name| (root.join(name), Path::new("/").join(name)));
+    let paths = paths.into_iter().chain([(config.clone(), config.clone())]);
+    let mounts: Vec<_> = paths
+        .filter(|(from, _)| from.exists())
+        .map(|(from, to)| {
+            format!("--mount=type=bind,src={},dst={},readonly", from.display(), to.display())
+        })
+        .collect();
     let command = format!(
         "echo root:x:0:0::/: >/etc/passwd && echo root:x:0: >/etc/group && \
          mkdir -p /var/lib/nginx && exec {NGINX} -c {}",
