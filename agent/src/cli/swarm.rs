@@ -93,7 +93,8 @@ pub(crate) struct SwarmMigrateArgs {
 #[command(after_help = "\
 Examples:
   weft swarm deploy registry.example/weft:0.3
-  docker run --rm -v /run/docker.sock:/run/docker.sock IMAGE swarm deploy IMAGE")]
+  docker run --rm --security-opt label=disable -v /run/docker.sock:/run/docker.sock \
+IMAGE swarm deploy IMAGE")]
 pub(crate) struct SwarmDeployArgs {
     #[command(flatten)]
     pub(crate) node: SwarmNodeArgs,

@@ -106,6 +106,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<bool, Failure> {
     relay::check_unused(node).await?;
     let earlier = task_ids(node).await?;
     node.step("uninstalling Weft from every node");
+    // The service may come from release 0.3.0, whose mounts the engine can reject.
+    grant_host_access(service.container());
     service.container()["Args"] = task_arguments(&["--remove"]);
     service.container()["Healthcheck"] = json!({"Test": ["NONE"]});
     service.spec["TaskTemplate"]["RestartPolicy"]["Condition"] = "on-failure".into();
@@ -164,15 +166,23 @@ fn configure(spec: &mut Value, image: &str, first_node: &str) {
     }
     environment.sort();
     container["Env"] = environment.into();
-    let mount = |path: &str| {
-        json!({"Type": "bind", "Source": path, "Target": format!("/host{path}"),
-               "BindOptions": {"NonRecursive": true}})
-    };
-    container["Mounts"] = json!([mount("/run"), mount("/var/lib")]);
+    grant_host_access(container);
     container["Healthcheck"] = json!({
         "Test": ["CMD", "/bin/weft", "status"],
         "Interval": 3 * SECOND_NS, "StartPeriod": 600 * SECOND_NS, "Retries": 10,
     });
+}
+
+/// Gives the installer access to the host's sockets and to Weft's state directory.
+fn grant_host_access(container: &mut Value) {
+    // Swarm's default is `rprivate`, which the engine rejects for a parent of its data root.
+    let mount = |path: &str| {
+        json!({"Type": "bind", "Source": path, "Target": format!("/host{path}"),
+               "BindOptions": {"NonRecursive": true, "Propagation": "rslave"}})
+    };
+    container["Mounts"] = json!([mount("/run"), mount("/var/lib")]);
+    // SELinux denies a labelled container access to the engine's socket.
+    container["Privileges"]["SELinuxContext"] = json!({"Disable": true});
 }
 
 async fn tasks(node: &LocalNode) -> Result<Vec<Value>, Failure> {

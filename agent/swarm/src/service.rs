@@ -57,11 +57,12 @@ impl Service {
     }
 }
 
-/// Returns the parts of a task's specification that determine what it installs.
+/// Returns the parts of a task's specification that determine whether and what it installs.
 pub(crate) fn fingerprint(task: &Value) -> Vec<Value> {
     let container = &task["ContainerSpec"];
     let lists = ["Args", "Env", "Secrets"].into_iter().flat_map(|key| items(&container[key]));
-    lists.chain([&container["Image"]]).cloned().collect()
+    let mounts = items(&container["Mounts"]).map(|mount| &mount["BindOptions"]["Propagation"]);
+    lists.chain(mounts).chain([&container["Image"]]).cloned().collect()
 }
 
 /// Returns the manager whose installer task creates the cluster and publishes the join token. This

@@ -7,8 +7,9 @@ use super::stack::{self, Client, NETWORK};
 
 /// Runs `weft swarm` from the image on the manager, as the guide does.
 fn from_image(docker: &Docker, image: &str, arguments: &[&str]) -> Ran {
-    let run = ["run", "--rm", "-v", "/run/docker.sock:/run/docker.sock", image, "swarm"];
-    docker.engines[0].docker(&[&run, arguments].concat())
+    let run = ["run", "--rm", "--security-opt", "label=disable"];
+    let rest = ["-v", "/run/docker.sock:/run/docker.sock", image, "swarm"];
+    docker.engines[0].docker(&[&run, &rest, arguments].concat())
 }
 
 fn plugins(docker: &Docker, host: usize) -> String {
@@ -28,6 +29,8 @@ async fn one_command_installs_upgrades_and_removes_weft_on_all_nodes() {
     from_image(&docker, &image, &["deploy", &image]).done();
     let repeated = from_image(&docker, &image, &["deploy", &image, "--json"]).json::<Value>();
     assert_eq!(repeated, json!({"steps": []}));
+    let options = docker.engines[0].tasks("weft")[0].inspect()["HostConfig"]["SecurityOpt"].take();
+    assert_eq!(options, json!(["label=disable"]), "SELinux would deny the engine's socket");
     stack::deploy(&docker, 0, &stack::on_weft()).await;
     stack::runs(&docker, NETWORK, 1).await;
     let client = Client::on(&docker, 0, NETWORK);
