@@ -21,6 +21,9 @@ use crate::failure::Failure;
 
 /// Maximum response size, enough for several thousand containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The API versions that the Docker suites test, newest first: those of engines 28.5, 26.1 and
+/// 20.10. From 1.52, the engine cannot inspect a Swarm network during the network's allocation.
+const TESTED_VERSIONS: [(u32, u32); 3] = [(1, 51), (1, 45), (1, 41)];
 
 /// An error from the engine's API.
 #[derive(Debug, thiserror::Error)]
@@ -84,14 +87,27 @@ impl Engine {
         Self { socket: socket.to_owned(), version: String::new(), connection: None }
     }
 
-    /// Creates a client that uses the engine's API version, because Docker has deprecated requests
-    /// without a version.
+    /// Creates a client that uses the newest tested API version that the engine offers. If the
+    /// engine offers none of them, the client uses the nearest version.
     pub async fn connect(socket: &Path) -> Result<Self, EngineError> {
         let engine = Self::new(socket);
         let response = engine.get("/_ping").await?;
-        let version = response.headers().get("api-version").and_then(|value| value.to_str().ok());
-        let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
-        Ok(Self { version, ..engine })
+        let newest = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+        let Some(newest) = newest.and_then(parse_version) else { return Ok(engine) };
+        let tested = TESTED_VERSIONS.into_iter().find(|tested| *tested <= newest);
+        let mut version = tested.unwrap_or(newest);
+        // Only `/version` reports the oldest version. Try a ping first, because the engine runs
+        // several programs to build that response.
+        if version != newest && engine.with_version(version).get("/_ping").await.is_err() {
+            let offered: Value = engine.with_version(newest).read("/version").await?;
+            let oldest = offered["MinAPIVersion"].as_str().and_then(parse_version);
+            version = version.max(oldest.unwrap_or(newest));
+        }
+        Ok(engine.with_version(version))
+    }
+
+    fn with_version(&self, (major, minor): (u32, u32)) -> Self {
+        Self { version: format!("/v{major}.{minor}"), ..self.clone() }
     }
 
     /// Returns a client that sends all requests over one connection and never reconnects.
@@ -210,4 +226,9 @@ impl Engine {
         let read = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         Ok(read.map_err(|error| self.bad_response(error))?.to_bytes())
     }
+}
+
+fn parse_version(text: &str) -> Option<(u32, u32)> {
+    let (major, minor) = text.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
 }
