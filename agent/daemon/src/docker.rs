@@ -20,6 +20,7 @@ mod network_match;
 mod networks;
 mod pool_id;
 mod pool_retries;
+mod port_families;
 mod purpose;
 mod records;
 mod refusals;

@@ -26,10 +26,11 @@ const ATTEMPTS_MAX: usize = 64;
 /// The socket that reserves a port; `None` for SCTP. SCTP sockets need a kernel module, so Weft
 /// does not reserve SCTP ports or ask the kernel for a free one.
 type Holder = Option<OwnedFd>;
+type Reservations = BTreeMap<PublishedPort, Holder>;
 
 /// The ports held for each endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Ports(BTreeMap<EndpointId, BTreeMap<PublishedPort, Holder>>);
+pub(crate) struct Ports(BTreeMap<EndpointId, Reservations>);
 
 impl Ports {
     /// Chooses and reserves a host port for each request. Matching ports that the endpoint already
@@ -48,8 +49,8 @@ impl Ports {
                 chosen.extend(kept);
                 continue;
             }
-            let ports = run_in(host, || choose(request))??;
-            chosen.extend(ports.keys());
+            let (host_port, ports) = run_in(host, || choose(request, held))??;
+            chosen.extend(at_all(request, host_port));
             fresh.extend(ports);
         }
         self.0.entry(endpoint).or_default().extend(fresh);
@@ -80,10 +81,7 @@ impl Ports {
 }
 
 /// Finds a reserved port that satisfies the request on all of its addresses.
-fn kept(
-    held: &BTreeMap<PublishedPort, Holder>,
-    request: &PortRequest,
-) -> Option<Vec<PublishedPort>> {
+fn kept(held: &Reservations, request: &PortRequest) -> Option<Vec<PublishedPort>> {
     let (host, to) = request.addresses.first()?;
     let fits = |port: &&PublishedPort| {
         let range = match &request.host_port {
@@ -111,14 +109,17 @@ fn at_all(request: &PortRequest, host_port: u16) -> impl Iterator<Item = Publish
 }
 
 /// Chooses and reserves a host port for one request. Call it in the host's namespace.
-fn choose(request: &PortRequest) -> Result<BTreeMap<PublishedPort, Holder>, NetlinkError> {
+fn choose(
+    request: &PortRequest,
+    held: Option<&Reservations>,
+) -> Result<(u16, Reservations), NetlinkError> {
     let mut refused = None;
-    let mut attempt = |port: u16| match hold_at_all(request, port) {
+    let mut attempt = |port: u16| match hold_at_all(request, port, held) {
         Err(error @ NetlinkError::PortTaken { .. }) => {
             refused = Some(error);
             None
         }
-        settled => Some(settled),
+        settled => Some(settled.map(|fresh| (port, fresh))),
     };
     let chosen = match &request.host_port {
         HostPort::FirstOf(range) => range.clone().find_map(attempt),
@@ -146,16 +147,18 @@ fn offered(protocol: Protocol, host: IpAddr) -> Option<u16> {
     v4.or_else(|| name.as_sockaddr_in6().map(SockaddrIn6::port))
 }
 
-/// Reserves one port on all addresses of the request.
+/// Reserves one port on all addresses of the request, except where the endpoint already holds it.
 fn hold_at_all(
     request: &PortRequest,
     host_port: u16,
-) -> Result<BTreeMap<PublishedPort, Holder>, NetlinkError> {
-    let held = at_all(request, host_port).map(|port| {
+    held: Option<&Reservations>,
+) -> Result<Reservations, NetlinkError> {
+    let is_new = |port: &PublishedPort| held.is_none_or(|held| !held.contains_key(port));
+    let fresh = at_all(request, host_port).filter(is_new).map(|port| {
         let holder = hold(port.protocol, SocketAddr::new(port.host, host_port));
         holder.map(|holder| (port, holder))
     });
-    held.collect()
+    fresh.collect()
 }
 
 fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {

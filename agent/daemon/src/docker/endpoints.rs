@@ -15,7 +15,7 @@ use weft_api::{Definition, Mac};
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 
-use super::{Plugin, checked_id};
+use super::{Plugin, checked_id, port_families};
 use crate::control::Answer;
 use crate::controller::engine::{EngineEndpointRequest, Handed, PORT_MAP};
 
@@ -136,6 +136,7 @@ impl Plugin {
         if hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
+        let ports = port_families::own_ports(&endpoint, &definition, ports).await;
         self.controller.publish_ports(endpoint.id, ports).await
     }
 

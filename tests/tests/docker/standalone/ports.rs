@@ -139,6 +139,23 @@ async fn wefts_gateway_publishes_on_both_families_or_one_address() {
     }
     answers(from, ask_tcp, (v6, 18_301), 81);
     is_silent(from, ask_tcp, (v4, 18_301));
+    // From engine 29, an IPv4 bridge with a higher priority takes over only the IPv4 ports.
+    // The nftables backend of 29.7 loses the bridge's accept rule for such a port, even without
+    // Weft. An unprotected bridge does not need that rule.
+    let mode = "--opt=com.docker.network.bridge.gateway_mode_ipv4=nat-unprotected";
+    engine.docker(&["network", "create", mode, "front"]).done();
+    let priority = if engine.major_version() >= 29 { &["--gw-priority=10"][..] } else { &[] };
+    let connect = [&["network", "connect"], priority, &["front"]].concat();
+    for change in [&connect[..], &["restart"], &["network", "disconnect", "front"]] {
+        engine.docker(&[change, &[&container.id]].concat()).done();
+        if change == ["restart"] {
+            serve(&container, 80);
+        }
+        for address in [v4, v6] {
+            answers(from, ask_tcp, (address, 18_300), 80);
+        }
+    }
+    engine.remove_network("front");
     container.remove();
     for address in [v4, v6] {
         is_silent(from, ask_tcp, (address, 18_300));
