@@ -1,6 +1,7 @@
 //! The Docker plugin with the calls of each engine version, and with user mistakes.
 
 mod engine;
+mod engine_29;
 mod faults;
 mod options;
 mod standalone;

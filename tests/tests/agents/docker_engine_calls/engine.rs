@@ -27,6 +27,8 @@ impl Version {
 /// A mock engine, standalone or in a Swarm.
 pub(crate) struct Engine {
     pub(crate) version: Version,
+    /// The namespace of new containers. By default, each gets a path that does not exist.
+    pub(crate) sandbox: Option<String>,
     caller: Caller,
     /// The number of objects created so far, used to generate ids.
     made: Cell<u32>,
@@ -70,7 +72,7 @@ pub(crate) struct Network {
 pub(crate) struct Endpoint {
     network: Network,
     id: String,
-    addresses: Vec<Value>,
+    pub(crate) addresses: Vec<Value>,
     options: Value,
     /// The response to `Join`.
     pub(crate) joined: Value,
@@ -79,7 +81,7 @@ pub(crate) struct Endpoint {
 impl Engine {
     /// Starts an engine of this version.
     pub(crate) fn start(version: Version, caller: Caller) -> Self {
-        let engine = Self { version, caller, made: Cell::default() };
+        let engine = Self { version, sandbox: None, caller, made: Cell::default() };
         engine.restart();
         engine
     }
@@ -227,7 +229,7 @@ impl Engine {
         let mut endpoint = Endpoint { network, id, addresses, options, joined: Value::Null };
         let sandbox = format!("/var/run/docker/netns/{}", &endpoint.id[..12]);
         let mut body = endpoint.body();
-        body["SandboxKey"] = json!(sandbox);
+        body["SandboxKey"] = json!(self.sandbox.as_ref().unwrap_or(&sandbox));
         body["Options"] = endpoint.options.clone();
         endpoint.joined = self.call("NetworkDriver.Join", &body);
         assert_eq!(endpoint.joined["InterfaceName"]["DstPrefix"], "eth");
