@@ -5,8 +5,8 @@ use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
 use crate::cli::InitArgs;
-use crate::commands::output;
 use crate::commands::progress::with_progress;
+use crate::commands::{advertised, output};
 
 /// Creates a cluster, and prints its id and instructions for joining.
 pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
@@ -30,5 +30,6 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
          weft join --token-file token {}  # on the new node",
         cluster.name, cluster.advertise
     ));
+    advertised::print_if_ambiguous(cluster.advertise.ip());
     Ok(())
 }

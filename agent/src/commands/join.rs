@@ -11,8 +11,8 @@ use weft_api::control::{
 };
 
 use crate::cli::JoinArgs;
-use crate::commands::output;
 use crate::commands::progress::with_progress;
+use crate::commands::{advertised, output};
 
 /// Joins a cluster.
 pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
@@ -36,6 +36,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     output::line(&cluster.id.to_string())?;
     output::say(&format!("`{}` joined the cluster; `weft members` lists its nodes", cluster.name));
+    advertised::print_if_ambiguous(cluster.advertise.ip());
     // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();
     for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {

@@ -209,3 +209,26 @@ async fn a_token_with_the_right_cluster_id_and_a_wrong_key_is_rejected() {
     client.join(&invitation).await.expect("join");
     testbed.settled().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_and_join_print_the_advertised_address_if_the_host_has_several() {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    let token = testbed.path("token").display().to_string();
+    for (number, interface) in ["wg0", "wg0", "docker0"].into_iter().enumerate() {
+        testbed.add_host().await;
+        let seed = testbed.hosts[0].address().to_string();
+        let host = &mut testbed.hosts[number];
+        host.run("ip", &["link", "add", interface, "up", "type", "bridge"]);
+        host.run("ip", &["address", "add", "10.8.0.1/24", "dev", interface]);
+        host.start(&[]);
+        host.answers().await;
+        let join = ["join", "--token-file", &token, &seed];
+        let ran = host.weft_there(if number == 0 { &["init"] } else { &join });
+        ran.done();
+        let note = format!("advertises {} on `eth0`", host.address());
+        assert_eq!(ran.stderr.contains(&note), interface == "wg0", "{ran:?}");
+        if number == 0 {
+            host.weft(&["token", "-o", &token]).done();
+        }
+    }
+}
