@@ -1,12 +1,12 @@
-//! Complete Debian hosts with systemd, apt and Docker Engine 28, on which a guide's commands work.
+//! Complete Debian hosts with systemd, apt and a Docker Engine, on which a guide's commands work.
 
 use std::path::PathBuf;
 
 use super::caller::Caller;
 use super::distribution::root_of;
 use super::ground::UPLINK;
-use super::program::{Ran, built};
-use super::{Systemd, Testbed, Underlay, eventually};
+use super::program::{Ran, built, weft_binary};
+use super::{Host, Systemd, Testbed, Underlay, eventually};
 
 const CLEAR_NETWORK: &str = include_str!("world/clear_network.sh");
 /// The caches of `scripts/runtimes` and `scripts/released`.
@@ -21,22 +21,52 @@ const IMAGE: &str = "mkdir -p /image/{bin,etc,tmp,usr} && cd /image && cp /usr/b
 pub struct Machines {
     /// `None` while a machine is off.
     systems: Vec<Option<Systemd>>,
+    /// The root directory of the Debian release, and the directories that the machines can read.
+    release: PathBuf,
+    shared: Vec<PathBuf>,
     /// The testbed, with one host for each machine and a last host for the client.
     pub testbed: Testbed,
 }
 
 impl Machines {
-    /// Boots new machines, each with the image `busybox`.
+    /// Boots new machines, each with engine 28 and the image `busybox`.
     ///
     /// # Panics
     /// Without root, or without the results of `scripts/engines 28` and `scripts/dist deb`.
     pub async fn boot(count: usize) -> Self {
+        Self::boot_release(count, root_of("28"), vec![Self::packages(), CACHE.into()]).await
+    }
+
+    /// Boots machines of the Debian release that has this engine version. The binary under test and
+    /// its unit are installed, but not started.
+    ///
+    /// # Panics
+    /// Without root, or without the result of `scripts/engines`.
+    pub async fn boot_with_agents(count: usize, engine: &str) -> Self {
+        let machines = Self::boot_release(count, root_of(engine), Vec::new()).await;
+        let dist = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist"));
+        for system in machines.systems.iter().flatten() {
+            std::fs::create_dir(system.path("etc/weft")).expect("a directory");
+            for (from, to) in [
+                (weft_binary(), "usr/bin/weft"),
+                (dist.join("weft.service"), "etc/systemd/system/weft.service"),
+                (dist.join("weft.defaults.toml"), "etc/weft/weft.toml"),
+            ] {
+                std::fs::copy(from, system.path(to)).expect("a file");
+            }
+            system.run(&["ln", "-s", "/usr/bin/weft", "/usr/local/bin"]).done();
+        }
+        machines
+    }
+
+    async fn boot_release(count: usize, release: PathBuf, shared: Vec<PathBuf>) -> Self {
         let mut testbed = Testbed::new(Underlay::V4).await;
         for _ in 0..=count {
             testbed.add_host().await;
         }
         let router = testbed.hosts[count].address().to_string();
-        let mut machines = Self { systems: (0..count).map(|_| None).collect(), testbed };
+        let systems = (0..count).map(|_| None).collect();
+        let mut machines = Self { systems, release, shared, testbed };
         for machine in 0..count {
             machines.testbed.hosts[machine].run("ip", &["route", "add", "default", "via", &router]);
             machines.power_on(machine).await;
@@ -52,8 +82,8 @@ impl Machines {
 
     /// Boots a machine that is off, and waits for its engine.
     pub async fn power_on(&mut self, machine: usize) {
-        let (host, shared) = (&self.testbed.hosts[machine], [Self::packages(), CACHE.into()]);
-        self.systems[machine] = Some(Systemd::boot_release(host, &root_of("28"), &shared));
+        let host = &self.testbed.hosts[machine];
+        self.systems[machine] = Some(Systemd::boot_release(host, &self.release, &self.shared));
         let is_up = async || (self.sh(machine, "docker version").code == 0).then_some(());
         eventually(&format!("the engine of {} responds", host.name), is_up).await;
     }
@@ -61,8 +91,7 @@ impl Machines {
     /// Cuts a machine's power. Only its disk survives.
     pub fn power_off(&mut self, machine: usize) {
         self.systems[machine] = None;
-        let script = format!("uplink={UPLINK}\n{CLEAR_NETWORK}");
-        self.testbed.hosts[machine].run("bash", &["-c", &script]);
+        self.testbed.hosts[machine].clear_network();
     }
 
     /// Runs a bash script as root in `/root`. It stops at the first command that fails.
@@ -70,9 +99,7 @@ impl Machines {
     /// # Panics
     /// The machine is off.
     pub fn sh(&self, machine: usize, script: &str) -> Ran {
-        let system = self.systems[machine].as_ref().expect("a machine that is on");
-        let environment = ["env", "-i", "--chdir=/root", "HOME=/root", "PATH=/usr/sbin:/usr/bin"];
-        system.run(&[&environment[..], &["bash", "-eo", "pipefail", "-c", script]].concat())
+        self.systems[machine].as_ref().expect("a machine that is on").sh(script)
     }
 
     /// Copies a file in `/root` to another machine.
@@ -89,6 +116,13 @@ impl Machines {
     /// An HTTP client on the LAN.
     pub fn client(&self) -> Caller {
         Caller::inside(&self.testbed.hosts[self.systems.len()].namespace)
+    }
+}
+
+impl Host {
+    /// Removes all kernel network state but the uplink, as a reboot does.
+    pub fn clear_network(&self) {
+        self.run("bash", &["-c", &format!("uplink={UPLINK}\n{CLEAR_NETWORK}")]);
     }
 }
 

@@ -54,7 +54,7 @@ impl Systemd {
 
     /// Boots the Debian system whose root directory is `release`, with access to the directories in
     /// `shared`. Files that the system changes are stored in the host's directory.
-    pub(super) fn boot_release(host: &Host, release: &Path, shared: &[PathBuf]) -> Self {
+    pub fn boot_release(host: &Host, release: &Path, shared: &[PathBuf]) -> Self {
         let disk = host.directory().join("disk");
         let own = [release.as_os_str(), disk.as_os_str(), host.name.as_ref()];
         let arguments = own.into_iter().chain(shared.iter().map(|path| path.as_os_str()));
@@ -107,6 +107,12 @@ impl Systemd {
             .args(line)
             .stdin(Stdio::null());
         Ran::of(&command.output().expect("nsenter starts"))
+    }
+
+    /// Runs a bash script as root in `/root`. It stops at the first command that fails.
+    pub fn sh(&self, script: &str) -> Ran {
+        let environment = ["env", "-i", "--chdir=/root", "HOME=/root", "PATH=/usr/sbin:/usr/bin"];
+        self.run(&[&environment[..], &["bash", "-eo", "pipefail", "-c", script]].concat())
     }
 
     /// Returns the path through which the test can access `file`, which is relative to the host's

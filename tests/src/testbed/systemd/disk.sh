@@ -21,6 +21,7 @@ if [[ ${is_new:-} ]]; then
   ln -s /dev/null etc/systemd/system/tmp.mount
   echo '{"init": true, "exec-opts": ["native.cgroupdriver=cgroupfs"]}' >etc/docker/daemon.json
   # No DNS server listens there, so the engine's registry lookups fail immediately.
+  rm -f etc/resolv.conf
   echo 'nameserver 127.0.0.1' >etc/resolv.conf
   echo "127.0.0.1 localhost $name" >etc/hosts
   echo "$name" >etc/hostname
@@ -38,6 +39,11 @@ mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/{null,zero,full,random,urandom,tty} dev/
+# VPNs need /dev/net/tun, wg-quick needs /dev/fd, and units with `PrivateDevices` need the rest.
+mkdir dev/{net,pts,shm}
+cp -a /dev/net/tun dev/net/
+ln -s /proc/self/fd dev/fd
+ln -s pts/ptmx dev/ptmx
 hostname "$name"
 pivot_root . mnt
 cd /
