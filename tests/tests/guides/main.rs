@@ -1,6 +1,7 @@
 //! The commands of the README and the guides, on hosts with systemd, apt and Docker Engine 28. Part
 //! of `.ci/long`, through `scripts/guides`.
 
+mod dns;
 mod docker;
 mod page;
 mod policy;

@@ -27,7 +27,12 @@ pub(crate) fn install_release(machines: &Machines, machine: usize, release: Rele
 
 /// Installs or upgrades to the current package, with the README's command.
 pub(crate) fn install(machines: &Machines, machine: usize) {
+    machines.sh(machine, &install_command()).done();
+}
+
+/// Returns the script that [`install`] runs.
+pub(crate) fn install_command() -> String {
     let [command, _, _] = blocks("README.md", "Connect two Docker hosts", "sh");
     let command = command.replace("_amd64", &format!("_{ARCHITECTURE}"));
-    machines.sh(machine, &format!("cd {}; {command}", Machines::packages().display())).done();
+    format!("cd {}; {command}", Machines::packages().display())
 }
