@@ -7,6 +7,7 @@ mod check;
 mod comparison;
 mod deployment;
 mod differences;
+mod hosts;
 mod observer;
 mod options;
 mod probe;
