@@ -7,3 +7,4 @@ mod page;
 mod policy;
 mod swarm;
 mod upgrades;
+mod vpn;
