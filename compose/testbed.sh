@@ -30,6 +30,16 @@ need_engine() {
       'start Docker, set DOCKER_HOST, or use a temporary engine: `scripts/engine make compose`'
 }
 
+# Succeeds if the user selected no engine, and this host has no shared mount for the run directories.
+lacks_shared_mount() {
+  local context path=$WEFT_COMPOSE_RUN
+  [[ -z ${DOCKER_HOST:-} ]] || return 1
+  context=$(docker context inspect --format '{{.Name}}' 2>/dev/null) || context=default
+  [[ $context == default ]] || return 1
+  until [[ -e $path ]]; do path=$(dirname "$path"); done
+  [[ $(findmnt --noheadings --output PROPAGATION --target "$path") != *shared* ]]
+}
+
 # Runs Compose 1 or 2, whichever is installed.
 compose() {
   local program=(docker-compose)
