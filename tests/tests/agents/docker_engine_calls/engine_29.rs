@@ -19,15 +19,16 @@ const RECORDED: &str = include_str!("engine_29.json");
 
 /// Serves recorded responses on the engine's socket until the test ends.
 fn replay(socket: &Path, responses: Value) {
-    let listener = UnixListener::bind(socket).unwrap();
+    let listener = UnixListener::bind(socket).expect("a socket");
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut lines = BufReader::new(&mut stream).lines();
             let Ok(Some(request)) = lines.next_line().await else { continue };
             while lines.next_line().await.ok().flatten().is_some_and(|line| !line.is_empty()) {}
-            let Some(found) = responses.get(request.split(' ').nth(1).unwrap()) else { continue };
+            let path = request.split(' ').nth(1).expect("a path");
+            let Some(found) = responses.get(path) else { continue };
             let (status, body) = (&found["status"], found["body"].to_string());
-            let (version, length) = (found["api-version"].as_str().unwrap(), body.len());
+            let (version, length) = (found["api-version"].as_str().expect("a version"), body.len());
             let response = format!(
                 "HTTP/1.1 {status} \r\nApi-Version: {version}\r\n\
                  Content-Length: {length}\r\n\r\n{body}"
