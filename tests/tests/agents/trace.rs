@@ -237,6 +237,12 @@ async fn faults_of_the_host(fixture: &Fixture) {
     let wrong = format!("{} {WRONG} dev {tunnel}", fixture.far_addresses[0].ip());
     let plant = || inside(&networks[0], &format!("ip neigh replace {wrong}"));
     fixture.reports(&["h1"], "tunnel neighbour", plant).await;
+    // If `near` sent an ARP request meanwhile, it would keep the wrong MAC for up to a minute.
+    eventually("the entry is repaired", async || {
+        inside(fixture.near.namespace(), "ip -4 neigh flush dev eth0");
+        (trace(&testbed.hosts[0], "near", "far").0 == 0).then_some(())
+    })
+    .await;
 }
 
 /// Injects faults inside containers, which the agent does not repair.
