@@ -13,7 +13,7 @@ use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker, Engine, Host, IMAGE, PATIENCE, eventually};
 
 fn engine_socket(host: &Host) -> PathBuf {
-    host.data_dir().with_file_name("docker").join("docker.sock")
+    host.data_dir().with_file_name("host-run").join("docker.sock")
 }
 
 fn client(container: &Container) -> Client {
