@@ -1,6 +1,5 @@
 //! The allocator's state machine, `Ipam`, and its configuration.
 
-mod asks;
 mod bindings;
 mod blocks;
 mod donor;
@@ -9,6 +8,7 @@ mod holds;
 mod inherit;
 mod leaving;
 mod networks;
+mod range_requests;
 mod releases;
 mod requests;
 mod restore;
@@ -29,9 +29,9 @@ use crate::pool::{Cause, Pool, ReuseDelay};
 use crate::record::Donation;
 use crate::space::Space;
 
-use asks::{Ask, Target};
 use holds::Hold;
 use leaving::DepartingPeer;
+use range_requests::{Ask, Target};
 use releases::Release;
 use requests::Waiting;
 use transfers::Transfer;

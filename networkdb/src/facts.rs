@@ -1,6 +1,6 @@
 //! Facts: durable, rarely changing records that every node stores.
 
-pub(crate) mod gone;
+pub(crate) mod removed_nodes;
 pub(crate) mod store;
 
 use serde::{Deserialize, Serialize};

@@ -5,18 +5,18 @@
 //! on streams, a persistent member table, and the permanent exclusion of removed nodes.
 
 pub(crate) mod dialer;
-mod doubt;
 pub(crate) mod eviction;
-pub(crate) mod gone;
+mod failure_confirmation;
 pub(crate) mod health;
 pub(crate) mod identity;
 pub(crate) mod join;
-mod news;
 mod packet;
 pub(crate) mod probing;
+pub(crate) mod removed_nodes;
 pub(crate) mod roster;
 mod swim;
 pub(crate) mod timers;
+mod update_filter;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -27,17 +27,17 @@ use rand_chacha::ChaCha8Rng;
 use weft_api::{Boot, NodeId, Write};
 
 use crate::config::{Limits, Timing};
-use crate::membership::doubt::{ASK_PERIOD, Confirmations, Decision};
-use crate::membership::gone::Gone;
+use crate::membership::failure_confirmation::{ASK_PERIOD, Confirmations, Decision};
 use crate::membership::health::{Health, Probe};
 use crate::membership::identity::{Identity, Record, Standing, contradicts};
 use crate::membership::join::JoinMessage;
-use crate::membership::news::Known;
 use crate::membership::packet::Packet;
 use crate::membership::probing::Probing;
+use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::{Change, Roster};
 use crate::membership::swim::Outbox;
 use crate::membership::timers::Timers;
+use crate::membership::update_filter::Known;
 use crate::output::{Bound, Member, MemberState};
 use crate::wire::codec::FocaCodec;
 

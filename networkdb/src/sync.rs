@@ -17,12 +17,12 @@
 //! 9. Nodes compare hashes, and send only the differences.
 //! 10. In large groups, some receivers get only the head, and pull the records that do not arrive.
 
-mod arcs;
 mod attachment;
 mod confirm;
 mod counting;
 mod delta;
 mod digest;
+mod dissemination;
 mod entries;
 mod events;
 mod fact_exchange;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
-use super::asks::{Span, Target};
+use super::range_requests::{Span, Target};
 use super::requests::{Attempt, Job, Wait};
 use super::shares::ADDRESSES_LOW;
 use super::{Ipam, Phase};

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use weft_api::NodeId;
 
-use super::asks::ACCEPT_DELAYED;
 use super::blocks::{ASK_RANGES_MAX, low_water};
+use super::range_requests::ACCEPT_DELAYED;
 use super::{Ipam, Phase, SPANS_MAX};
 use crate::interval::{IntervalMap, width};
 use crate::message::{AskWant, Message, Refusal, TransferId, Urgency};

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use weft_api::NodeId;
 
-use super::asks::{Span, Target};
+use super::range_requests::{Span, Target};
 use super::requests::{Attempt, Wait};
 use super::{Ipam, Phase};
 use crate::allocation::{Allocation, Kind};

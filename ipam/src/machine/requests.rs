@@ -6,7 +6,7 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use weft_api::EndpointId;
 
-use super::asks::{Span, Target};
+use super::range_requests::{Span, Target};
 use super::{Ipam, Phase};
 use crate::allocation::{Kind, NAME_BYTES_MAX};
 use crate::error::Error;

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use super::Ipam;
-use super::asks::{Span, Target};
+use super::range_requests::{Span, Target};
 use super::requests::{Attempt, Job};
 use crate::space::Space;
 

@@ -9,8 +9,8 @@
 use std::time::Instant;
 
 use super::Ipam;
-use super::asks::{ASKS_MAX, Span, Target};
 use super::blocks::low_water;
+use super::range_requests::{ASKS_MAX, Span, Target};
 use crate::interval::width;
 use crate::message::Urgency;
 use crate::space::Space;

@@ -2,11 +2,11 @@
 
 mod addresses;
 mod cluster;
-mod farewells;
-mod heirs;
+mod departures;
 mod leaders;
 mod networks;
 mod schedules;
 mod shares;
 mod simulation;
+mod successors;
 mod swarm;

@@ -11,9 +11,9 @@ mod definitions;
 mod deletes;
 mod forgets;
 mod messages;
+mod partitions;
 mod property;
 mod rotations;
-mod splits;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

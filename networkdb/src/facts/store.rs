@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use weft_api::{NetworkId, NodeId, Space, Write};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::gone::{GONE_MAX, Gone};
+use super::removed_nodes::{GONE_MAX, Gone};
 use super::{FactError, FactKind, Join, Joined};
 use crate::sync::Limits;
 use crate::sync::message::WireFact;

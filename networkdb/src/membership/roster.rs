@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId, Space, Write};
 
-use crate::membership::gone::Gone;
 use crate::membership::identity::{Identity, Record, Standing};
+use crate::membership::removed_nodes::Gone;
 use crate::output::{Member, MemberState, RestoreError};
 use crate::wire::codec;
 

@@ -5,7 +5,7 @@ mod deleted;
 mod entries;
 mod facts;
 mod faults;
-mod gone;
 mod owners;
 mod properties;
+mod removed_nodes;
 mod spread;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::cluster::{Cluster, address, definition, endpoint, id, pools};
 use super::swarm::swarm;
 use crate::Error;
-use crate::machine::asks::ACCEPT_DELAYED;
+use crate::machine::range_requests::ACCEPT_DELAYED;
 use crate::message::{AskWant, Message, TransferId, Urgency};
 use crate::request::{BlockWant, Purpose, Request, Want};
 use crate::space::Space;

@@ -7,9 +7,9 @@
 pub(crate) mod access;
 mod contenders;
 mod courses;
-mod news;
 mod picture;
 pub(crate) mod policy;
+mod propagation;
 mod ratios;
 
 use std::path::PathBuf;
@@ -96,9 +96,10 @@ async fn race() -> anyhow::Result<Vec<Row>> {
         std::fs::write(&path, picture::draw(&groups))
             .with_context(|| format!("cannot write `{}`", path.display()))?;
     }
-    let of_weft = news::of_weft(&weft_hosts).await.context("Weft's propagation latency")?;
-    let of_docker = news::of_docker(&mut docker).await.context("Docker's propagation latency")?;
-    let of_serf = news::of_serf(&bare_hosts).await.context("serf's propagation latency")?;
+    let of_weft = propagation::of_weft(&weft_hosts).await.context("Weft's propagation latency")?;
+    let of_docker =
+        propagation::of_docker(&mut docker).await.context("Docker's propagation latency")?;
+    let of_serf = propagation::of_serf(&bare_hosts).await.context("serf's propagation latency")?;
     let serf = of_serf.map_or("serf is not installed".to_owned(), |of| {
         format!("serf, an event and no kernel: {}", spread(&of))
     });
