@@ -158,7 +158,7 @@ impl Membership {
     }
 
     /// Adds the nodes of a peer's `Silent` message, so that this node tries to contact them.
-    pub(crate) fn look_for(&mut self, silent: Vec<Identity>) {
+    pub(crate) fn add_silent_peers(&mut self, silent: Vec<Identity>) {
         for identity in silent {
             if self.roster.knows(identity.node) {
                 continue;

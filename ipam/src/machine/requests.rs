@@ -110,7 +110,7 @@ impl Ipam {
             Attempt::Wait(wait) => {
                 let deadline = now + self.config.request_timeout;
                 self.arrivals += 1;
-                self.keep(self.arrivals, Waiting { ticket, job, wait, deadline }, now);
+                self.enqueue(self.arrivals, Waiting { ticket, job, wait, deadline }, now);
             }
         }
     }
@@ -125,7 +125,7 @@ impl Ipam {
                 Attempt::Done(result) => self.done(waiting.ticket, result),
                 Attempt::Wait(wait) => {
                     waiting.wait = wait;
-                    self.keep(arrival, waiting, now);
+                    self.enqueue(arrival, waiting, now);
                 }
             }
         }
@@ -165,7 +165,7 @@ impl Ipam {
         self.drop_idle_asks();
     }
 
-    fn keep(&mut self, arrival: u64, waiting: Waiting, now: Instant) {
+    fn enqueue(&mut self, arrival: u64, waiting: Waiting, now: Instant) {
         let target = match &waiting.wait {
             Wait::Ask(target) => Some(target.clone()),
             Wait::Hold(_) => None,

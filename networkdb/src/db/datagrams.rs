@@ -181,7 +181,7 @@ impl NetworkDb {
             }
             JoinMessage::Leaving => self.on_leaving(from, now),
             JoinMessage::LeaveNoted => self.on_leave_noted(from, now),
-            JoinMessage::Silent(members) => self.membership.look_for(members),
+            JoinMessage::Silent(members) => self.membership.add_silent_peers(members),
             JoinMessage::Former(members) => self.membership.note_former(members),
             JoinMessage::Evict { plan, step } => self.on_eviction_step(from, plan, step, now),
             JoinMessage::EvictAck { id, step } => self.fence.acknowledge(from, id, step),

@@ -162,7 +162,7 @@ impl NetworkDb {
                     self.dialer.drop_target(Target::Node(node));
                 }
                 if was_lost {
-                    self.dialer.hurry(now);
+                    self.dialer.retry_now(now);
                 }
                 (MemberChange::Up { boot }, MemberEvent::Up(member))
             }
@@ -296,7 +296,7 @@ impl NetworkDb {
                 let carrier = self.send_key_ahead(to, &message, now);
                 self.post(to, &Message::Claims(message), carrier, now);
             }
-            claims::Output::KeepKey(key) => self.keyring.keep(key),
+            claims::Output::KeepKey(key) => self.keyring.retain(key),
             claims::Output::ReleaseKey(key) => self.keyring.release(key),
             claims::Output::Cede { to, claim, answer } => self.cede(to, claim, answer, now),
             claims::Output::PutFact { kind, subject, value } => {

@@ -62,7 +62,7 @@ impl NetworkDb {
             }
             let to = match target {
                 Target::Seed(addr) => Some(addr),
-                Target::Node(node) => self.greetable(node),
+                Target::Node(node) => self.dial_address(node),
                 Target::Forgotten(node) => self.address_of_forgotten(node),
             };
             match to {
@@ -76,7 +76,7 @@ impl NetworkDb {
         }
     }
 
-    fn greetable(&self, node: NodeId) -> Option<SocketAddr> {
+    fn dial_address(&self, node: NodeId) -> Option<SocketAddr> {
         let roster = self.membership.roster();
         let member = roster.get(node).filter(|_| !roster.is_gone(node))?;
         Some(member.addr)
@@ -207,7 +207,7 @@ impl NetworkDb {
         let Some(member) = self.membership.roster().get(node) else {
             let knows_us = members.iter().any(|record| record.identity.node == self.config.node);
             if knows_us && self.never_had_peers() {
-                return Err(self.met_before(identity));
+                return Err(self.refuse_rolled_back(identity));
             }
             if let Some(reason) = self.is_shut().filter(|_| !knows_us) {
                 return Err(JoinRefusal::Unreachable(reason.to_owned()));
@@ -233,7 +233,7 @@ impl NetworkDb {
     ///
     /// The mismatch shows that this node's disk was rolled back to before its first peer was
     /// admitted, so this node also stops writing under its id.
-    fn met_before(&mut self, by: &Identity) -> JoinRefusal {
+    fn refuse_rolled_back(&mut self, by: &Identity) -> JoinRefusal {
         self.told_by = Some(by.addr);
         self.roll_back(RolledBackBy::Record);
         JoinRefusal::Unreachable(
@@ -317,7 +317,7 @@ impl NetworkDb {
         // datagram. That datagram's sender knows this node, yet this node's disk records no peer,
         // so the disk must have been rolled back.
         if self.never_had_peers() {
-            let _ = self.met_before(&identity);
+            let _ = self.refuse_rolled_back(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
         }
         // A stream that was dialled to an already live peer is ordinary traffic, so its handshake
@@ -334,7 +334,7 @@ impl NetworkDb {
         }
         self.dialer.drop_target(Target::Node(node));
         if was_lost {
-            self.dialer.hurry(now);
+            self.dialer.retry_now(now);
         }
         members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
         self.membership.handle_records(node, members, now);
@@ -370,7 +370,7 @@ impl NetworkDb {
             JoinRefusal::Forgotten(_) if self.join == Joining::Idle => {
                 self.told_by = match target {
                     Target::Seed(addr) => Some(addr),
-                    Target::Node(node) | Target::Forgotten(node) => self.greetable(node),
+                    Target::Node(node) | Target::Forgotten(node) => self.dial_address(node),
                 };
                 self.roll_back(RolledBackBy::Forgotten);
             }

@@ -217,7 +217,7 @@ impl Keyring {
 
     /// Retains a key that a pending rotation needs. If the key has not arrived yet, it is retained
     /// when it arrives.
-    pub(crate) fn keep(&mut self, key: Fingerprint) {
+    pub(crate) fn retain(&mut self, key: Fingerprint) {
         match self.named(key).cloned() {
             Some(named) => drop(self.pending.insert(key, named)),
             None => drop(self.wanted.insert(key)),

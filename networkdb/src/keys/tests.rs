@@ -49,7 +49,7 @@ fn a_pending_key_decrypts_but_does_not_encrypt() {
     let mut keyring = keyring();
     keyring.receive(vec![named(2)]);
     assert_eq!(ids(keyring.ring()), [1], "a received key is not used yet");
-    keyring.keep(key(2).fingerprint());
+    keyring.retain(key(2).fingerprint());
     assert_eq!(ids(keyring.ring()), [1, 2]);
     let put = outputs(&mut keyring);
     assert!(
@@ -68,7 +68,7 @@ fn a_pending_key_decrypts_but_does_not_encrypt() {
 fn a_withdrawn_key_is_removed_from_ring_and_disk() {
     let mut keyring = keyring();
     keyring.receive(vec![named(2)]);
-    keyring.keep(key(2).fingerprint());
+    keyring.retain(key(2).fingerprint());
     let _ = outputs(&mut keyring);
     keyring.release(key(2).fingerprint());
     assert_eq!(ids(keyring.ring()), [1]);
@@ -82,7 +82,7 @@ fn the_third_rotation_retires_the_first_key() {
     let mut keyring = keyring();
     for n in 2..5 {
         keyring.receive(vec![named(n)]);
-        keyring.keep(key(n).fingerprint());
+        keyring.retain(key(n).fingerprint());
         assert!(keyring.ring().iter().count() <= KeyRing::MAX);
         keyring.on_state(&fact(u64::from(n) - 1, n, n - 1), now());
         keyring.release(key(n).fingerprint());
@@ -96,11 +96,11 @@ fn the_third_rotation_retires_the_first_key() {
 fn keys_survive_a_restart() {
     let mut keyring = keyring();
     keyring.receive(vec![named(2)]);
-    keyring.keep(key(2).fingerprint());
+    keyring.retain(key(2).fingerprint());
     keyring.on_state(&fact(1, 2, 1), now());
     keyring.release(key(2).fingerprint());
     keyring.receive(vec![named(3)]);
-    keyring.keep(key(3).fingerprint());
+    keyring.retain(key(3).fingerprint());
     let mut disk = std::collections::BTreeMap::new();
     for output in outputs(&mut keyring) {
         if let Output::Persist(write) = output {
@@ -119,7 +119,7 @@ fn keys_survive_a_restart() {
         let mut again =
             Keyring::new(&ring, &lines, Some(&state), ROTATION_INTERVAL, now()).unwrap();
         assert_eq!(ids(again.ring()), [2, 1]);
-        again.keep(key(3).fingerprint());
+        again.retain(key(3).fingerprint());
         assert_eq!(ids(again.ring()), [2, 1, 3]);
         assert_eq!(again.ring(), keyring.ring());
         again.release(key(3).fingerprint());
@@ -164,7 +164,7 @@ fn a_new_key_gets_an_unused_id() {
         let new = keyring.name(key(n));
         assert!(new.id > 1 && !ids(keyring.ring()).contains(&new.id));
         keyring.propose(new.clone());
-        keyring.keep(new.key.fingerprint());
+        keyring.retain(new.key.fingerprint());
     }
 }
 
@@ -236,7 +236,7 @@ proptest! {
                 (0, None) => {
                     keyring.receive(vec![named(n)]);
                     if !keyring.state().contains(key(n).fingerprint()) {
-                        keyring.keep(key(n).fingerprint());
+                        keyring.retain(key(n).fingerprint());
                         kept = Some(n);
                     }
                 }

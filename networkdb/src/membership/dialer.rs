@@ -110,7 +110,7 @@ impl Dialer {
 
     /// Retries all unreachable peers immediately. Called when one peer returns, because the others
     /// may then be reachable too.
-    pub(crate) fn hurry(&mut self, now: Instant) {
+    pub(crate) fn retry_now(&mut self, now: Instant) {
         let first = self.first;
         let lost = self.attempts.iter_mut().filter(|(target, _)| !target.is_forgotten());
         for (_, attempt) in lost {
@@ -231,7 +231,7 @@ mod tests {
         dialer.failed(waits, Duration::ZERO, now);
         assert!(dialer.failed_before(back) && !dialer.failed_before(tried));
         dialer.drop_target(back);
-        dialer.hurry(now);
+        dialer.retry_now(now);
         assert_eq!(dialer.due(now), [waits], "the other is being tried");
     }
 
@@ -280,7 +280,7 @@ mod tests {
         for target in due {
             dialer.failed(target, Duration::ZERO, now);
         }
-        dialer.hurry(now);
+        dialer.retry_now(now);
         assert_eq!(dialer.due(now)[0], lost);
     }
 }

@@ -87,7 +87,7 @@ impl Sync {
 
     pub(crate) fn push_facts_along(&mut self, ring: &[NodeId], facts: Vec<WireFact>) {
         let bytes = facts.iter().map(WireFact::wire_len).sum();
-        let (carrier, piece) = self.carriage(bytes);
+        let (carrier, piece) = self.select_carrier(bytes);
         let batches = cut(facts, piece, carrier, WireFact::wire_len);
         for (first, until) in arcs(ring, self.limits.push_to_all) {
             for (facts, carrier) in &batches {

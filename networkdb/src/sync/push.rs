@@ -199,7 +199,7 @@ impl Sync {
             (Source::Relayed, _) => self.peers.pick(group, RELAYS),
         };
         let bytes = facts.iter().map(WireFact::wire_len).sum();
-        let (carrier, piece) = self.carriage(bytes);
+        let (carrier, piece) = self.select_carrier(bytes);
         let streamed = carrier == Carrier::Stream && small;
         let relay = if streamed { Relay::Never } else { Relay::New };
         for (facts, carrier) in cut(facts, piece, carrier, WireFact::wire_len) {
@@ -208,13 +208,13 @@ impl Sync {
     }
 
     fn batches(&self, records: Vec<Record>) -> Vec<(Vec<Record>, Carrier)> {
-        let (carrier, piece) = self.carriage(records.iter().map(Record::wire_len).sum());
+        let (carrier, piece) = self.select_carrier(records.iter().map(Record::wire_len).sum());
         cut(records, piece, carrier, Record::wire_len)
     }
 
     /// Selects a datagram or a stream for sending this many bytes, and returns it with its batch
     /// size.
-    pub(crate) fn carriage(&self, bytes: usize) -> (Carrier, usize) {
+    pub(crate) fn select_carrier(&self, bytes: usize) -> (Carrier, usize) {
         if bytes <= self.limits.burst_bytes {
             (Carrier::Datagram, self.limits.datagram_bytes)
         } else {

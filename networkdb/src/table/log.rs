@@ -204,7 +204,7 @@ impl Log {
     /// Returns the keys to delete when applying a `Map` delta, which lists every record that still
     /// exists in an interval of sequence numbers. These are the keys of stored records that are in
     /// the interval but missing from the delta.
-    pub(crate) fn doomed(&self, delta: &Delta) -> Vec<EntryKey> {
+    pub(crate) fn deleted_by(&self, delta: &Delta) -> Vec<EntryKey> {
         let in_span = |seq| delta.from < seq && seq <= delta.to;
         let listed = |seq| delta.records.binary_search_by_key(&seq, |record| record.seq).is_ok();
         self.live

@@ -157,7 +157,7 @@ impl Replica {
             return applied;
         }
         if delta.kind == DeltaKind::Map {
-            for at in self.logs[&owner].doomed(delta) {
+            for at in self.logs[&owner].deleted_by(delta) {
                 let effect = self.touch(owner, &at, Cause::Written, |log| log.remove(&at));
                 applied.effects.extend(effect);
             }
