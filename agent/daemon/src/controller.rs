@@ -25,31 +25,56 @@ use crate::registry::Registry;
 use crate::supervisor::RequestTasks;
 use crate::third_party::ThirdParty;
 
+#[path = "attachments/ports.rs"]
 mod attachment_ports;
+#[path = "attachments.rs"]
 mod attachments;
+#[path = "host/bridge_guard.rs"]
 mod bridge_guard;
+#[path = "cluster.rs"]
 mod cluster;
+#[path = "endpoints/container_ids.rs"]
 mod containers;
+#[path = "operations/default_routes.rs"]
 mod default_routes;
+#[path = "dispatch.rs"]
 mod dispatch;
+#[path = "host/wireguard.rs"]
 mod encryption;
+#[path = "endpoints.rs"]
 mod endpoints;
+#[path = "engine.rs"]
 pub(crate) mod engine;
+#[path = "endpoints/events.rs"]
 mod events;
+#[path = "cluster/evict.rs"]
 mod evict;
+#[path = "cluster/forget.rs"]
 mod forget;
+#[path = "host/uplink.rs"]
 mod host;
+#[path = "containers.rs"]
 mod hostnames;
+#[path = "cluster/keys.rs"]
 mod keys;
 mod locks;
+#[path = "networks.rs"]
 mod networks;
+#[path = "operations.rs"]
 mod operations;
+#[path = "requests/refusals.rs"]
 mod refusals;
+#[path = "requests/refused_proposals.rs"]
 mod refused_claims;
+#[path = "networks/version_check.rs"]
 mod releases;
+#[path = "restore.rs"]
 mod restore;
+#[path = "endpoints/sandboxes.rs"]
 mod sandboxes;
+#[path = "host/routing.rs"]
 mod subnet_overlap;
+#[path = "tables.rs"]
 mod tables;
 
 pub use dispatch::Dispatcher;

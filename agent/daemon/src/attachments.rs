@@ -16,9 +16,13 @@ use weft_api::control::{
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_overlay::netlink::Namespace;
 
+#[path = "attachments/directory_watch.rs"]
 mod directory_watch;
+#[path = "attachments/faults.rs"]
 mod faults;
+#[path = "attachments/spooled_deletes.rs"]
 mod spooled_deletes;
+#[path = "attachments/status.rs"]
 mod status;
 
 use weft_agent_client::network_options::{self, EncryptionRequest};
@@ -345,4 +349,5 @@ fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'st
 }
 
 #[cfg(test)]
+#[path = "attachments/tests.rs"]
 mod tests;

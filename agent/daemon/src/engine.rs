@@ -4,9 +4,13 @@
 //! A hold keeps this node attached to a network that the engine uses. Engines repeat calls, so each
 //! operation is idempotent, and durable before it returns.
 
+#[path = "engine/endpoints.rs"]
 mod endpoints;
+#[path = "engine/holds.rs"]
 mod holds;
+#[path = "definitions.rs"]
 mod networks;
+#[path = "addresses.rs"]
 mod reservations;
 
 pub(crate) use endpoints::{EngineEndpointRequest, Handed, PORT_MAP};
