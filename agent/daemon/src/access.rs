@@ -10,7 +10,7 @@ mod sync;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use weft_agent_client::access::{ExposeRequest, ExposureResource, ServiceSpec};
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_api::access::Publication;
@@ -19,9 +19,15 @@ use weft_api::{Definition, EndpointId, NetworkId};
 use weft_node::access::{self, Exposure, Published};
 
 use crate::control::{AccessApi, Answer, NetworkRef};
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
+use crate::dns_state::DnsState;
+use crate::engine::EngineEndpoints;
+use crate::journal::Journal;
+use crate::settings::Settings;
+use crate::supervisor::RequestTasks;
 
 pub(crate) use labels::LabelPublisher;
 pub(crate) use sync::AccessSync;
@@ -29,7 +35,15 @@ pub(crate) use sync::AccessSync;
 /// Serves the requests for exposed networks and published services.
 #[derive(Debug)]
 pub(crate) struct HostAccess {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    journal: Journal,
+    tasks: RequestTasks,
+    access_changes: watch::Sender<()>,
+    dns: Arc<DnsState>,
+    definitions: Arc<Definitions>,
+    engine_endpoints: Arc<EngineEndpoints>,
+    services: Arc<Services>,
     diagnostics: Arc<Diagnostics>,
     sync: Arc<AccessSync>,
     /// Locked from the check for port conflicts until the service's published ports are written, so
@@ -38,9 +52,30 @@ pub(crate) struct HostAccess {
 }
 
 impl HostAccess {
-    pub(crate) fn new(diagnostics: Arc<Diagnostics>, sync: Arc<AccessSync>) -> Self {
+    #[expect(clippy::too_many_arguments, reason = "the handles have distinct types")]
+    pub(crate) fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        journal: Journal,
+        tasks: RequestTasks,
+        access_changes: watch::Sender<()>,
+        dns: Arc<DnsState>,
+        definitions: Arc<Definitions>,
+        engine_endpoints: Arc<EngineEndpoints>,
+        services: Arc<Services>,
+        diagnostics: Arc<Diagnostics>,
+        sync: Arc<AccessSync>,
+    ) -> Self {
         Self {
-            controller: sync.controller().clone(),
+            core,
+            settings,
+            journal,
+            tasks,
+            access_changes,
+            dns,
+            definitions,
+            engine_endpoints,
+            services,
             diagnostics,
             sync,
             publishing: Mutex::new(()),
@@ -49,8 +84,8 @@ impl HostAccess {
 
     async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
         let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
-        self.controller
-            .node(set)
+        self.core
+            .with_node(set)
             .await?
             .map_err(|error| ControlError::invalid(error.to_string()))?;
         if exposure.is_some() {
@@ -64,7 +99,7 @@ impl HostAccess {
         let own = move |node: &mut weft_node::Node, _| {
             access::exposures(node).remove(&(network, node.id()))
         };
-        self.controller.node(own).await
+        self.core.with_node(own).await
     }
 
     async fn expose_network(
@@ -72,7 +107,7 @@ impl HostAccess {
         network: NetworkRef,
         request: ExposeRequest,
     ) -> Answer<ExposureResource> {
-        let definition = self.controller.definition(&network).await?;
+        let definition = self.definitions.resolve(&network).await?;
         check_gateway(&definition)?;
         let before = self.exposure(definition.id).await?;
         let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
@@ -83,28 +118,28 @@ impl HostAccess {
                 drop(self.set_exposure(definition.id, before).await);
                 return Err(error);
             }
-            self.controller.note_network(&definition.name, "is now exposed to this host");
+            self.journal.note_network(&definition.name, "is now exposed to this host");
         }
-        let node = self.controller.settings().name.clone();
+        let node = self.settings.name.clone();
         Ok(ExposureResource { network: definition.name, node, kubernetes })
     }
 
     async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
-        let definition = self.controller.definition(&network).await?;
+        let definition = self.definitions.resolve(&network).await?;
         if self.exposure(definition.id).await?.is_some() {
             self.set_exposure(definition.id, None).await?;
-            self.controller.note_network(&definition.name, "is no longer exposed to this host");
+            self.journal.note_network(&definition.name, "is no longer exposed to this host");
         }
         Ok(())
     }
 
     async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
         let ServiceSpec { service, addresses, published } = spec;
-        let services = Services::new(self.controller.clone());
+        let services = &self.services;
         let Some(publication) = published else {
             return services.create_service_at(service, &addresses).await;
         };
-        let definition = self.controller.definition(&NetworkRef::new(&service.network)).await?;
+        let definition = self.definitions.resolve(&NetworkRef::new(&service.network)).await?;
         // Labels are exempt, so that their other ports open. `weft doctor` reports the closed one.
         let closed = publication.ports.iter().find_map(|port| missing_family(&definition, port));
         if let Some((error, hint)) = closed {
@@ -127,7 +162,7 @@ impl HostAccess {
         publication.check()?;
         check_gateway(network)?;
         let (own, ports) = ((network.id, name.to_ascii_lowercase()), publication.ports.clone());
-        let conflict = self.controller.node(move |node, _| {
+        let conflict = self.core.with_node(move |node, _| {
             let mut others = access::published(node).into_iter().filter(|(key, _)| *key != own);
             others.find_map(|((network, name), other)| {
                 let mut taken = other.publication.ports.into_iter();
@@ -153,10 +188,9 @@ impl HostAccess {
     ) -> Answer<()> {
         let ports: Vec<String> = publication.ports.iter().map(ToString::to_string).collect();
         let published = Published { publication, labels_of };
-        let services = Services::new(self.controller.clone());
-        if services.set_published(network.id, name, Some(published)).await? {
+        if self.services.set_published(network.id, name, Some(published)).await? {
             let text = format!("publishes service `{name}` on {}", ports.join(", "));
-            self.controller.note_network(&network.name, &text);
+            self.journal.note_network(&network.name, &text);
         }
         self.sync.apply_to(network.id).await
     }
@@ -185,17 +219,17 @@ impl AccessApi for HostAccess {
         network: NetworkRef,
         request: ExposeRequest,
     ) -> Answer<ExposureResource> {
-        let tasks = self.controller.tasks().clone();
+        let tasks = self.tasks.clone();
         tasks.run(async move { self.expose_network(network, request).await }).await?
     }
 
     async fn unexpose(self: Arc<Self>, network: NetworkRef) -> Answer<()> {
-        let tasks = self.controller.tasks().clone();
+        let tasks = self.tasks.clone();
         tasks.run(async move { self.unexpose_network(network).await }).await?
     }
 
     async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
-        let all = self.controller.node(|node, _| {
+        let all = self.core.with_node(|node, _| {
             let all = access::exposures(node).into_iter();
             let all = all.map(|((network, host), Exposure { kubernetes, .. })| ExposureResource {
                 network: node.network_name(network),
@@ -210,7 +244,7 @@ impl AccessApi for HostAccess {
     }
 
     async fn create_service(self: Arc<Self>, spec: ServiceSpec) -> Answer<ServiceResource> {
-        let tasks = self.controller.tasks().clone();
+        let tasks = self.tasks.clone();
         tasks.run(async move { self.create(spec).await }).await?
     }
 }

@@ -20,186 +20,175 @@ use weft_api::control::{
 use weft_node::endpoints::Endpoint;
 
 use crate::access::HostAccess;
+use crate::attachments::Attachments;
+use crate::cluster::Cluster;
+use crate::containers::list_containers;
 use crate::control::{
     AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
     NetworkRef, PolicyApi,
 };
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
+use crate::endpoints::Endpoints;
+use crate::engine::Holds;
+use crate::host::{HostRouting, WireGuard};
+use crate::metrics::Calls;
+use crate::networks::Networks;
 use crate::policies::Policies;
+use crate::supervisor::RequestTasks;
+use crate::tables::Tables;
 
-/// The components behind the control API.
-pub(crate) trait Components: Send + Sync + 'static {
-    fn controller(&self) -> &Arc<Controller>;
+/// The components that serve the control API.
+#[derive(Debug)]
+pub(crate) struct Handlers {
+    pub(crate) core: CoreHandle,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) calls: Arc<Calls>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) access: Option<Arc<HostAccess>>,
+    pub(crate) policies: Option<Arc<Policies>>,
+}
 
-    fn diagnostics(&self) -> Arc<Diagnostics>;
-
-    fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
-        None
-    }
-
-    fn policy_api(&self) -> Option<Arc<dyn PolicyApi>> {
-        None
-    }
-
-    fn service_store(&self) -> Services {
-        Services::new(self.controller().clone())
-    }
+/// A source of [`Handlers`]. It lets `compat::Api` share their implementation of the API.
+pub(crate) trait HandlerSource: Send + Sync + 'static {
+    fn handlers(&self) -> Arc<Handlers>;
 
     /// Runs an operation on its own task, so that it finishes even if the client disconnects.
-    fn detached<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Answer<T>> + Send + 'static,
-    ) -> Detached<T> {
-        let tasks = self.controller().tasks().clone();
-        Box::pin(async move { tasks.run(work).await? })
-    }
-
-    /// Runs an operation of the controller with [`Components::detached`].
-    fn run<T, F>(&self, work: impl FnOnce(Arc<Controller>) -> F) -> Detached<T>
+    fn run<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> Detached<T>
     where
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        self.detached(work(self.controller().clone()))
+        let handlers = self.handlers();
+        let (tasks, work) = (handlers.tasks.clone(), work(handlers));
+        Box::pin(async move { tasks.run(work).await? })
     }
 }
 
-/// The control API of a running agent.
-#[derive(Debug)]
-pub(crate) struct Handlers {
-    pub(crate) controller: Arc<Controller>,
-    pub(crate) diagnostics: Arc<Diagnostics>,
-    pub(crate) access: Arc<HostAccess>,
-    pub(crate) policies: Arc<Policies>,
-}
-
-impl Components for Handlers {
-    fn controller(&self) -> &Arc<Controller> {
-        &self.controller
-    }
-
-    fn diagnostics(&self) -> Arc<Diagnostics> {
-        self.diagnostics.clone()
-    }
-
-    fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
-        Some(self.access.clone())
-    }
-
-    fn policy_api(&self) -> Option<Arc<dyn PolicyApi>> {
-        Some(self.policies.clone())
+impl HandlerSource for Arc<Handlers> {
+    fn handlers(&self) -> Self {
+        self.clone()
     }
 }
 
 type Detached<T> = BoxFuture<'static, Answer<T>>;
 
 #[async_trait]
-impl<C: Components> ControlApi for C {
+impl<S: HandlerSource> ControlApi for S {
     fn views(&self) -> Option<Arc<dyn ClusterViews>> {
-        Some(self.diagnostics())
+        Some(self.handlers().diagnostics.clone())
     }
 
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
-        self.host_access()
+        Some(self.handlers().access.clone()?)
     }
 
     fn policies(&self) -> Option<Arc<dyn PolicyApi>> {
-        self.policy_api()
+        Some(self.handlers().policies.clone()?)
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
-        self.run(|c| async move { c.init_cluster(request).await }).await
+        self.run(|api| async move { api.cluster.init(request).await }).await
     }
 
     async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        self.run(|c| async move { c.join_cluster(request).await }).await
+        self.run(|api| async move { api.cluster.join(request).await }).await
     }
 
     async fn leave(&self, request: LeaveRequest) -> Answer<()> {
-        self.run(|c| async move { c.leave_cluster(request).await }).await
+        self.run(|api| async move { api.cluster.leave(request).await }).await
     }
 
     async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
-        self.run(|c| async move { c.forget_members(request).await }).await
+        self.run(|api| async move { api.cluster.forget(request).await }).await
     }
 
     async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
-        self.run(|c| async move { c.evict(request).await }).await
+        self.run(|api| async move { api.cluster.evict(request).await }).await
     }
 
     async fn keys(&self) -> Answer<Vec<KeyResource>> {
-        self.controller().list_keys().await
+        self.handlers().cluster.list_keys().await
     }
 
     async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
-        self.run(|c| async move { c.rotate_key(request).await }).await
+        self.run(|api| async move { api.cluster.rotate_key(request).await }).await
     }
 
     async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()> {
-        self.run(|c| async move { c.retire_key(key, query).await }).await
+        self.run(|api| async move { api.cluster.retire_key(key, query).await }).await
     }
 
     async fn token(&self) -> Answer<TokenResponse> {
-        self.controller().join_token().await
+        self.handlers().cluster.join_token().await
     }
 
     async fn members(&self) -> Answer<Vec<MemberResource>> {
-        let mut members = self.controller().list_members().await?;
-        let mut tunnels = self.controller().encrypted_tunnels().await;
+        let mut members = self.handlers().cluster.members().await?;
+        let mut tunnels = self.handlers().wireguard.tunnels().await;
         members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
         Ok(members)
     }
 
     async fn status(&self) -> Answer<StatusResource> {
-        self.controller().describe_status().await
+        self.handlers().cluster.status().await
     }
 
     async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
-        let diagnostics = self.diagnostics();
-        self.detached(async move { diagnostics.ping(&member, request).await }).await
+        self.run(|api| async move { api.diagnostics.ping(&member, request).await }).await
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        self.diagnostics().trace(request).await
+        self.handlers().diagnostics.trace(request).await
     }
 
     async fn doctor(&self) -> Answer<DoctorReport> {
-        Ok(DoctorReport { checks: self.diagnostics().diagnose(DoctorDepth::Full).await? })
+        Ok(DoctorReport { checks: self.handlers().diagnostics.diagnose(DoctorDepth::Full).await? })
     }
 
     async fn ipam(&self) -> Answer<Vec<IpamPool>> {
-        self.controller().list_ipam().await
+        self.handlers().cluster.list_ipam().await
     }
 
     async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
-        self.controller().list_networks(filter).await
+        self.handlers().networks.list(filter).await
     }
 
     async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|c| async move { c.define_network(request).await }).await
+        self.run(|api| async move { api.networks.create(request).await }).await
     }
 
     async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|c| async move { c.define_overlapping_network(request).await }).await
+        self.run(|api| async move { api.networks.create_overlapping(request).await }).await
     }
 
     async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
-        self.controller().overlaps_of(&network).await
+        self.handlers().routing.overlaps_of(&network).await
     }
 
     async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
-        self.controller().inspect_network(&network, detail).await
+        self.handlers().networks.inspect(&network, detail).await
     }
 
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
-        self.run(|c| async move {
+        self.run(|api| async move {
             if held == HeldByEngine::Refuse {
-                return c.undefine_network(&network).await;
+                return api.networks.delete(&network).await;
             }
-            c.forget_holds(&network).await?;
-            c.undefine_network(&network).await.map_err(|mut error| {
+            api.holds.force_release(&network).await?;
+            api.networks.delete(&network).await.map_err(|mut error| {
                 if error.kind == ErrorKind::Forbidden {
                     error.error.push_str(
                         "; the Docker Engine on this host has been detached from the network",
@@ -212,21 +201,20 @@ impl<C: Components> ControlApi for C {
     }
 
     async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
-        self.controller().list_containers(query).await
+        let api = self.handlers();
+        list_containers(&api.core, &api.definitions, query).await
     }
 
     async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
-        self.service_store().list_services(query).await
+        self.handlers().services.list_services(query).await
     }
 
     async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        let services = self.service_store();
-        self.detached(async move { services.create_service(request).await }).await
+        self.run(|api| async move { api.services.create_service(request).await }).await
     }
 
     async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
-        let services = self.service_store();
-        self.detached(async move { services.delete_service(&network, &service).await }).await
+        self.run(|api| async move { api.services.delete_service(&network, &service).await }).await
     }
 
     async fn endpoints(
@@ -234,10 +222,8 @@ impl<C: Components> ControlApi for C {
         network: Option<NetworkRef>,
         filter: ListFilter,
     ) -> Answer<Vec<EndpointResource>> {
-        Ok(self
-            .controller()
-            .name_containers(self.controller().list_endpoints(network, filter).await?)
-            .await)
+        let endpoints = &self.handlers().endpoints;
+        Ok(endpoints.with_container_ids(endpoints.list(network, filter).await?).await)
     }
 
     async fn create_endpoint(
@@ -245,8 +231,8 @@ impl<C: Components> ControlApi for C {
         network: NetworkRef,
         request: EndpointCreate,
     ) -> Answer<EndpointResource> {
-        self.run(|c| async move {
-            c.create_endpoint(&network, request).await.map(|endpoint| endpoint.resource())
+        self.run(|api| async move {
+            api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
         })
         .await
     }
@@ -256,17 +242,17 @@ impl<C: Components> ControlApi for C {
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
     ) -> Answer<EndpointResource> {
-        let found = self.controller().find_endpoint(network.as_ref(), &endpoint).await?;
-        let added = self.diagnostics().added_to(&found).await?;
+        let found = self.handlers().endpoints.find(network.as_ref(), &endpoint).await?;
+        let added = self.handlers().diagnostics.added_to(&found).await?;
         let found = EndpointResource { added, ..found.resource() };
-        let named = self.controller().name_containers(vec![found.clone()]).await;
+        let named = self.handlers().endpoints.with_container_ids(vec![found.clone()]).await;
         Ok(named.into_iter().next().unwrap_or(found))
     }
 
     async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()> {
-        self.run(|c| async move {
-            let found = c.find_endpoint(Some(&network), &endpoint).await?;
-            c.remove_endpoint(found.id).await
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.delete(found.id).await
         })
         .await
     }
@@ -277,9 +263,9 @@ impl<C: Components> ControlApi for C {
         endpoint: EndpointRef,
         request: EndpointJoin,
     ) -> Answer<EndpointResource> {
-        self.run(|c| async move {
-            let found: Endpoint = c.find_endpoint(Some(&network), &endpoint).await?;
-            c.join_endpoint(found, request).await.map(|joined| joined.resource())
+        self.run(|api| async move {
+            let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.join(found, request).await.map(|joined| joined.resource())
         })
         .await
     }
@@ -290,19 +276,19 @@ impl<C: Components> ControlApi for C {
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
     ) -> Answer<()> {
-        self.run(|c| async move {
-            let found = c.find_endpoint(Some(&network), &endpoint).await?;
-            c.leave_endpoint(found.id, sandbox).await
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.leave(found.id, sandbox).await
         })
         .await
     }
 
     async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
-        self.run(|c| async move { c.attach_endpoint(request).await }).await
+        self.run(|api| async move { api.endpoints.attach(request).await }).await
     }
 
     async fn detach(&self, request: DetachRequest) -> Answer<()> {
-        self.run(|c| async move { c.detach_endpoint(request).await }).await
+        self.run(|api| async move { api.endpoints.detach(request).await }).await
     }
 
     async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
@@ -321,43 +307,45 @@ impl<C: Components> ControlApi for C {
         &self,
         request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
-        let added = self.run(|c| async move { c.add_attachment(request).await });
-        self.controller().calls().cni("add", added).await
+        let added = self.run(|api| async move { api.attachments.add(request).await });
+        self.handlers().calls.cni("add", added).await
     }
 
     async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        let id = self.run(|c| async move { c.network_for(request).await }).await?.id;
-        self.controller().inspect_network(&NetworkRef::new(id.to_string()), Detail::Plain).await
+        let id =
+            self.run(|api| async move { api.attachments.network_for(request).await }).await?.id;
+        self.handlers().networks.inspect(&NetworkRef::new(id.to_string()), Detail::Plain).await
     }
 
     async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
-        self.controller().list_attachments(network).await
+        self.handlers().attachments.list(network).await
     }
 
     async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
-        self.controller().calls().cni("check", self.controller().inspect_attachment(&of)).await
+        self.handlers().calls.cni("check", self.handlers().attachments.inspect(&of)).await
     }
 
     async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
-        let ended = self.run(|c| async move { c.end_attachment(&of).await });
-        self.controller().calls().cni("del", ended).await
+        let ended = self.run(|api| async move { api.attachments.delete(&of).await });
+        self.handlers().calls.cni("del", ended).await
     }
 
     async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
-        let collected = self.run(|c| async move { c.collect_attachments(request).await });
-        self.controller().calls().cni("gc", collected).await
+        let collected =
+            self.run(|api| async move { api.attachments.collect_garbage(request).await });
+        self.handlers().calls.cni("gc", collected).await
     }
 
     async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
-        self.controller().calls().cni("status", self.controller().attachment_status(network)).await
+        self.handlers().calls.cni("status", self.handlers().attachments.status(network)).await
     }
 
     async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
-        self.controller().list_tables(&network).await
+        self.handlers().tables.list(&network).await
     }
 
     async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
-        self.controller().list_entries(&network, table).await
+        self.handlers().tables.list_entries(&network, table).await
     }
 
     async fn create_entry(
@@ -366,7 +354,7 @@ impl<C: Components> ControlApi for C {
         table: String,
         request: EntryCreate,
     ) -> Answer<EntryResource> {
-        self.run(|c| async move { c.write_new_entry(&network, table, request).await }).await
+        self.run(|api| async move { api.tables.create_entry(&network, table, request).await }).await
     }
 
     async fn entry(
@@ -375,7 +363,7 @@ impl<C: Components> ControlApi for C {
         table: String,
         key: String,
     ) -> Answer<EntryResource> {
-        self.controller().read_entry(&network, table, key).await
+        self.handlers().tables.read_entry(&network, table, key).await
     }
 
     async fn update_entry(
@@ -385,26 +373,34 @@ impl<C: Components> ControlApi for C {
         key: String,
         request: EntryUpdate,
     ) -> Answer<EntryResource> {
-        self.run(|c| async move { c.rewrite_entry(&network, table, key, request).await }).await
+        self.run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
+            .await
     }
 
     async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()> {
-        self.run(|c| async move { c.remove_entry(&network, table, key).await }).await
+        self.run(|api| async move { api.tables.delete_entry(&network, table, key).await }).await
     }
 
     async fn traffic(&self) -> Answer<TrafficReport> {
-        self.diagnostics().read_traffic().await
+        self.handlers().diagnostics.read_traffic().await
     }
 
     async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
-        Ok(self.diagnostics().list_events(query).await.into_iter().map(Into::into).collect())
+        Ok(self
+            .handlers()
+            .diagnostics
+            .list_events(query)
+            .await
+            .into_iter()
+            .map(Into::into)
+            .collect())
     }
 
     async fn follow_events(
         &self,
         query: EventQuery,
     ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
-        self.diagnostics().watch_events(query).await
+        self.handlers().diagnostics.clone().watch_events(query).await
     }
 
     async fn watch(
@@ -414,6 +410,6 @@ impl<C: Components> ControlApi for C {
     ) -> Answer<mpsc::Receiver<WatchLine>> {
         // Run on a separate task, so that a client that disconnects during setup does not leak a
         // watch.
-        self.run(|c| async move { c.watch_network(&network, query).await }).await
+        self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await
     }
 }

@@ -1,7 +1,7 @@
 //! The daemon's lifecycle: binds its sockets, runs its tasks, and stops them in order.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,36 +11,41 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Pools, StartUp};
+use weft_agent_client::config::{Config, Pools};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{self, RuntimeInfo};
 use weft_agent_client::views::{Severity, Topic};
-use weft_api::control::{ErrorKind, InitRequest, JoinRequest, Secret};
+use weft_api::control::ErrorKind;
 use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::fast_path::LocalVtep;
-use weft_overlay::netlink::{Executor, namespace::Namespace, uplink};
+use weft_overlay::netlink::namespace::Namespace;
+use weft_overlay::netlink::{Executor, uplink};
 use weft_overlay::{Host, Planner};
 
 use crate::access::{AccessSync, HostAccess, LabelPublisher};
+use crate::addresses::Addresses;
 use crate::api::Handlers;
+use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
-use crate::controller::{Controller, Dispatcher, RestoreOutcome};
-use crate::core::{Channels, Core, Inputs, Task};
-use crate::diagnostics::{Diagnostics, MetricsServer};
+use crate::controller::Controller;
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
+use crate::diagnostics::MetricsServer;
 use crate::discovery::{DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
+use crate::host::bridge_guard;
 use crate::ipam_driver::{self, WeftIpam};
 use crate::journal::{Journal, JournalWriter};
-use crate::overlay_driver::{OverlayDriver, OverlayTask};
+use crate::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::plugins::{PluginTimeouts, Plugins};
 use crate::policies::Policies;
 use crate::registry::Registry;
+use crate::restore::RestoreOutcome;
 use crate::state_guard;
 use crate::supervisor::{Supervisor, TaskGroup};
 
@@ -52,10 +57,6 @@ const RECEIVE_BUFFER: usize = 4 << 20;
 const VANISHED_QUEUED_MAX: usize = 256;
 /// Interval at which the kernel state is compared with the desired state and repaired.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
-/// Initial delay between join attempts at start-up. It doubles up to one minute.
-const JOIN_RETRY: Duration = Duration::from_secs(1);
-/// How often a node with unreachable peers connects to its seeds, the configured join addresses.
-const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An agent whose sockets are bound but whose tasks have not started.
 #[derive(Debug)]
@@ -67,8 +68,9 @@ pub struct App {
     secrets: SharedSecrets,
     incoming: mpsc::Sender<streams::Incoming>,
     server: Server,
-    controller: Arc<Controller>,
-    dispatcher: Dispatcher,
+    controller: Controller,
+    events: mpsc::Receiver<Vec<CoreEvent>>,
+    vanished: mpsc::Receiver<Vanished>,
     operations: mpsc::UnboundedReceiver<Task>,
     overlay: OverlayTask,
     journal: Journal,
@@ -144,8 +146,8 @@ impl App {
             Plugins::new(config.plugins.clone(), own.cloned().collect(), PluginTimeouts::default());
         let registry = Arc::new(Registry::with_plugins(plugins));
         register(&registry, driver.clone(), WeftIpam::new(handle.clone()))?;
-        let controller = Arc::new(Controller::new(
-            crate::controller::Settings {
+        let controller = Controller::new(
+            crate::settings::Settings {
                 name: config.name.clone(),
                 advertise: config.advertise_addr(),
                 local_address: config.local_address,
@@ -165,13 +167,12 @@ impl App {
             registry,
             driver,
             now,
-        ));
-        let dispatcher = Dispatcher::new(controller.clone(), events, vanishing);
+        );
         let docker = config
             .docker
             .as_ref()
             .zip(plugin_server)
-            .map(|(docker, server)| (server, Plugin::new(controller.clone(), docker)));
+            .map(|(docker, server)| (server, controller.new_plugin(docker)));
         Ok(Self {
             config,
             core,
@@ -181,7 +182,8 @@ impl App {
             incoming,
             server,
             controller,
-            dispatcher,
+            events,
+            vanished: vanishing,
             operations,
             overlay,
             journal,
@@ -201,25 +203,53 @@ impl App {
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
-        let diagnostics = Arc::new(Diagnostics::new(controller.clone(), plugin));
+        let diagnostics = controller.new_diagnostics(plugin);
         let mut tasks =
-            Supervisor::start(controller.tasks().clone(), |stop| self.core.run(self.inputs, stop));
+            Supervisor::start(controller.tasks.clone(), |stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
         tasks.journal.spawn(|stop| self.journal_writer.run(stop));
-        tasks.background.spawn(|stop| self.dispatcher.run(stop));
-        tasks.background.spawn_on(&controller, |this, stop| this.work(self.operations, stop));
+        tasks
+            .background
+            .spawn_on(&controller.events, |this, stop| this.run(self.events, self.vanished, stop));
+        tasks
+            .background
+            .spawn_on(&controller.operations, |this, stop| this.run(self.operations, stop));
         tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
         let (started, starting) = watch::channel(false);
-        let sync = Arc::new(AccessSync::new(controller.clone()));
-        let access = Arc::new(HostAccess::new(diagnostics.clone(), sync.clone()));
+        let sync = Arc::new(AccessSync::new(
+            controller.core.clone(),
+            controller.settings.clone(),
+            controller.overlay.clone(),
+            controller.access_changes.clone(),
+        ));
+        let access = Arc::new(HostAccess::new(
+            controller.core.clone(),
+            controller.settings.clone(),
+            controller.journal.clone(),
+            controller.tasks.clone(),
+            controller.access_changes.clone(),
+            controller.dns.clone(),
+            controller.definitions.clone(),
+            controller.engine_endpoints.clone(),
+            controller.services.clone(),
+            diagnostics.clone(),
+            sync.clone(),
+        ));
         let labels = LabelPublisher::new(access.clone());
-        let policies = Arc::new(Policies::new(controller.clone(), diagnostics.clone()));
-        let api = Handlers {
-            controller: controller.clone(),
-            diagnostics: diagnostics.clone(),
-            access,
-            policies,
-        };
+        let policies = Arc::new(Policies::new(
+            controller.core.clone(),
+            controller.settings.clone(),
+            controller.tasks.clone(),
+            controller.access_changes.clone(),
+            controller.enforcer.clone(),
+            controller.definitions.clone(),
+            diagnostics.clone(),
+        ));
+        let api = Arc::new(Handlers {
+            access: Some(access),
+            policies: Some(policies),
+            ..controller.new_handlers(diagnostics.clone())
+        });
         tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
         if let Err(error) = restore(&controller).await {
             // Abort the start. Otherwise the reconciler would treat the endpoints that were not
@@ -229,7 +259,7 @@ impl App {
         }
         diagnostics.start(&mut tasks.background);
         start_access(&sync, labels, &mut tasks.background).await;
-        start_controller(&controller, &mut tasks.background).await;
+        start_maintenance(&controller, &mut tasks.background).await;
         started.send_replace(true);
         ExitReason::forget(&config.socket);
         runtime_info::expect_no_more(&config.socket);
@@ -239,8 +269,8 @@ impl App {
         start_discovery(&controller, &mut tasks.background);
         let discovered = start_docker(self.docker, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
-        tasks.background.spawn_on(&controller, |this, _| redial_seeds(this, found.clone()));
-        tasks.background.spawn_on(&controller, |this, stop| start_up(this, found, stop));
+        tasks.background.spawn_on(&controller.cluster, |this, _| redial_seeds(this, found.clone()));
+        tasks.background.spawn_on(&controller.cluster, |this, stop| start_up(this, found, stop));
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
             tracing::debug!(%error, "cannot notify the service manager");
         }
@@ -251,19 +281,19 @@ impl App {
         tasks.wait(&stop).await;
         tracing::info!("agent stopping");
         note("is stopping");
-        controller.enforcer().save_flows().await;
+        controller.enforcer.save_flows().await;
         runtime_info::expect(&config.socket);
         tasks.shut_down().await
     }
 }
 
 /// Restores the endpoints of the previous run.
-async fn restore(controller: &Arc<Controller>) -> crate::control::Answer<()> {
+async fn restore(controller: &Controller) -> crate::control::Answer<()> {
     // If this host's address has changed, first find out whether the host moved or is a clone of
     // another host. A clone must not bring up the original's endpoints or use its WireGuard key.
-    controller.move_verified().await;
+    controller.cluster.move_verified().await;
     // Fails outside a cluster, where there are no peers to encrypt for.
-    drop(controller.renew_encryption().await);
+    drop(controller.wireguard.update_peers().await);
     match controller.restore().await {
         Ok(RestoreOutcome { endpoints, stale }) => {
             tracing::info!(endpoints, stale, "endpoints restored");
@@ -283,24 +313,36 @@ async fn start_access(sync: &Arc<AccessSync>, labels: LabelPublisher, tasks: &mu
     tasks.spawn(|_| labels.run());
 }
 
-async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
-    tasks.spawn_on(controller, |this, stop| async move {
-        this.third_party().release_unused(stop).await
+async fn start_maintenance(controller: &Controller, tasks: &mut TaskGroup) {
+    let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
+        controller;
+    tasks.spawn_on(third_party, |this, stop| async move { this.release_unused(stop).await });
+    tasks.spawn_on(routing, |this, stop| async move { this.maintain(stop).await });
+    let (core, overlay) = (controller.core.clone(), controller.overlay.clone());
+    tasks.spawn_on(&controller.definitions, |definitions, _| async move {
+        bridge_guard::maintain(&core, &definitions, &overlay).await
     });
-    tasks.spawn_on(controller, |this, stop| async move { this.follow_host_routes(stop).await });
-    tasks.spawn_on(controller, |this, _| async move { this.maintain_bridge_guard().await });
     tasks.spawn(|_| crate::firewalld::maintain_zone());
-    tasks.spawn_on(controller, |this, stop| async move { this.follow_host(stop).await });
-    tasks.spawn_on(controller, |this, stop| async move { this.follow_tunnel_ends(stop).await });
-    tasks.spawn_on(controller, |this, _| async move {
-        this.enforcer().run(this.access_changes().subscribe()).await
-    });
+    tasks.spawn_on(uplink, |this, stop| async move { this.monitor(stop).await });
+    tasks.spawn_on(wireguard, |this, stop| async move { this.maintain(stop).await });
+    let changes = controller.access_changes.clone();
+    tasks.spawn_on(enforcer, |this, _| async move { this.run(changes.subscribe()).await });
     controller.begin_reconciling().await;
-    tasks.spawn_on(controller, |this, stop| async move { this.end_detached_until(stop).await });
+    tasks.spawn_on(attachments, |this, stop| async move { this.process_spool_until(stop).await });
 }
 
-fn start_discovery(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
-    let (dns, health) = (DnsSync::new(controller.clone()), HealthChecker::new(controller.clone()));
+fn start_discovery(controller: &Controller, tasks: &mut TaskGroup) {
+    let dns = DnsSync::new(
+        controller.core.clone(),
+        controller.settings.clone(),
+        controller.overlay.clone(),
+        controller.dns.clone(),
+    );
+    let health = HealthChecker::new(
+        controller.core.clone(),
+        controller.dns.clone(),
+        controller.endpoints.clone(),
+    );
     tasks.spawn(|stop| async move { dns.run(stop).await });
     tasks.spawn(|stop| async move { health.run(stop).await });
 }
@@ -308,14 +350,14 @@ fn start_discovery(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
 /// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.
 async fn start_docker(
     docker: Option<(PluginServer, Arc<Plugin>)>,
-    controller: &Arc<Controller>,
+    controller: &Controller,
     tasks: &mut Supervisor,
 ) -> Option<watch::Receiver<BTreeSet<IpAddr>>> {
     let Some((server, plugin)) = docker else {
         // The Docker plugin is disabled, but addresses that it reserved in an earlier run still
         // have to expire.
-        let expire = |this: Arc<Controller>, stop| async move { this.expire_until(stop).await };
-        tasks.background.spawn_on(controller, expire);
+        let expire = |this: Arc<Addresses>, stop| async move { this.expire_until(stop).await };
+        tasks.background.spawn_on(&controller.addresses, expire);
         return None;
     };
     if let Err(error) = plugin.restore().await {
@@ -328,7 +370,7 @@ async fn start_docker(
     tasks.background.spawn_on(&plugin, Plugin::run_chores);
     tasks.background.spawn_on(&plugin, Plugin::follow_names);
     tasks.background.spawn_on(&plugin, Plugin::publish_vips);
-    let local = controller.settings().docker.as_ref().filter(|one| one.scope == Scope::Local);
+    let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),
         Some(Err(error)) => tracing::warn!(%error, "cannot serve the Swarm plugin `weft:latest`"),
@@ -336,121 +378,6 @@ async fn start_docker(
     }
     tasks.servers.spawn(|stop| server.run(plugin, stop));
     Some(discovered)
-}
-
-/// The settings and discovered addresses with which the agent creates or joins a cluster at
-/// start-up.
-#[derive(Clone)]
-struct Bootstrap {
-    configured: StartUp,
-    /// This node's gossip port, also assumed for the nodes that the engine reports.
-    port: u16,
-    /// The addresses of the other nodes in the Docker Engine's Swarm.
-    discovered: Option<watch::Receiver<BTreeSet<IpAddr>>>,
-}
-
-impl Bootstrap {
-    /// Returns the addresses of the seeds and of the Swarm's nodes, and the DNS errors.
-    async fn resolve(
-        &self,
-        seeds: &[weft_agent_client::seed::Seed],
-    ) -> (Vec<SocketAddr>, Vec<String>) {
-        let (mut addresses, mut errors) = (Vec::new(), Vec::new());
-        for seed in seeds {
-            match seed.resolve().await {
-                Ok(resolved) => addresses.extend(resolved),
-                Err(error) => errors.push(error.to_string()),
-            }
-        }
-        if let Some(discovered) = &self.discovered {
-            addresses.extend(discovered.borrow().iter().map(|ip| SocketAddr::new(*ip, self.port)));
-        }
-        (addresses, errors)
-    }
-}
-
-/// Connects to the configured join addresses (seeds) while any peer is unreachable. If all hosts
-/// have changed their addresses, none of the stored peer addresses works.
-async fn redial_seeds(controller: Arc<Controller>, found: Bootstrap) {
-    let StartUp::Join { seeds, .. } = &found.configured else { return };
-    loop {
-        if controller.misses_peers().await {
-            let (addresses, errors) = found.resolve(seeds).await;
-            tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
-            controller.dial_seeds(addresses).await;
-        }
-        tokio::time::sleep(REDIAL_INTERVAL).await;
-    }
-}
-
-/// Creates or joins a cluster as configured. Does nothing if the node is already in a cluster.
-async fn start_up(controller: Arc<Controller>, mut found: Bootstrap, stop: CancellationToken) {
-    let mut pause = JOIN_RETRY;
-    loop {
-        let result = match &found.configured {
-            StartUp::Wait => return,
-            StartUp::Init => controller.init_cluster(InitRequest::default()).await,
-            StartUp::Join { seeds, token_file } => {
-                join_at_start(&controller, seeds, &found, token_file).await
-            }
-        };
-        match result {
-            Ok(cluster) => {
-                tracing::info!(cluster = %cluster.id, "created or joined the configured cluster");
-                return;
-            }
-            Err(error) if error.kind == ErrorKind::Conflict => return,
-            Err(error) => {
-                let retry_s = pause.as_secs();
-                tracing::warn!(%error, hint = error.hint, retry_s, "start-up action failed");
-            }
-        }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = discovery_changed(&mut found.discovered) => continue,
-            () = stop.cancelled() => return,
-        }
-        pause = (pause * 2).min(Duration::from_secs(60));
-    }
-}
-
-async fn discovery_changed(discovered: &mut Option<watch::Receiver<BTreeSet<IpAddr>>>) {
-    if let Some(receiver) = discovered
-        && receiver.changed().await.is_ok()
-    {
-        return;
-    }
-    std::future::pending().await
-}
-
-async fn join_at_start(
-    controller: &Controller,
-    seeds: &[weft_agent_client::seed::Seed],
-    found: &Bootstrap,
-    token_file: &Path,
-) -> crate::control::Answer<weft_api::control::ClusterResource> {
-    use weft_api::control::ControlError;
-    if controller.is_member().await {
-        return Err(ControlError::conflict("this node is already in a cluster"));
-    }
-    let (addresses, errors) = found.resolve(seeds).await;
-    for error in errors {
-        tracing::warn!(%error, "cannot resolve seed");
-    }
-    if addresses.is_empty() && seeds.is_empty() {
-        return Err(ControlError::unavailable("cannot join a cluster: no other node is known yet")
-            .with_hint(
-                "name a member with --join, or wait for the Docker Engine to report its Swarm's \
-                 nodes",
-            ));
-    }
-    let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
-    let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {
-        let hint = failure.hint().unwrap_or_default().to_owned();
-        ControlError::invalid(failure.to_string()).with_hint(hint)
-    })?;
-    let token = Secret::new(token.to_text());
-    controller.join_cluster(JoinRequest { token, seeds: addresses }).await
 }
 
 fn describe(config: &Config) -> RuntimeInfo {

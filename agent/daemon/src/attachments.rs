@@ -6,58 +6,81 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, AttachmentsGone, Bandwidth, ControlError, EndpointCreate, EndpointJoin,
     NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
+use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
 use weft_overlay::netlink::Namespace;
 
-#[path = "attachments/directory_watch.rs"]
-mod directory_watch;
-#[path = "attachments/faults.rs"]
-mod faults;
-#[path = "attachments/spooled_deletes.rs"]
-mod spooled_deletes;
-#[path = "attachments/status.rs"]
-mod status;
-
-use weft_agent_client::network_options::{self, EncryptionRequest};
-use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
-use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
-
-use super::endpoints::EndpointSpec;
-use super::locks::{LockGuard, LockKey};
-use super::sandboxes::{check_join, interfaces, open};
-use super::{Controller, attachment_ports};
 use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::endpoints::sandboxes::{check_join, interfaces, open};
+use crate::endpoints::{EndpointSpec, Endpoints};
+use crate::host::WireGuard;
+use crate::locks::{LockGuard, LockKey, ResourceLocks};
+use crate::networks::Networks;
 use crate::overlay_driver::options::{EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE};
+use crate::requests;
+use crate::settings::Settings;
+
+mod directory_watch;
+mod faults;
+pub(crate) mod ports;
+mod spooled_deletes;
+mod status;
 
 /// Maximum length of a container id, in bytes.
 const CONTAINER_BYTES_MAX: usize = 256;
 
-impl Controller {
+/// Serves the calls of CNI runtimes.
+#[derive(Debug)]
+pub(crate) struct Attachments {
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    locks: ResourceLocks,
+    definitions: Arc<Definitions>,
+    wireguard: Arc<WireGuard>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
+}
+
+impl Attachments {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        locks: ResourceLocks,
+        definitions: Arc<Definitions>,
+        wireguard: Arc<WireGuard>,
+        networks: Arc<Networks>,
+        endpoints: Arc<Endpoints>,
+    ) -> Self {
+        Self { core, settings, locks, definitions, wireguard, networks, endpoints }
+    }
+
     /// Locks all attachments with this key, in any network.
-    pub(super) async fn lock_attachment(&self, key: &AttachmentKey) -> LockGuard {
+    pub(super) async fn lock(&self, key: &AttachmentKey) -> LockGuard<LockKey> {
         self.locks.lock(LockKey::Attachment(key.clone())).await
     }
 
-    pub(crate) async fn add_attachment(
-        &self,
-        request: PublishedAttachmentAdd,
-    ) -> Answer<AttachmentResource> {
+    pub(crate) async fn add(&self, request: PublishedAttachmentAdd) -> Answer<AttachmentResource> {
         let PublishedAttachmentAdd { attachment: request, names, ports, .. } = request;
         check_key(&request.key)?;
-        let _lock = self.lock_attachment(&request.key).await;
-        self.end_if_detached(&reference_for(&request)).await?;
-        self.add_attachment_locked(request, names, &ports).await
+        let _lock = self.lock(&request.key).await;
+        self.delete_if_spooled(&reference_for(&request)).await?;
+        self.add_locked(request, names, &ports).await
     }
 
     /// Creates the attachment for a CNI ADD. The caller holds the attachment's lock.
-    async fn add_attachment_locked(
+    async fn add_locked(
         &self,
         request: AttachmentAdd,
         names: Vec<String>,
@@ -83,11 +106,11 @@ impl Controller {
         self.remove_stale_at(definition.id, asked.clone()).await?;
         let named = explicit_addresses(&definition, &asked);
         let container = Container { key, configuration, named, names };
-        let mut options = attachment_ports::options(&definition, ports)?;
+        let mut options = ports::options(&definition, ports)?;
         options.extend(bandwidth.map(limits).unwrap_or_default());
         let request = EndpointCreate { name: None, addresses: asked, mac, options };
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
-        let joined = self.make_endpoint(&definition, spec, Some(join)).await?;
+        let joined = self.endpoints.create_from_spec(&definition, spec, Some(join)).await?;
         attachment_of(&joined)
             .ok_or_else(|| ControlError::internal("the new attachment has no CNI container id"))
     }
@@ -104,7 +127,7 @@ impl Controller {
                 .with_hint("delete that attachment first"));
             }
             tracing::info!(endpoint = %there.id, "deleting stale attachment");
-            self.end_attached(there.id).await?;
+            self.delete_endpoint(there.id).await?;
         }
         Ok(())
     }
@@ -120,12 +143,12 @@ impl Controller {
         if let Some(known) = self.known_network(&request).await? {
             return Ok(known);
         }
-        self.get_or_create(request).await
+        self.networks.get_or_create(request).await
     }
 
     /// Returns the network with the requested name, if known. Fails if its settings differ.
     async fn known_network(&self, request: &NetworkCreate) -> Answer<Option<Definition>> {
-        let Some(known) = self.definition_named(&request.name).await? else { return Ok(None) };
+        let Some(known) = self.definitions.named(&request.name).await? else { return Ok(None) };
         if let Err(what) = check_matches(&known, request) {
             return Err(ControlError::conflict(format!(
                 "network `{}` already exists with a different {what}",
@@ -141,19 +164,20 @@ impl Controller {
 
     async fn attached(&self, of: &AttachmentRef) -> Answer<Vec<Endpoint>> {
         let of = of.clone();
-        self.endpoints(move |all| {
-            let named = all.of_containers().filter(|(endpoint, container)| {
-                of.names(&endpoint.network_name, &container.configuration, &container.key)
-            });
-            named.map(|(endpoint, _)| endpoint.clone()).collect()
-        })
-        .await
+        self.core
+            .with_endpoints(move |all| {
+                let named = all.of_containers().filter(|(endpoint, container)| {
+                    of.names(&endpoint.network_name, &container.configuration, &container.key)
+                });
+                named.map(|(endpoint, _)| endpoint.clone()).collect()
+            })
+            .await
     }
 
     /// Deletes stale attachments that hold one of the requested addresses. Their containers are
     /// gone, for example after a reboot, but the runtime has not sent DEL yet.
     async fn remove_stale_at(&self, network: NetworkId, addresses: Vec<IpAddr>) -> Answer<()> {
-        let gone = self.endpoints(move |all| {
+        let gone = self.core.with_endpoints(move |all| {
             let gone = all.of(network).filter(|endpoint| {
                 let is_there = addresses.iter().any(|address| endpoint.has(*address));
                 endpoint.container.is_some() && endpoint.stale && is_there
@@ -162,34 +186,31 @@ impl Controller {
         });
         for id in gone.await? {
             tracing::info!(endpoint = %id, "deleting stale attachment to reuse its address");
-            self.end_attached(id).await?;
+            self.delete_endpoint(id).await?;
         }
         Ok(())
     }
 
-    async fn end_attached(&self, id: EndpointId) -> Answer<()> {
-        self.order(id, EndpointCommand::End(End::Always)).await.map(drop)
+    async fn delete_endpoint(&self, id: EndpointId) -> Answer<()> {
+        requests::command(&self.core, id, EndpointCommand::End(End::Always)).await.map(drop)
     }
 
     /// Deletes an attachment. Succeeds if it does not exist.
-    pub(crate) async fn end_attachment(&self, of: &AttachmentRef) -> Answer<()> {
-        let _lock = self.lock_attachment(&of.key).await;
-        self.end_attachment_locked(of).await
+    pub(crate) async fn delete(&self, of: &AttachmentRef) -> Answer<()> {
+        let _lock = self.lock(&of.key).await;
+        self.delete_locked(of).await
     }
 
     /// Deletes an attachment if it exists. The caller holds the attachment's lock.
-    pub(crate) async fn end_attachment_locked(&self, of: &AttachmentRef) -> Answer<()> {
+    pub(crate) async fn delete_locked(&self, of: &AttachmentRef) -> Answer<()> {
         for there in self.attached(of).await? {
-            self.end_attached(there.id).await?;
+            self.delete_endpoint(there.id).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn list_attachments(
-        &self,
-        network: Option<String>,
-    ) -> Answer<Vec<AttachmentResource>> {
-        let found = self.endpoints(move |all| {
+    pub(crate) async fn list(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
+        let found = self.core.with_endpoints(move |all| {
             let wanted = |name: &str| network.as_ref().is_none_or(|network| network == name);
             let all = all.of_containers().filter(|(e, _)| wanted(&e.network_name));
             all.filter_map(|(endpoint, _)| attachment_of(endpoint)).collect::<Vec<_>>()
@@ -199,10 +220,7 @@ impl Controller {
         Ok(found)
     }
 
-    pub(crate) async fn inspect_attachment(
-        &self,
-        of: &AttachmentRef,
-    ) -> Answer<AttachmentResource> {
+    pub(crate) async fn inspect(&self, of: &AttachmentRef) -> Answer<AttachmentResource> {
         let AttachmentRef { network, key, .. } = of;
         let absent = || {
             ControlError::not_found(format!(
@@ -218,11 +236,8 @@ impl Controller {
 
     /// Deletes a configuration's attachments that the runtime does not list as valid (CNI GC).
     /// Endpoints created by Docker or by hand are not affected.
-    pub(crate) async fn collect_attachments(
-        &self,
-        request: AttachmentGc,
-    ) -> Answer<AttachmentsGone> {
-        let unused = self.endpoints(move |all| {
+    pub(crate) async fn collect_garbage(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+        let unused = self.core.with_endpoints(move |all| {
             let valid: BTreeSet<&AttachmentKey> = request.valid.iter().collect();
             // If the CNI configuration has a name, search all networks for its attachments, because
             // the configuration may have used another network earlier. Otherwise, search only the
@@ -240,8 +255,8 @@ impl Controller {
         for (id, key) in unused.await? {
             // The endpoint may be deleted while this task waits for the lock. That is harmless,
             // because endpoint ids are never reused.
-            let _lock = self.lock_attachment(&key).await;
-            match self.end_attached(id).await {
+            let _lock = self.lock(&key).await;
+            match self.delete_endpoint(id).await {
                 Ok(()) => gone.removed.push(key),
                 Err(error) => gone.failed.push(format!(
                     "container `{}`, interface `{}`: {error}",
@@ -349,5 +364,4 @@ fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'st
 }
 
 #[cfg(test)]
-#[path = "attachments/tests.rs"]
 mod tests;

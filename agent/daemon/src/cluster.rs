@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::token::Token;
@@ -14,47 +15,73 @@ use weft_api::{Definition, EndpointId, NodeId};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_node::endpoints::{End, EndpointCommand};
 
-use super::Controller;
 use crate::control::{Answer, ErrorKind};
-use crate::core::Core;
 use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
+use crate::core::{Core, CoreHandle};
+use crate::definitions::Definitions;
+use crate::errors::{Names, no_cluster, stopping};
 use crate::ipam_driver::GLOBAL_SPACE;
-use crate::overlay_driver::DataPathStatus;
+use crate::overlay_driver::{DataPathStatus, OverlayDriver};
+use crate::requests;
+use crate::settings::Settings;
+
+pub(crate) mod bootstrap;
+mod evict;
+mod forget;
+mod keys;
+
+pub(crate) use forget::only_named;
 
 /// The id of a new cluster's only key.
 const FIRST_KEY: u8 = 1;
-/// How long to wait for the initial sync after a join or a start.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while an agent that starts at a new address waits for its probe of the previous
 /// address. That probe shows whether the host moved, or is a clone of a host that is still running.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Member names by node id.
-pub(super) type Names = BTreeMap<NodeId, String>;
-
-/// Returns a member's name, or its short id if the name is unknown.
-pub(super) fn name(node: NodeId, names: &Names) -> String {
-    names.get(&node).cloned().unwrap_or_else(|| node.short())
+/// This node's membership, and the operations on the cluster's members and keys.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    overlay: OverlayDriver,
+    definitions: Arc<Definitions>,
+    /// The agent's start time.
+    started: Instant,
+    /// Held while this node coordinates an eviction.
+    evicting: tokio::sync::Mutex<()>,
 }
 
-/// Formats member names as a comma-separated list.
-pub(super) fn listed(nodes: &[NodeId], names: &Names) -> String {
-    nodes.iter().map(|node| format!("`{}`", name(*node, names))).collect::<Vec<_>>().join(", ")
-}
-
-impl Controller {
-    pub(crate) async fn init_cluster(&self, request: InitRequest) -> Answer<ClusterResource> {
-        let pools = merge_pools(&self.settings.pools, &request)?;
-        self.core(move |core, now| {
-            core.init(&pools, now)?;
-            Ok(cluster_resource(core))
-        })
-        .await?
-        .map_err(membership_error)?
-        .ok_or_else(super::no_cluster)
+impl Cluster {
+    pub(crate) fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        overlay: OverlayDriver,
+        definitions: Arc<Definitions>,
+        started: Instant,
+    ) -> Self {
+        Self {
+            core,
+            settings,
+            overlay,
+            definitions,
+            started,
+            evicting: tokio::sync::Mutex::default(),
+        }
     }
 
-    pub(crate) async fn join_cluster(&self, request: JoinRequest) -> Answer<ClusterResource> {
+    pub(crate) async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+        let pools = merge_pools(&self.settings.pools, &request)?;
+        self.core
+            .with_core(move |core, now| {
+                core.init(&pools, now)?;
+                Ok(cluster_resource(core))
+            })
+            .await?
+            .map_err(membership_error)?
+            .ok_or_else(no_cluster)
+    }
+
+    pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
         let token: Token = request.token.reveal().parse().map_err(
             |error: weft_agent_client::token::TokenError| {
                 ControlError::invalid(error.to_string()).with_hint(error.hint())
@@ -70,36 +97,20 @@ impl Controller {
                 core.join((token.cluster, FIRST_KEY, token.key), &seeds, answer, now);
             })
             .await
-            .map_err(|_| super::stopping())?
+            .map_err(|_| stopping())?
             .map_err(membership_error)?;
         // Wait for the sync, so that `weft attach blue` works right after `weft join`.
-        self.wait_for_sync().await?;
-        self.core(|core, _| cluster_resource(core)).await?.ok_or_else(super::no_cluster)
+        self.definitions.wait_for_sync().await?;
+        self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)
     }
 
-    /// Waits until this node has received the cluster-wide records, such as network definitions,
-    /// from its peers. The wait is bounded, because a dead peer blocks the sync until it is
-    /// declared failed.
-    pub(super) async fn wait_for_sync(&self) -> Answer<()> {
-        let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
-        loop {
-            // Subscribe before the check, so that no change is missed.
-            let changed = self.defined.notified();
-            if self.node(|node, _| node.db().is_ready()).await?
-                || tokio::time::timeout_at(deadline, changed).await.is_err()
-            {
-                return Ok(());
-            }
-        }
-    }
-
-    pub(crate) async fn leave_cluster(&self, request: LeaveRequest) -> Answer<()> {
-        let endpoints = self.endpoints(|all| all.all().count()).await?;
+    pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
+        let endpoints = self.core.with_endpoints(|all| all.all().count()).await?;
         if endpoints > 0 && !request.force {
             return Err(ControlError::forbidden(format!("this node has {endpoints} endpoint(s)"))
                 .with_hint("detach them first, or run `weft leave --force` to delete them"));
         }
-        if !request.force && self.node(|node, _| node.is_cut_off()).await? {
+        if !request.force && self.core.with_node(|node, _| node.is_cut_off()).await? {
             return Err(ControlError::unavailable(
                 "no peer is reachable, so data that only this node has would be lost",
             )
@@ -108,92 +119,89 @@ impl Controller {
                  forget`, or run `weft leave --force`",
             ));
         }
-        let closed = self.node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));
+        let closed =
+            self.core.with_node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));
         let endpoints = closed.await?.ok_or_else(|| {
             ControlError::conflict("this node is already leaving")
                 .with_hint("`weft status` shows the progress")
         })?;
-        let left = self.end_and_leave(endpoints).await;
+        let left = self.delete_endpoints_and_leave(endpoints).await;
         if left.is_err() {
-            drop(self.node(|node, _| node.open()).await);
+            drop(self.core.with_node(|node, _| node.open()).await);
         }
         left
     }
 
-    async fn end_and_leave(&self, endpoints: Vec<EndpointId>) -> Answer<()> {
+    async fn delete_endpoints_and_leave(&self, endpoints: Vec<EndpointId>) -> Answer<()> {
         for id in endpoints {
-            self.order(id, EndpointCommand::End(End::Always)).await?;
+            requests::command(&self.core, id, EndpointCommand::End(End::Always)).await?;
         }
         self.core
             .call_later(|core, answer, now| core.leave(answer, now))
             .await
-            .map_err(|_| super::stopping())?
+            .map_err(|_| stopping())?
             .map_err(membership_error)
     }
 
     pub(crate) async fn join_token(&self) -> Answer<TokenResponse> {
-        self.core(|core, _| {
-            let identity = core.identity()?;
-            let token = Token { cluster: identity.cluster, key: identity.key };
-            let mut seeds: Vec<SocketAddr> = vec![core.settings().advertise];
-            if let Some(node) = core.node() {
-                let others = node.db().members().filter(|member| member.id != node.id());
-                seeds.extend(others.filter(|m| m.state.is_live()).map(|m| m.addr).take(4));
-            }
-            Some(TokenResponse { token: Secret::new(token.to_text()), seeds })
-        })
-        .await?
-        .ok_or_else(super::no_cluster)
+        self.core
+            .with_core(|core, _| {
+                let identity = core.identity()?;
+                let token = Token { cluster: identity.cluster, key: identity.key };
+                let mut seeds: Vec<SocketAddr> = vec![core.settings().advertise];
+                if let Some(node) = core.node() {
+                    let others = node.db().members().filter(|member| member.id != node.id());
+                    seeds.extend(others.filter(|m| m.state.is_live()).map(|m| m.addr).take(4));
+                }
+                Some(TokenResponse { token: Secret::new(token.to_text()), seeds })
+            })
+            .await?
+            .ok_or_else(no_cluster)
     }
 
-    pub(crate) async fn list_members(&self) -> Answer<Vec<MemberResource>> {
-        self.node(|node, _| {
-            let known = node.db().members().map(|member| MemberResource {
-                id: member.id,
-                name: member.name.clone(),
-                address: member.addr,
-                state: member.state,
-                boot: member.boot.counter,
-                this: member.id == node.id(),
-                encrypted: None,
-            });
-            let gone = node.db().gone().filter(|(id, _)| node.db().member(*id).is_none());
-            let by_id_alone = gone.map(|(id, state)| MemberResource {
-                id,
-                name: String::new(),
-                address: SocketAddr::from(([0, 0, 0, 0], 0)),
-                state,
-                boot: 0,
-                this: false,
-                encrypted: None,
-            });
-            let mut members: Vec<MemberResource> = known.chain(by_id_alone).collect();
-            members.sort_unstable_by_key(|member| member.id);
-            members
-        })
-        .await
-    }
-
-    /// Returns the names of all known members.
-    pub(super) async fn node_names(&self) -> Names {
-        self.node(|node, _| node.db().members().map(|m| (m.id, m.name.clone())).collect())
+    pub(crate) async fn members(&self) -> Answer<Vec<MemberResource>> {
+        self.core
+            .with_node(|node, _| {
+                let known = node.db().members().map(|member| MemberResource {
+                    id: member.id,
+                    name: member.name.clone(),
+                    address: member.addr,
+                    state: member.state,
+                    boot: member.boot.counter,
+                    this: member.id == node.id(),
+                    encrypted: None,
+                });
+                let gone = node.db().gone().filter(|(id, _)| node.db().member(*id).is_none());
+                let by_id_alone = gone.map(|(id, state)| MemberResource {
+                    id,
+                    name: String::new(),
+                    address: SocketAddr::from(([0, 0, 0, 0], 0)),
+                    state,
+                    boot: 0,
+                    this: false,
+                    encrypted: None,
+                });
+                let mut members: Vec<MemberResource> = known.chain(by_id_alone).collect();
+                members.sort_unstable_by_key(|member| member.id);
+                members
+            })
             .await
-            .unwrap_or_default()
     }
 
-    pub(crate) async fn describe_status(&self) -> Answer<StatusResource> {
+    pub(crate) async fn status(&self) -> Answer<StatusResource> {
         let path = self.overlay.status().await;
-        self.describe_status_with(path.as_ref()).await
+        self.status_with(path.as_ref()).await
     }
 
     /// Builds the status from a data path status that the caller has already read.
-    pub(crate) async fn describe_status_with(
+    pub(crate) async fn status_with(
         &self,
         path: Option<&DataPathStatus>,
     ) -> Answer<StatusResource> {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut status = self
-            .core(move |core, _| {
+            .core
+            .with_core(move |core, _| {
                 let mut members = MemberCounts::default();
                 let (mut networks, mut endpoints) = (0, 0);
                 let mut counters = core.counters().clone();
@@ -250,9 +258,10 @@ impl Controller {
     }
 
     pub(crate) async fn list_ipam(&self) -> Answer<Vec<IpamPool>> {
-        let names = self.node_names().await;
+        let names = self.core.node_names().await;
         let (holdings, networks, me) = self
-            .node(|node, _| {
+            .core
+            .with_node(|node, _| {
                 let networks: Vec<Definition> = node.db().definitions().cloned().collect();
                 (node.ipam().holdings(), networks, node.id())
             })
@@ -264,6 +273,28 @@ impl Controller {
             add_holding(pool, &holding, &names, me);
         }
         Ok(pools.into_values().collect())
+    }
+
+    /// If this node started at a new address, waits until a probe of its previous address shows
+    /// whether the node moved or was cloned. The probe's timeout bounds the wait.
+    pub(crate) async fn move_verified(&self) {
+        while self.core.with_node(|node, _| node.db().is_verifying_move()).await.unwrap_or(false) {
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(crate) async fn misses_peers(&self) -> bool {
+        self.core.with_node(|node, _| misses_peers(node)).await.unwrap_or(false)
+    }
+
+    /// Connects to those join addresses (seeds) that are not the address of a known member.
+    pub(crate) async fn dial_seeds(&self, mut seeds: Vec<SocketAddr>) {
+        let dialled = self.core.with_node(move |node, now| {
+            seeds.retain(|seed| is_unknown_address(node, *seed));
+            node.with_db(now, |db| db.dial_seeds(&seeds, now));
+        });
+        // Ignore the error: this node is then not in a cluster, so it has no peers to find.
+        drop(dialled.await);
     }
 }
 
@@ -306,7 +337,7 @@ fn empty_pool(space: &Space, networks: &[Definition]) -> IpamPool {
     }
 }
 
-pub(super) fn state_of(core: &Core) -> ClusterState {
+pub(crate) fn state_of(core: &Core) -> ClusterState {
     match (core.node(), core.in_transit()) {
         (None, _) => ClusterState::None,
         (Some(_), (true, _)) => ClusterState::Joining,
@@ -368,7 +399,7 @@ fn membership_error(error: MembershipError) -> ControlError {
     match error {
         MembershipError::Member(_) => ControlError::conflict(text)
             .with_hint("to create or join another cluster, run `weft leave` first"),
-        MembershipError::NoCluster => super::no_cluster(),
+        MembershipError::NoCluster => no_cluster(),
         MembershipError::Busy => ControlError::conflict(text)
             .with_hint("wait for it to finish; `weft status` shows the progress"),
         MembershipError::Refused(refusal) => {
@@ -407,34 +438,5 @@ fn membership_error(error: MembershipError) -> ControlError {
             ControlError::new(kind, text).with_hint(hint)
         }
         MembershipError::System(_) => ControlError::internal(text),
-    }
-}
-
-impl Controller {
-    /// If this node started at a new address, waits until a probe of its previous address shows
-    /// whether the node moved or was cloned. The probe's timeout bounds the wait.
-    pub(crate) async fn move_verified(&self) {
-        while self.node(|node, _| node.db().is_verifying_move()).await.unwrap_or(false) {
-            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
-        }
-    }
-
-    pub(crate) async fn misses_peers(&self) -> bool {
-        self.node(|node, _| misses_peers(node)).await.unwrap_or(false)
-    }
-
-    /// Connects to those join addresses (seeds) that are not the address of a known member.
-    pub(crate) async fn dial_seeds(&self, mut seeds: Vec<SocketAddr>) {
-        let dialled = self.node(move |node, now| {
-            seeds.retain(|seed| is_unknown_address(node, *seed));
-            node.with_db(now, |db| db.dial_seeds(&seeds, now));
-        });
-        // Ignore the error: this node is then not in a cluster, so it has no peers to find.
-        drop(dialled.await);
-    }
-
-    /// Returns whether this node is in a cluster.
-    pub(crate) async fn is_member(&self) -> bool {
-        self.core(|core, _| core.identity().is_some()).await.unwrap_or(false)
     }
 }

@@ -6,37 +6,71 @@ use std::time::Instant;
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::config;
 use weft_agent_client::views::Event;
 use weft_api::control::{EventKind, EventQuery, EventResource};
 
-use crate::api::Components;
+use crate::api::{HandlerSource, Handlers};
 use crate::controller::Controller;
 use crate::core::{Channels, Core, CoreEvent, CoreHandle, Inputs, Settings, Task};
-use crate::diagnostics::Diagnostics;
+use crate::docker::Plugin;
 use crate::gossip::streams::{Incoming, SharedSecrets};
 use crate::journal::Journal;
+use crate::overlay_driver::Vanished;
 use crate::store::Store;
 
 /// The control API of a controller that runs without an [`App`](crate::app::App).
 #[derive(Debug, Clone)]
 pub struct Api(pub Arc<Controller>);
 
-impl Components for Api {
-    fn controller(&self) -> &Arc<Controller> {
-        &self.0
-    }
-
+impl HandlerSource for Api {
     /// Creates a new `Diagnostics` for each call. No state is lost: `Diagnostics` keeps state
     /// between calls only for its background tasks, which run only in an `App`.
-    fn diagnostics(&self) -> Arc<Diagnostics> {
-        Arc::new(Diagnostics::new(self.0.clone(), None))
+    fn handlers(&self) -> Arc<Handlers> {
+        Arc::new(self.0.new_handlers(self.0.new_diagnostics(None)))
     }
 }
 
 impl Controller {
     /// Returns unused resources to third-party plugins, until `stop`.
     pub async fn settle_with_plugins(&self, stop: CancellationToken) {
-        self.third_party().release_unused(stop).await;
+        self.third_party.release_unused(stop).await;
+    }
+
+    /// Processes existing and newly spooled CNI DELs, until `stop`.
+    pub async fn end_detached_until(&self, stop: CancellationToken) {
+        self.attachments.process_spool_until(stop).await;
+    }
+}
+
+impl Plugin {
+    /// Creates the plugin for one engine.
+    pub fn new(controller: Arc<Controller>, config: &config::Docker) -> Arc<Self> {
+        controller.new_plugin(config)
+    }
+}
+
+/// Delivers events to the controller until the agent stops.
+#[derive(Debug)]
+pub struct Dispatcher {
+    controller: Arc<Controller>,
+    events: mpsc::Receiver<Vec<CoreEvent>>,
+    vanished: mpsc::Receiver<Vanished>,
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher.
+    pub const fn new(
+        controller: Arc<Controller>,
+        events: mpsc::Receiver<Vec<CoreEvent>>,
+        vanished: mpsc::Receiver<Vanished>,
+    ) -> Self {
+        Self { controller, events, vanished }
+    }
+
+    /// Runs until `stop`.
+    pub async fn run(self, stop: CancellationToken) {
+        self.controller.events.clone().run(self.events, self.vanished, stop).await;
     }
 }
 

@@ -10,39 +10,35 @@ use weft_networkdb::MemberState;
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
-use super::Controller;
 use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
 
-impl Controller {
-    /// Lists the containers of one network, or of all networks that this node is attached to.
-    pub(crate) async fn list_containers(
-        &self,
-        query: ContainerQuery,
-    ) -> Answer<Vec<ContainerResource>> {
-        let only = match query.network {
-            Some(network) => Some(self.attached_definition(&NetworkRef::new(network)).await?.id),
-            None => None,
-        };
-        self.node(move |node, _| {
-            let attached = node.db().own_attachments().into_iter();
-            let networks = attached.filter(|id| only.is_none_or(|only| only == *id));
-            let definitions = networks.filter_map(|id| node.db().definition(id));
-            let mut found: Vec<_> = definitions.flat_map(|of| containers(node, of)).collect();
-            if let Some(name) = query.name {
-                let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
-                found.retain(|one| is_called(one, &name));
-            }
-            found.sort_by(|one, other| {
-                (&one.network, &one.name, &one.host).cmp(&(
-                    &other.network,
-                    &other.name,
-                    &other.host,
-                ))
-            });
-            found
-        })
-        .await
-    }
+/// Lists the containers of one network, or of all networks that this node is attached to.
+pub(crate) async fn list_containers(
+    core: &CoreHandle,
+    definitions: &Definitions,
+    query: ContainerQuery,
+) -> Answer<Vec<ContainerResource>> {
+    let only = match query.network {
+        Some(network) => Some(definitions.resolve_attached(&NetworkRef::new(network)).await?.id),
+        None => None,
+    };
+    core.with_node(move |node, _| {
+        let attached = node.db().own_attachments().into_iter();
+        let networks = attached.filter(|id| only.is_none_or(|only| only == *id));
+        let definitions = networks.filter_map(|id| node.db().definition(id));
+        let mut found: Vec<_> = definitions.flat_map(|of| containers(node, of)).collect();
+        if let Some(name) = query.name {
+            let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
+            found.retain(|one| is_called(one, &name));
+        }
+        found.sort_by(|one, other| {
+            (&one.network, &one.name, &one.host).cmp(&(&other.network, &other.name, &other.host))
+        });
+        found
+    })
+    .await
 }
 
 /// Adds the reachability of a container's node.

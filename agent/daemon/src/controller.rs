@@ -1,153 +1,77 @@
-//! The controller: this node's networks, endpoints and sandboxes.
+//! Creates the daemon's components, and gives each one the handles that it uses.
 //!
-//! It turns API calls into requests to the [`Node`] state machine, and runs the driver operations
-//! that the node asks for (`operations.rs`).
+//! Only `app` and `compat` may use this module. A component receives its dependencies when it is
+//! created, and cannot look up others later.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use tokio::sync::{Notify, watch};
-use weft_api::Definition;
-use weft_networkdb::ClaimId;
-use weft_node::Node;
-use weft_node::endpoints::{Call, Reply};
+use tokio::sync::watch;
+use weft_agent_client::config;
 
-use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
-use crate::core::{Core, CoreHandle};
+use crate::addresses::Addresses;
+use crate::api::Handlers;
+use crate::attachments::Attachments;
+use crate::cluster::Cluster;
+use crate::control::Answer;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
+use crate::dispatch::EventRouter;
 use crate::dns_state::DnsState;
+use crate::docker::Plugin;
+use crate::endpoints::Endpoints;
 use crate::enforcer::Enforcer;
-use crate::errors::{driver_error, ipam_error, no_cluster, stopping, table_error};
-use crate::identity::random_id as random;
-use crate::locks::KeyedLocks;
+use crate::engine::{EngineEndpoints, Holds};
+use crate::host::{HostRouting, Uplink, WireGuard};
+use crate::journal::Journal;
+use crate::locks::ResourceLocks;
+use crate::metrics::Calls;
+use crate::networks::Networks;
+use crate::operations::Operations;
 use crate::overlay_driver::OverlayDriver;
 use crate::registry::Registry;
+use crate::restore::Restorer;
+use crate::subscriptions::Subscriptions;
 use crate::supervisor::RequestTasks;
+use crate::tables::Tables;
 use crate::third_party::ThirdParty;
 
-#[path = "attachments/ports.rs"]
-mod attachment_ports;
-#[path = "attachments.rs"]
-mod attachments;
-#[path = "host/bridge_guard.rs"]
-mod bridge_guard;
-#[path = "cluster.rs"]
-mod cluster;
-#[path = "endpoints/container_ids.rs"]
-mod containers;
-#[path = "operations/default_routes.rs"]
-mod default_routes;
-#[path = "dispatch.rs"]
-mod dispatch;
-#[path = "host/wireguard.rs"]
-mod encryption;
-#[path = "endpoints.rs"]
-mod endpoints;
-#[path = "engine.rs"]
-pub(crate) mod engine;
-#[path = "endpoints/events.rs"]
-mod events;
-#[path = "cluster/evict.rs"]
-mod evict;
-#[path = "cluster/forget.rs"]
-mod forget;
-#[path = "host/uplink.rs"]
-mod host;
-#[path = "containers.rs"]
-mod hostnames;
-#[path = "cluster/keys.rs"]
-mod keys;
-mod locks;
-#[path = "networks.rs"]
-mod networks;
-#[path = "operations.rs"]
-mod operations;
-#[path = "requests/refusals.rs"]
-mod refusals;
-#[path = "requests/refused_proposals.rs"]
-mod refused_claims;
-#[path = "networks/version_check.rs"]
-mod releases;
-#[path = "restore.rs"]
-mod restore;
-#[path = "endpoints/sandboxes.rs"]
-mod sandboxes;
-#[path = "host/routing.rs"]
-mod subnet_overlap;
-#[path = "tables.rs"]
-mod tables;
+pub use crate::restore::RestoreOutcome;
+pub use crate::settings::Settings;
 
-pub use dispatch::Dispatcher;
-pub(crate) use forget::only_named;
-pub(crate) use hostnames::{container_views, containers, is_called, with_reachability};
-pub(crate) use networks::check_network_name;
-pub use restore::RestoreOutcome;
-
-/// How long to wait for the definition of a network that a peer has just created.
-const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// The controller's configuration.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The node's name.
-    pub name: String,
-    /// The address at which peers reach this node.
-    pub advertise: SocketAddr,
-    /// This host's own address on the underlay.
-    pub local_address: std::net::IpAddr,
-    /// The pools for a cluster that this node creates.
-    pub pools: weft_ipam::ClusterPools,
-    /// UDP port of the tunnels.
-    pub vxlan_port: u16,
-    /// UDP port of encrypted tunnels.
-    pub wireguard_port: u16,
-    /// Whether networks created on this node are encrypted by default.
-    pub encrypted: bool,
-    /// MTU at start-up of the interface that holds the advertised address, in bytes.
-    pub uplink_mtu: u32,
-    /// The directory for durable state.
-    pub data_dir: std::path::PathBuf,
-    /// The directory for runtime files.
-    pub run_dir: std::path::PathBuf,
-    /// The control socket.
-    pub socket: std::path::PathBuf,
-    /// The DNS settings for this host.
-    pub names: weft_agent_client::config::Names,
-    /// The Docker plugin's settings, if it is enabled.
-    pub docker: Option<weft_agent_client::config::Docker>,
-    /// The event journal.
-    pub journal: crate::journal::Journal,
-}
-
-/// The controller; shared by the control API, the dispatcher and the start-up.
+/// The components that manage this node's cluster membership, networks and endpoints.
 #[derive(Debug)]
 pub struct Controller {
-    settings: Settings,
-    core: CoreHandle,
-    registry: Arc<Registry>,
-    overlay: OverlayDriver,
-    locks: KeyedLocks<locks::LockKey>,
-    registrations: dispatch::Registrations,
-    third_party: ThirdParty,
-    enforcer: Enforcer,
-    tasks: RequestTasks,
-    /// Notified when a network is defined or deleted, and when all definitions have been synced.
-    defined: Notify,
-    /// Wakes the garbage collection of Docker Engine resources.
-    engines: Notify,
-    /// The time of the last check for encryption support, and its error if it failed.
-    encryption_error: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
-    /// Wakes the task that updates the data path's WireGuard peers.
-    tunnel_ends: Notify,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) journal: Journal,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) calls: Arc<Calls>,
     /// Signals any change that may affect exposed networks, published services or policies: of
     /// their records, of members, of endpoints or of container labels.
-    access_changes: watch::Sender<()>,
-    /// Held while this node coordinates an eviction.
-    evicting: tokio::sync::Mutex<()>,
-    started: Instant,
-    calls: crate::metrics::Calls,
-    dns: DnsState,
-    uplink_mtu: host::UplinkMtu,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) third_party: Arc<ThirdParty>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) engine_endpoints: Arc<EngineEndpoints>,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) restorer: Arc<Restorer>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) events: Arc<EventRouter>,
 }
 
 impl Controller {
@@ -159,151 +83,221 @@ impl Controller {
         overlay: OverlayDriver,
         now: Instant,
     ) -> Self {
-        let uplink_mtu = host::UplinkMtu::new(settings.uplink_mtu);
-        let tasks = RequestTasks::default();
-        let third_party = ThirdParty::new(core.clone(), registry.clone(), tasks.clone());
+        let settings = Arc::new(settings);
         let journal = settings.journal.clone();
-        let enforcer = Enforcer::new(core.clone(), overlay.clone(), journal, &settings.run_dir);
+        let tasks = RequestTasks::default();
+        let locks = ResourceLocks::default();
+        let calls = Arc::new(Calls::default());
+        let access_changes = watch::Sender::default();
+        let dns = Arc::new(DnsState::default());
+        let enforcer = Arc::new(Enforcer::new(
+            core.clone(),
+            overlay.clone(),
+            journal.clone(),
+            &settings.run_dir,
+        ));
+        let third_party = Arc::new(ThirdParty::new(core.clone(), registry.clone(), tasks.clone()));
+        let definitions = Arc::new(Definitions::new(core.clone()));
+        let addresses = Arc::new(Addresses::new(core.clone()));
+        let subscriptions = Arc::new(Subscriptions::new(core.clone()));
+        let uplink = Arc::new(Uplink::new(core.clone(), settings.clone(), overlay.clone()));
+        let routing = Arc::new(HostRouting::new(core.clone(), definitions.clone()));
+        let wireguard = Arc::new(WireGuard::new(core.clone(), settings.clone(), overlay.clone()));
+        let cluster = Arc::new(Cluster::new(
+            core.clone(),
+            settings.clone(),
+            overlay.clone(),
+            definitions.clone(),
+            now,
+        ));
+        let networks = Arc::new(Networks::new(
+            core.clone(),
+            settings.clone(),
+            third_party.clone(),
+            definitions.clone(),
+            uplink.clone(),
+            routing.clone(),
+            wireguard.clone(),
+        ));
+        let endpoints = Arc::new(Endpoints::new(
+            core.clone(),
+            locks.clone(),
+            dns.clone(),
+            enforcer.clone(),
+            third_party.clone(),
+            definitions.clone(),
+        ));
+        let attachments = Arc::new(Attachments::new(
+            core.clone(),
+            settings.clone(),
+            locks.clone(),
+            definitions.clone(),
+            wireguard.clone(),
+            networks.clone(),
+            endpoints.clone(),
+        ));
+        let engine_endpoints = Arc::new(EngineEndpoints::new(
+            core.clone(),
+            journal.clone(),
+            dns.clone(),
+            enforcer.clone(),
+        ));
+        let holds =
+            Arc::new(Holds::new(core.clone(), definitions.clone(), engine_endpoints.clone()));
+        let tables = Arc::new(Tables::new(
+            core.clone(),
+            registry.clone(),
+            tasks.clone(),
+            definitions.clone(),
+            subscriptions.clone(),
+        ));
+        let services = Arc::new(Services::new(
+            core.clone(),
+            journal.clone(),
+            dns.clone(),
+            definitions.clone(),
+            addresses.clone(),
+            engine_endpoints.clone(),
+        ));
+        let restorer = Arc::new(Restorer {
+            core: core.clone(),
+            settings: settings.clone(),
+            overlay: overlay.clone(),
+            tasks: tasks.clone(),
+            dns: dns.clone(),
+            third_party: third_party.clone(),
+            routing: routing.clone(),
+            wireguard: wireguard.clone(),
+            attachments: attachments.clone(),
+        });
+        let operations = Arc::new(Operations {
+            core: core.clone(),
+            overlay: overlay.clone(),
+            journal: journal.clone(),
+            access_changes: access_changes.clone(),
+            dns: dns.clone(),
+            enforcer: enforcer.clone(),
+            third_party: third_party.clone(),
+            subscriptions: subscriptions.clone(),
+            uplink: uplink.clone(),
+        });
+        let events = Arc::new(EventRouter {
+            core: core.clone(),
+            registry: registry.clone(),
+            journal: journal.clone(),
+            tasks: tasks.clone(),
+            access_changes: access_changes.clone(),
+            dns: dns.clone(),
+            third_party: third_party.clone(),
+            definitions: definitions.clone(),
+            addresses: addresses.clone(),
+            subscriptions: subscriptions.clone(),
+            wireguard: wireguard.clone(),
+            restorer: restorer.clone(),
+        });
         Self {
-            settings,
             core,
-            registry,
+            settings,
             overlay,
-            locks: KeyedLocks::default(),
-            registrations: dispatch::Registrations::default(),
-            third_party,
-            enforcer,
+            journal,
             tasks,
-            defined: Notify::new(),
-            engines: Notify::new(),
-            tunnel_ends: Notify::new(),
-            access_changes: watch::Sender::default(),
-            encryption_error: tokio::sync::Mutex::default(),
-            evicting: tokio::sync::Mutex::default(),
-            started: now,
-            calls: crate::metrics::Calls::default(),
-            dns: DnsState::default(),
-            uplink_mtu,
+            calls,
+            access_changes,
+            dns,
+            enforcer,
+            third_party,
+            definitions,
+            addresses,
+            uplink,
+            routing,
+            wireguard,
+            cluster,
+            networks,
+            endpoints,
+            attachments,
+            engine_endpoints,
+            holds,
+            tables,
+            services,
+            restorer,
+            operations,
+            events,
         }
     }
 
-    pub(crate) const fn dns(&self) -> &DnsState {
-        &self.dns
+    /// Restores the endpoints of the previous run, with their networks, addresses and sandboxes.
+    /// Existing kernel state is adopted unchanged.
+    ///
+    /// # Errors
+    /// The state file cannot be decoded, or the agent is stopping.
+    pub async fn restore(&self) -> Answer<RestoreOutcome> {
+        self.restorer.restore().await
     }
 
-    pub(crate) const fn access_changes(&self) -> &watch::Sender<()> {
-        &self.access_changes
+    /// Enables reconciliation of the data path. Call this once the restore is complete.
+    pub async fn begin_reconciling(&self) {
+        self.overlay.set_restored().await;
     }
 
-    pub(crate) const fn enforcer(&self) -> &Enforcer {
-        &self.enforcer
+    pub(crate) fn new_plugin(&self, config: &config::Docker) -> Arc<Plugin> {
+        Plugin::with_handles(
+            self.core.clone(),
+            self.journal.clone(),
+            self.tasks.clone(),
+            self.calls.clone(),
+            self.access_changes.clone(),
+            self.dns.clone(),
+            self.definitions.clone(),
+            self.addresses.clone(),
+            self.routing.clone(),
+            self.networks.clone(),
+            self.endpoints.clone(),
+            self.engine_endpoints.clone(),
+            self.holds.clone(),
+            self.services.clone(),
+            config,
+        )
     }
 
-    pub(crate) const fn third_party(&self) -> &ThirdParty {
-        &self.third_party
+    pub(crate) fn new_diagnostics(&self, docker: Option<Arc<Plugin>>) -> Arc<Diagnostics> {
+        Arc::new(Diagnostics::new(
+            self.core.clone(),
+            self.settings.clone(),
+            self.overlay.clone(),
+            self.tasks.clone(),
+            self.calls.clone(),
+            self.dns.clone(),
+            self.enforcer.clone(),
+            self.definitions.clone(),
+            self.uplink.clone(),
+            self.wireguard.clone(),
+            self.cluster.clone(),
+            self.networks.clone(),
+            self.endpoints.clone(),
+            self.services.clone(),
+            docker,
+        ))
     }
 
-    pub(crate) const fn tasks(&self) -> &RequestTasks {
-        &self.tasks
-    }
-
-    pub(crate) const fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    pub(crate) const fn overlay(&self) -> &OverlayDriver {
-        &self.overlay
-    }
-
-    /// The latency recorder for Docker and CNI calls.
-    pub(crate) const fn calls(&self) -> &crate::metrics::Calls {
-        &self.calls
-    }
-
-    /// Runs a closure on the core task.
-    pub(crate) async fn core<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
-    ) -> Answer<T> {
-        self.core.with_core(work).await
-    }
-
-    /// Runs a closure on this node's state machine, the `Node`. Fails if this node is not in a
-    /// cluster.
-    pub(crate) async fn node<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
-    ) -> Answer<T> {
-        self.core.with_node(work).await
-    }
-
-    /// Finds a network by id, prefix or name. Waits briefly for an unknown network, which may have
-    /// been created while this node was down, or by a peer a moment ago.
-    pub(crate) async fn definition(&self, network: &NetworkRef) -> Answer<Definition> {
-        let unknown = match self.definition_known(network).await {
-            Err(error) if error.kind == ErrorKind::NotFound => error,
-            known => return known,
-        };
-        self.wait_for_sync().await?;
-        let look = || async {
-            match self.definition_known(network).await {
-                Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
-                known => known.map(Some),
-            }
-        };
-        self.once_defined(DEFINITION_TIMEOUT, look).await?.ok_or(unknown)
-    }
-
-    /// Repeats a lookup whenever the network definitions change, until it succeeds or times out.
-    async fn once_defined<T, F: Future<Output = Answer<Option<T>>>>(
-        &self,
-        timeout: Duration,
-        look: impl Fn() -> F,
-    ) -> Answer<Option<T>> {
-        let deadline = tokio::time::Instant::now() + timeout;
-        loop {
-            // Subscribe before the lookup, so that no change is missed.
-            let defined = self.defined.notified();
-            let found = look().await?;
-            if found.is_some() || tokio::time::timeout_at(deadline, defined).await.is_err() {
-                return Ok(found);
-            }
-        }
-    }
-
-    async fn definition_known(&self, network: &NetworkRef) -> Answer<Definition> {
-        let network = network.clone();
-        self.node(move |node, _| Self::resolved(node, &network)).await?
-    }
-
-    fn resolved(node: &Node, network: &NetworkRef) -> Answer<Definition> {
-        resolve("network", network.as_str(), node.db().definitions(), |definition| {
-            (definition.id.to_string(), definition.name.clone())
-        })
-        .cloned()
-    }
-
-    /// Submits a claim, a proposed cluster-wide change that peers must accept, and waits for its
-    /// outcome.
-    async fn claim(
-        &self,
-        make: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,
-    ) -> Answer<weft_networkdb::Outcome> {
-        let decided = self.core.call_later(move |core, answer, now| core.claim(make, answer, now));
-        Ok(decided.await.map_err(|_| stopping())?.outcome)
-    }
-
-    /// Sends a request to this node's state machine and waits for the reply. Converts a refusal
-    /// into an API error.
-    async fn ask(
-        &self,
-        ask: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
-    ) -> Answer<Reply> {
-        let asked = self.core.call_later(move |core, answer, now| core.ask(ask, answer, now));
-        let dropped = |_| if self.core.has_ended() { stopping() } else { no_cluster() };
-        match asked.await.map_err(dropped)? {
-            Ok(reply) => Ok(reply),
-            Err(refusal) => Err(self.refused(refusal).await),
+    /// Creates the handlers of the control API, without those for host access and policies.
+    pub(crate) fn new_handlers(&self, diagnostics: Arc<Diagnostics>) -> Handlers {
+        Handlers {
+            core: self.core.clone(),
+            tasks: self.tasks.clone(),
+            calls: self.calls.clone(),
+            definitions: self.definitions.clone(),
+            routing: self.routing.clone(),
+            wireguard: self.wireguard.clone(),
+            cluster: self.cluster.clone(),
+            networks: self.networks.clone(),
+            endpoints: self.endpoints.clone(),
+            attachments: self.attachments.clone(),
+            holds: self.holds.clone(),
+            tables: self.tables.clone(),
+            services: self.services.clone(),
+            diagnostics,
+            access: None,
+            policies: None,
         }
     }
 }

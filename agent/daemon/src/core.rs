@@ -33,6 +33,7 @@ mod effects;
 mod handle;
 mod member_log;
 mod operations;
+mod queries;
 mod rate_limit;
 #[cfg(test)]
 mod tests;
@@ -47,8 +48,8 @@ const STREAM_INPUTS_QUEUED_MAX: usize = 256;
 /// Maximum number of inputs of one kind (datagrams, stream inputs or calls) that the core processes
 /// per loop iteration, so that no kind starves another.
 const INPUTS_PER_ROUND: usize = 64;
-/// Maximum number of event batches queued for the controller. If the queue overflows, the
-/// controller must read all state again.
+/// Maximum number of event batches queued for the dispatcher. If the queue overflows, the
+/// dispatcher must read all state again.
 const EVENT_BATCHES_QUEUED_MAX: usize = 16_384;
 /// Maximum number of events queued for one watcher. An overflow ends the watch.
 const WATCH_QUEUED_MAX: usize = 4096;
@@ -59,7 +60,7 @@ const OPERATIONS_PENDING_MAX: usize = 65_536;
 /// How long shutdown waits for streams to send their queued data.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An event that the core sends to the controller and the drivers.
+/// An event that the core sends to the dispatcher and the drivers.
 #[derive(Debug, Clone, PartialEq)]
 pub enum CoreEvent {
     /// An entry changed.
@@ -76,7 +77,7 @@ pub enum CoreEvent {
     TunnelEnds,
     /// The node left its cluster, or must take a new identity.
     Ended,
-    /// Events were dropped because the controller read them too slowly. The controller must read
+    /// Events were dropped because the dispatcher read them too slowly. The dispatcher must read
     /// all state again.
     Missed,
 }
@@ -383,7 +384,7 @@ impl Core {
         tokio::task::block_in_place(|| self.store.commit(&writes))
     }
 
-    /// Sends the pending events to the controller. If events were dropped because its queue was
+    /// Sends the pending events to the dispatcher. If events were dropped because its queue was
     /// full, sends one `Missed` event in their place. An `Ended` event is never lost.
     fn send_events(&mut self) {
         if let Some(ended) = self.events_missed.take() {

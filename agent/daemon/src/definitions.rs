@@ -1,18 +1,21 @@
-//! Network and address operations for calls from a Docker Engine.
+//! Looks up the cluster's network definitions, and waits for those that have not arrived yet.
 
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use weft_api::control::{ControlError, NetworkCreate};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::Node;
-use weft_node::endpoints::Reply;
-use weft_node::swarm::swarm_network_id;
 
-use crate::control::{Answer, ErrorKind, NetworkRef};
-use crate::controller::{Controller, ipam_error, no_cluster};
-use crate::ipam_driver;
+use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
+use crate::core::CoreHandle;
+
+/// How long to wait for the definition of a network that a peer has just created.
+const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long to wait for the initial sync after a join or a start.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member that is attached to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,57 +24,64 @@ pub(crate) struct AttachedMember {
     pub(crate) address: std::net::IpAddr,
 }
 
-impl Controller {
+/// A read-only view of the cluster's networks.
+#[derive(Debug)]
+pub(crate) struct Definitions {
+    core: CoreHandle,
+    /// Notified when a network is defined or deleted, and when all definitions have been synced.
+    changed: Notify,
+}
+
+impl Definitions {
+    pub(crate) fn new(core: CoreHandle) -> Self {
+        Self { core, changed: Notify::new() }
+    }
+
     /// Lists the cluster's networks.
-    pub(crate) async fn definitions(&self) -> Answer<Vec<Definition>> {
-        self.node(|node, _| node.db().definitions().cloned().collect()).await
+    pub(crate) async fn all(&self) -> Answer<Vec<Definition>> {
+        self.core.with_node(|node, _| node.db().definitions().cloned().collect()).await
     }
 
     /// Finds a network by its id.
-    pub(crate) async fn definition_of(&self, network: NetworkId) -> Answer<Option<Definition>> {
-        self.node(move |node, _| node.db().definition(network).cloned()).await
+    pub(crate) async fn get(&self, network: NetworkId) -> Answer<Option<Definition>> {
+        self.core.with_node(move |node, _| node.db().definition(network).cloned()).await
     }
 
     /// Finds a network by its name.
-    pub(crate) async fn definition_named(&self, name: &str) -> Answer<Option<Definition>> {
+    pub(crate) async fn named(&self, name: &str) -> Answer<Option<Definition>> {
         let name = name.to_owned();
-        self.node(move |node, _| node.db().definition_by_name(&name).cloned()).await
+        self.core.with_node(move |node, _| node.db().definition_by_name(&name).cloned()).await
     }
 
     /// Finds the network with exactly this subnet. After a network partition heals, two networks
     /// may have the same subnet. The network that this host's Docker Engine uses is then preferred.
-    pub(crate) async fn definition_with(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
-        self.node(move |node, _| {
-            let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
-            let is_held =
-                |d: &&Definition| node.endpoints().holds().any(|hold| hold.network == d.id);
-            node.db().definitions().filter(has).max_by_key(is_held).cloned()
-        })
-        .await
+    pub(crate) async fn with_subnet(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
+        self.core
+            .with_node(move |node, _| {
+                let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
+                let is_held =
+                    |d: &&Definition| node.endpoints().holds().any(|hold| hold.network == d.id);
+                node.db().definitions().filter(has).max_by_key(is_held).cloned()
+            })
+            .await
     }
 
     /// Finds a network, and waits for it in case a peer has just created it.
-    pub(crate) async fn awaited(
+    pub(crate) async fn wait_for(
         &self,
         timeout: Duration,
         find: impl Fn(&Definition) -> bool + Send + Sync + Clone + 'static,
     ) -> Answer<Option<Definition>> {
-        let look = || {
+        let lookup = || {
             let find = find.clone();
-            self.node(move |node, _| node.db().definitions().find(|d| find(d)).cloned())
+            self.core.with_node(move |node, _| node.db().definitions().find(|d| find(d)).cloned())
         };
-        self.once_defined(timeout, look).await
-    }
-
-    /// Creates a network, or returns the existing one with the same name and matching settings.
-    pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
-        let made = self.define_network(request).await?;
-        self.definition(&NetworkRef::new(made.id.to_string())).await
+        self.retry_on_change(timeout, lookup).await
     }
 
     /// Returns the members that are attached to a network, including this node.
     pub(crate) async fn attached_members(&self, network: NetworkId) -> Answer<Vec<NodeId>> {
-        self.node(move |node, _| node.db().attached(network).into_iter().collect()).await
+        self.core.with_node(move |node, _| node.db().attached(network).into_iter().collect()).await
     }
 
     /// Returns the live members that are attached to a network, including this node.
@@ -79,140 +89,106 @@ impl Controller {
         &self,
         network: NetworkId,
     ) -> Answer<Vec<AttachedMember>> {
-        self.node(move |node, _| {
-            let members = node.db().attached(network).into_iter();
-            let members = members.filter_map(|id| node.db().member(id));
-            let live = members.filter(|member| member.state.is_live());
-            live.map(|one| AttachedMember { name: one.name.clone(), address: one.addr.ip() })
-                .collect()
-        })
-        .await
+        self.core
+            .with_node(move |node, _| {
+                let members = node.db().attached(network).into_iter();
+                let members = members.filter_map(|id| node.db().member(id));
+                let live = members.filter(|member| member.state.is_live());
+                live.map(|one| AttachedMember { name: one.name.clone(), address: one.addr.ip() })
+                    .collect()
+            })
+            .await
     }
 
-    /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
-    /// network, only live nodes count.
-    pub(crate) async fn retire_network(&self, network: NetworkId) -> Answer<bool> {
-        if self.endpoints(move |all| all.in_use(network)).await? {
-            return Ok(false);
-        }
-        // Do not propose the deletion while a peer is attached. The peer would refuse the proposal,
-        // and while the proposal was pending, nothing new could attach to the network.
-        let has_peers = move |node: &mut Node, _| {
-            let db = node.db();
-            let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();
-            let is_failed = |id| db.member(id).is_some_and(|member| !member.state.is_live());
-            db.attached(network)
-                .into_iter()
-                .any(|id| id != node.id() && !(is_swarms && is_failed(id)))
+    /// Finds a network by id, prefix or name. Waits briefly for an unknown network, which may have
+    /// been created while this node was down, or by a peer a moment ago.
+    pub(crate) async fn resolve(&self, network: &NetworkRef) -> Answer<Definition> {
+        let unknown = match self.resolve_now(network).await {
+            Err(error) if error.kind == ErrorKind::NotFound => error,
+            known => return known,
         };
-        if self.node(has_peers).await? {
-            return Ok(false);
-        }
-        let deletion = async {
-            let definition = self.definition(&NetworkRef::new(network.to_string())).await?;
-            self.delete_definition(&definition).await
-        };
-        match deletion.await {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
-            Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Reserves a subnet from the default pools that overlaps neither `avoid` nor any member's
-    /// on-link subnets.
-    pub(crate) async fn reserve_pool(
-        &self,
-        want: BlockWant,
-        avoid: Vec<IpNetwork>,
-    ) -> Answer<IpNetwork> {
-        let reserve = move |node: &mut Node, call, now| node.reserve_pool(want, avoid, call, now);
-        let Reply::Block(Block::Pool(pool)) = self.ask(reserve).await? else {
-            return Err(ControlError::internal("unexpected reply to a pool request"));
-        };
-        Ok(pool)
-    }
-
-    /// Gives a reserved subnet that no network has used back to the default pools.
-    pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
-        self.node(move |node, now| {
-            node.with_ipam(now, |ipam| {
-                ipam.return_block(Block::Pool(pool), ReturnReason::Unused, now)
-            });
-        })
-        .await
-    }
-
-    /// Allocates an address for something other than an endpoint, such as a gateway or an auxiliary
-    /// address.
-    pub(crate) async fn allocate_held(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-        want: Want,
-        within: Option<IpNetwork>,
-        purpose: Purpose,
-    ) -> Answer<IpNetwork> {
-        let request = Request { space: Space::Subnet { network, pool }, want, within, purpose };
-        let allocated =
-            ipam_driver::allocate(&self.core, request).await.map_err(|_| no_cluster())?;
-        match (allocated, want) {
-            (Ok(address), _) => Ok(address),
-            (Err(error), Want::Exact(address) | Want::Replay(address)) => {
-                Err(self.address_refused(network, address, error).await)
+        self.wait_for_sync().await?;
+        let lookup = || async {
+            match self.resolve_now(network).await {
+                Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
+                known => known.map(Some),
             }
-            (Err(error), Want::First | Want::Serial) => Err(ipam_error(error)),
+        };
+        self.retry_on_change(DEFINITION_TIMEOUT, lookup).await?.ok_or(unknown)
+    }
+
+    /// Repeats a lookup whenever the network definitions change, until it succeeds or times out.
+    async fn retry_on_change<T, F: Future<Output = Answer<Option<T>>>>(
+        &self,
+        timeout: Duration,
+        lookup: impl Fn() -> F,
+    ) -> Answer<Option<T>> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            // Subscribe before the lookup, so that no change is missed.
+            let defined = self.changed();
+            let found = lookup().await?;
+            if found.is_some() || tokio::time::timeout_at(deadline, defined).await.is_err() {
+                return Ok(found);
+            }
         }
     }
 
-    /// Lists the addresses of a pool that are allocated for `purpose`.
-    pub(crate) async fn held_for(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-        purpose: &Purpose,
-    ) -> Answer<Vec<std::net::IpAddr>> {
-        let held = self.allocations(network, pool).await?;
-        Ok(held.into_iter().filter(|(_, one)| one == purpose).map(|(address, _)| address).collect())
+    async fn resolve_now(&self, network: &NetworkRef) -> Answer<Definition> {
+        let network = network.clone();
+        self.core.with_node(move |node, _| resolve_in(node, &network)).await?
     }
 
-    /// Lists the auxiliary addresses that Docker Engines have reserved in a pool. Such a
-    /// reservation is recognised by its name, which is the address itself.
-    pub(crate) async fn set_aside(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-    ) -> Answer<Vec<std::net::IpAddr>> {
-        let held = self.allocations(network, pool).await?;
-        let under_own_text = held.into_iter().filter_map(|(address, purpose)| match purpose {
-            Purpose::Auxiliary(text) => (text == address.to_string()).then_some(address),
-            Purpose::Endpoint(_) | Purpose::Gateway | Purpose::Swarm => None,
-        });
-        Ok(under_own_text.collect())
+    /// Finds a network. Fails unless this node is attached to the network, because only attached
+    /// nodes have its tables.
+    pub(crate) async fn resolve_attached(&self, network: &NetworkRef) -> Answer<Definition> {
+        let definition = self.resolve(network).await?;
+        let id = definition.id;
+        if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
+            return Ok(definition);
+        }
+        Err(ControlError::forbidden(format!(
+            "this node is not attached to network `{}`, so it has none of its tables",
+            definition.name
+        ))
+        .with_hint(format!(
+            "attach an endpoint or create a table entry on this node, or query an attached node \
+             (`weft network inspect {} --verbose` lists them)",
+            definition.name
+        )))
     }
 
-    async fn allocations(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-    ) -> Answer<Vec<(std::net::IpAddr, Purpose)>> {
-        let space = Space::Subnet { network, pool };
-        self.node(move |node, _| node.ipam().allocations(space)).await
+    /// Waits until this node has received the cluster-wide records, such as network definitions,
+    /// from its peers. The wait is bounded, because a dead peer blocks the sync until it is
+    /// declared failed.
+    pub(crate) async fn wait_for_sync(&self) -> Answer<()> {
+        let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
+        loop {
+            // Subscribe before the check, so that no change is missed.
+            let changed = self.changed();
+            if self.core.with_node(|node, _| node.db().is_ready()).await?
+                || tokio::time::timeout_at(deadline, changed).await.is_err()
+            {
+                return Ok(());
+            }
+        }
     }
 
-    /// Releases an address that does not belong to an endpoint, if it is allocated for `purpose`.
-    pub(crate) async fn release_held(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-        address: std::net::IpAddr,
-        purpose: Purpose,
-    ) -> Answer<()> {
-        let space = Space::Subnet { network, pool };
-        self.node(move |node, now| {
-            node.with_ipam(now, |ipam| ipam.release(space, address, &purpose, now));
-        })
-        .await
+    /// Completes at the next change of the definitions. Call it before reading them.
+    pub(crate) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
     }
+
+    /// Wakes all tasks that wait for a change.
+    pub(crate) fn notify_changed(&self) {
+        self.changed.notify_waiters();
+    }
+}
+
+/// Finds a known network by id, prefix or name.
+pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
+    resolve("network", network.as_str(), node.db().definitions(), |definition| {
+        (definition.id.to_string(), definition.name.clone())
+    })
+    .cloned()
 }

@@ -1,7 +1,7 @@
 //! Collects the data for `weft doctor`, `trace`, `ping`, `events`, `traffic` and the metrics.
 //!
-//! This component reads the controller, the kernel and other agents. The rules that evaluate its
-//! observations are in `weft-agent-diagnostics`.
+//! This component reads the other components, the kernel and other agents. The rules that evaluate
+//! its observations are in `weft-agent-diagnostics`.
 
 mod access;
 mod added_addresses;
@@ -24,9 +24,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use weft_agent_diagnostics::stall::StallDetector;
 use weft_agent_diagnostics::tunnels::Tunnels;
 
-use crate::controller::Controller;
+use crate::cluster::Cluster;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::discovery::Services;
+use crate::dns_state::DnsState;
 use crate::docker::Plugin;
-use crate::supervisor::TaskGroup;
+use crate::endpoints::Endpoints;
+use crate::enforcer::Enforcer;
+use crate::host::{Uplink, WireGuard};
+use crate::metrics::Calls;
+use crate::networks::Networks;
+use crate::overlay_driver::OverlayDriver;
+use crate::settings::Settings;
+use crate::supervisor::{RequestTasks, TaskGroup};
 
 pub use doctor::kernel;
 pub(crate) use metrics::server::MetricsServer;
@@ -36,7 +47,20 @@ pub use trace::offline::OfflineTracer;
 /// The diagnostics of one agent.
 #[derive(Debug)]
 pub(crate) struct Diagnostics {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    overlay: OverlayDriver,
+    tasks: RequestTasks,
+    calls: Arc<Calls>,
+    dns: Arc<DnsState>,
+    enforcer: Arc<Enforcer>,
+    definitions: Arc<Definitions>,
+    uplink: Arc<Uplink>,
+    wireguard: Arc<WireGuard>,
+    cluster: Arc<Cluster>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
+    services: Arc<Services>,
     docker: Option<Arc<Plugin>>,
     /// The agent's start time, since the Unix epoch.
     started_at: Duration,
@@ -50,11 +74,40 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub(crate) fn new(controller: Arc<Controller>, docker: Option<Arc<Plugin>>) -> Self {
-        let settings = controller.settings();
+    #[expect(clippy::too_many_arguments, reason = "the handles have distinct types")]
+    pub(crate) fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        overlay: OverlayDriver,
+        tasks: RequestTasks,
+        calls: Arc<Calls>,
+        dns: Arc<DnsState>,
+        enforcer: Arc<Enforcer>,
+        definitions: Arc<Definitions>,
+        uplink: Arc<Uplink>,
+        wireguard: Arc<WireGuard>,
+        cluster: Arc<Cluster>,
+        networks: Arc<Networks>,
+        endpoints: Arc<Endpoints>,
+        services: Arc<Services>,
+        docker: Option<Arc<Plugin>>,
+    ) -> Self {
         Self {
             tunnels: Tunnels::new(settings.local_address, settings.vxlan_port),
-            controller,
+            core,
+            settings,
+            overlay,
+            tasks,
+            calls,
+            dns,
+            enforcer,
+            definitions,
+            uplink,
+            wireguard,
+            cluster,
+            networks,
+            endpoints,
+            services,
             docker,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             stalls: StallDetector::default(),

@@ -1,7 +1,7 @@
 //! The Docker Engine plugin, which is both a network driver and an IPAM driver.
 //!
-//! [`PluginServer`] turns requests into calls of [`Plugin`], which uses only the controller. Three
-//! properties of the engine shape the design:
+//! [`PluginServer`] turns requests into calls of [`Plugin`]. Three properties of the engine shape
+//! the design:
 //!
 //! - It retries calls, so every call is idempotent and is persisted before the response.
 //! - It holds locks during calls, so a separate task (`names`) reads from the engine's API. Only a
@@ -46,15 +46,25 @@ use weft_agent_client::engine::Engine;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 
+use crate::addresses::Addresses;
 use crate::control::Answer;
-use crate::controller::Controller;
-
-pub use server::PluginServer;
-
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::discovery::Services;
+use crate::dns_state::DnsState;
+use crate::endpoints::Endpoints;
+use crate::engine::{EngineEndpoints, Holds};
+use crate::host::HostRouting;
+use crate::journal::Journal;
+use crate::metrics::Calls;
+use crate::networks::Networks;
+use crate::supervisor::RequestTasks;
 use leader_addresses::LeaderAddresses;
 use pool_retries::PoolRetries;
 use records::Records;
 use refusals::Refusals;
+
+pub use server::PluginServer;
 
 /// How long a call waits for a network that was just created on another node.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +74,20 @@ const ID_BYTES_MAX: usize = 128;
 /// One of the engine's drivers: `weft` for local networks, or `weft:latest` for a Swarm's.
 #[derive(Debug)]
 pub struct Plugin {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    journal: Journal,
+    tasks: RequestTasks,
+    calls: Arc<Calls>,
+    access_changes: watch::Sender<()>,
+    dns: Arc<DnsState>,
+    definitions: Arc<Definitions>,
+    addresses: Arc<Addresses>,
+    routing: Arc<HostRouting>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
+    engine_endpoints: Arc<EngineEndpoints>,
+    holds: Arc<Holds>,
+    services: Arc<Services>,
     scope: Scope,
     /// The plugin's name in the engine.
     name: String,
@@ -105,9 +128,39 @@ struct State {
 
 impl Plugin {
     /// Creates the plugin for one engine.
-    pub fn new(controller: Arc<Controller>, config: &config::Docker) -> Arc<Self> {
+    #[expect(clippy::too_many_arguments, reason = "the handles have distinct types")]
+    pub(crate) fn with_handles(
+        core: CoreHandle,
+        journal: Journal,
+        tasks: RequestTasks,
+        calls: Arc<Calls>,
+        access_changes: watch::Sender<()>,
+        dns: Arc<DnsState>,
+        definitions: Arc<Definitions>,
+        addresses: Arc<Addresses>,
+        routing: Arc<HostRouting>,
+        networks: Arc<Networks>,
+        endpoints: Arc<Endpoints>,
+        engine_endpoints: Arc<EngineEndpoints>,
+        holds: Arc<Holds>,
+        services: Arc<Services>,
+        config: &config::Docker,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            controller,
+            core,
+            journal,
+            tasks,
+            calls,
+            access_changes,
+            dns,
+            definitions,
+            addresses,
+            routing,
+            networks,
+            endpoints,
+            engine_endpoints,
+            holds,
+            services,
             scope: config.scope,
             name: config.name.clone(),
             engine: config.engine.clone(),
@@ -120,7 +173,20 @@ impl Plugin {
     /// engine reaches it through the managed plugin `weft:latest`, which relays calls to the agent.
     pub(crate) fn for_swarm(&self) -> Arc<Self> {
         Arc::new(Self {
-            controller: self.controller.clone(),
+            core: self.core.clone(),
+            journal: self.journal.clone(),
+            tasks: self.tasks.clone(),
+            calls: self.calls.clone(),
+            access_changes: self.access_changes.clone(),
+            dns: self.dns.clone(),
+            definitions: self.definitions.clone(),
+            addresses: self.addresses.clone(),
+            routing: self.routing.clone(),
+            networks: self.networks.clone(),
+            endpoints: self.endpoints.clone(),
+            engine_endpoints: self.engine_endpoints.clone(),
+            holds: self.holds.clone(),
+            services: self.services.clone(),
             scope: Scope::Global,
             name: SWARM_PLUGIN.to_owned(),
             engine: self.engine.clone(),

@@ -1,34 +1,46 @@
 //! Endpoint operations for the CLI and CNI runtimes. Each becomes one request to the node, together
 //! with the host state that the node cannot read (namespaces, interfaces).
 
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::control::{
     AttachRequest, ControlError, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource,
     ListFilter, SandboxId,
 };
-use weft_api::{Definition, EndpointId, NetworkId};
+use weft_api::{Definition, EndpointId};
 use weft_node::endpoints::{
-    AddressPlan, Call, Container, End, Endpoint, EndpointCommand, Endpoints, FamilyPolicy, Leave,
-    Make, Reply,
+    AddressPlan, Container, End, Endpoint, EndpointCommand, FamilyPolicy, Leave, Make,
 };
 
-use super::Controller;
 use crate::control::{Answer, EndpointRef, ErrorKind, NetworkRef, resolve};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::dns_state::DnsState;
+use crate::enforcer::Enforcer;
+use crate::identity::random_endpoint_id;
+use crate::locks::ResourceLocks;
+use crate::requests;
+use crate::third_party::ThirdParty;
+
+mod container_ids;
+pub(crate) mod sandboxes;
 
 /// Maximum length of an endpoint name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// The parameters of a new endpoint.
-pub(super) struct EndpointSpec {
-    pub(super) request: EndpointCreate,
+pub(crate) struct EndpointSpec {
+    pub(crate) request: EndpointCreate,
     /// Ranges for automatically allocated addresses, at most one per family. The default is the
     /// network's range.
-    pub(super) ranges: Vec<IpNetwork>,
+    pub(crate) ranges: Vec<IpNetwork>,
     /// How to handle an address family for which no address is requested.
-    pub(super) unasked: FamilyPolicy,
+    pub(crate) unasked: FamilyPolicy,
     /// The CNI container that the endpoint belongs to.
-    pub(super) container: Option<Container>,
+    pub(crate) container: Option<Container>,
 }
 
 impl EndpointSpec {
@@ -37,29 +49,43 @@ impl EndpointSpec {
     }
 }
 
-impl Controller {
-    /// Reads this node's endpoints. Outside a cluster there are none.
-    pub(crate) async fn endpoints<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Endpoints) -> T + Send + 'static,
-    ) -> Answer<T> {
-        self.core.with_endpoints(read).await
+/// Creates and deletes this node's endpoints, and joins them to sandboxes.
+#[derive(Debug)]
+pub(crate) struct Endpoints {
+    core: CoreHandle,
+    locks: ResourceLocks,
+    dns: Arc<DnsState>,
+    enforcer: Arc<Enforcer>,
+    third_party: Arc<ThirdParty>,
+    definitions: Arc<Definitions>,
+}
+
+impl Endpoints {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        locks: ResourceLocks,
+        dns: Arc<DnsState>,
+        enforcer: Arc<Enforcer>,
+        third_party: Arc<ThirdParty>,
+        definitions: Arc<Definitions>,
+    ) -> Self {
+        Self { core, locks, dns, enforcer, third_party, definitions }
     }
 
-    pub(crate) async fn list_endpoints(
+    pub(crate) async fn list(
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
     ) -> Answer<Vec<EndpointResource>> {
         let only = match network {
-            Some(network) => Some(self.definition(&network).await?.id),
+            Some(network) => Some(self.definitions.resolve(&network).await?.id),
             None => None,
         };
         let is_listed = move |endpoint: &&Endpoint| {
             only.is_none_or(|network| endpoint.network == network)
                 && filter.matches(&endpoint.id.to_string(), &endpoint.name)
         };
-        let listed = self.endpoints(move |all| {
+        let listed = self.core.with_endpoints(move |all| {
             all.all().filter(is_listed).map(Endpoint::resource).collect::<Vec<_>>()
         });
         let mut endpoints = listed.await?;
@@ -69,52 +95,55 @@ impl Controller {
     }
 
     /// Finds an endpoint of this node by id, prefix, name, or `NETWORK/NAME`.
-    pub(crate) async fn find_endpoint(
+    pub(crate) async fn find(
         &self,
         network: Option<&NetworkRef>,
         endpoint: &EndpointRef,
     ) -> Answer<Endpoint> {
         let (in_text, name) = endpoint.parts();
         let only = match network.or(in_text.as_ref()) {
-            Some(network) => Some(self.definition(network).await?.id),
+            Some(network) => Some(self.definitions.resolve(network).await?.id),
             None => None,
         };
         let name = name.to_owned();
-        self.endpoints(move |all| {
-            let here = || all.all().filter(|e| only.is_none_or(|network| e.network == network));
-            let named = resolve("endpoint", &name, here(), |e| (e.id.to_string(), e.name.clone()));
-            // Endpoint names and ids take precedence over container names.
-            let called = here().filter(|e| e.hostnames().contains(&name));
-            let found = match named {
-                Err(error) if error.kind == ErrorKind::NotFound => {
-                    resolve("endpoint", &name, called, |e| (e.id.to_string(), name.clone()))
-                }
-                named => named,
-            };
-            found.cloned()
-        })
-        .await?
+        self.core
+            .with_endpoints(move |all| {
+                let here = || all.all().filter(|e| only.is_none_or(|network| e.network == network));
+                let named =
+                    resolve("endpoint", &name, here(), |e| (e.id.to_string(), e.name.clone()));
+                // Endpoint names and ids take precedence over container names.
+                let called = here().filter(|e| e.hostnames().contains(&name));
+                let found = match named {
+                    Err(error) if error.kind == ErrorKind::NotFound => {
+                        resolve("endpoint", &name, called, |e| (e.id.to_string(), name.clone()))
+                    }
+                    named => named,
+                };
+                found.cloned()
+            })
+            .await?
     }
 
-    pub(crate) async fn create_endpoint(
+    pub(crate) async fn create(
         &self,
         network: &NetworkRef,
         request: EndpointCreate,
     ) -> Answer<Endpoint> {
-        let definition = self.definition(network).await?;
-        self.make_endpoint(&definition, EndpointSpec::of(request), None).await
+        let definition = self.definitions.resolve(network).await?;
+        self.create_from_spec(&definition, EndpointSpec::of(request), None).await
     }
 
-    pub(crate) async fn attach_endpoint(&self, request: AttachRequest) -> Answer<EndpointResource> {
-        let definition = self.definition(&NetworkRef::new(request.network.clone())).await?;
+    pub(crate) async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
+        let definition =
+            self.definitions.resolve(&NetworkRef::new(request.network.clone())).await?;
         let (create, join) = request.into_steps();
-        let made = self.make_endpoint(&definition, EndpointSpec::of(create), Some(join)).await?;
+        let made = self.create_from_spec(&definition, EndpointSpec::of(create), Some(join)).await?;
         Ok(made.resource())
     }
 
     /// Creates an endpoint, and joins it to the sandbox if one is given. A failure undoes all
     /// steps.
-    pub(super) async fn make_endpoint(
+    pub(crate) async fn create_from_spec(
         &self,
         definition: &Definition,
         spec: EndpointSpec,
@@ -136,7 +165,7 @@ impl Controller {
         };
         let (place, lock) = entrance.unzip();
         let make = Make {
-            id: fresh_endpoint()?,
+            id: random_endpoint_id()?,
             network: definition.id,
             name: request.name,
             addresses,
@@ -146,34 +175,16 @@ impl Controller {
             container,
             place,
         };
-        let made = self.ask_for_endpoint(|node, call, now| node.make_endpoint(make, call, now));
+        let made = requests::submit_for_endpoint(&self.core, |node, call, now| {
+            node.make_endpoint(make, call, now)
+        });
         let made = made.await?;
         drop(lock);
         self.wait_until_usable(&made).await;
         Ok(made)
     }
 
-    /// Sends a command to an endpoint, and waits until it completes.
-    pub(super) async fn order(&self, id: EndpointId, order: EndpointCommand) -> Answer<Reply> {
-        self.ask(move |node, call, now| node.order(id, order, Some(call), now)).await
-    }
-
-    /// Sends a request to this node's state machine, and returns the endpoint in the reply.
-    pub(super) async fn ask_for_endpoint(
-        &self,
-        ask: impl FnOnce(&mut weft_node::Node, Call, std::time::Instant) + Send + 'static,
-    ) -> Answer<Endpoint> {
-        let Reply::Endpoint(endpoint) = self.ask(ask).await? else {
-            return Err(ControlError::internal("unexpected reply to an endpoint request"));
-        };
-        Ok(*endpoint)
-    }
-
-    pub(crate) async fn join_endpoint(
-        &self,
-        endpoint: Endpoint,
-        request: EndpointJoin,
-    ) -> Answer<Endpoint> {
+    pub(crate) async fn join(&self, endpoint: Endpoint, request: EndpointJoin) -> Answer<Endpoint> {
         if let Some(sandbox) = &endpoint.sandbox {
             return Err(ControlError::forbidden(format!(
                 "endpoint `{}` is already joined to sandbox `{}`",
@@ -183,8 +194,9 @@ impl Controller {
         }
         let (place, _lock) = self.prepare_join(request, endpoint.container.is_some()).await?;
         let (id, order) = (endpoint.id, EndpointCommand::Join(place));
-        let joined =
-            self.ask_for_endpoint(move |node, call, now| node.order(id, order, Some(call), now));
+        let joined = requests::submit_for_endpoint(&self.core, move |node, call, now| {
+            node.order(id, order, Some(call), now)
+        });
         let joined = joined.await?;
         self.wait_until_usable(&joined).await;
         Ok(joined)
@@ -193,7 +205,7 @@ impl Controller {
     /// Waits until DNS and policies work for an endpoint, whose container may connect at once.
     async fn wait_until_usable(&self, joined: &Endpoint) {
         self.enforcer.admit(joined.network).await;
-        let network = self.definition_of(joined.network).await.ok().flatten();
+        let network = self.definitions.get(joined.network).await.ok().flatten();
         if let Some(sandbox) = &joined.sandbox
             && network.as_ref().is_none_or(has_resolver)
         {
@@ -201,27 +213,31 @@ impl Controller {
         }
     }
 
-    pub(crate) async fn leave_endpoint(
-        &self,
-        id: EndpointId,
-        sandbox: Option<SandboxId>,
-    ) -> Answer<()> {
-        self.order(id, EndpointCommand::Leave(Leave::Its(sandbox))).await.map(drop)
+    pub(crate) async fn leave(&self, id: EndpointId, sandbox: Option<SandboxId>) -> Answer<()> {
+        requests::command(&self.core, id, EndpointCommand::Leave(Leave::Its(sandbox)))
+            .await
+            .map(drop)
     }
 
     /// Deletes an endpoint that is not joined to a sandbox.
-    pub(crate) async fn remove_endpoint(&self, id: EndpointId) -> Answer<()> {
-        self.order(id, EndpointCommand::End(End::Apart)).await.map(drop)
+    pub(crate) async fn delete(&self, id: EndpointId) -> Answer<()> {
+        requests::command(&self.core, id, EndpointCommand::End(End::Apart)).await.map(drop)
     }
 
-    pub(crate) async fn detach_endpoint(&self, request: DetachRequest) -> Answer<()> {
-        let endpoint = self.find_endpoint(None, &EndpointRef::new(request.endpoint)).await?;
-        self.order(endpoint.id, EndpointCommand::End(End::Always)).await.map(drop)
+    pub(crate) async fn detach(&self, request: DetachRequest) -> Answer<()> {
+        let endpoint = self.find(None, &EndpointRef::new(request.endpoint)).await?;
+        requests::command(&self.core, endpoint.id, EndpointCommand::End(End::Always))
+            .await
+            .map(drop)
     }
 
-    /// Lists the endpoints of a network.
-    pub(super) async fn endpoints_of(&self, network: NetworkId) -> Answer<Vec<Endpoint>> {
-        self.endpoints(move |all| all.of(network).cloned().collect()).await
+    /// Sets the services' virtual addresses for which the endpoint is a load balancing backend.
+    pub(crate) async fn set_served(
+        &self,
+        endpoint: EndpointId,
+        addresses: Vec<IpAddr>,
+    ) -> Answer<()> {
+        requests::command(&self.core, endpoint, EndpointCommand::Serve(addresses)).await.map(drop)
     }
 }
 
@@ -232,9 +248,4 @@ fn check_name(name: &str) -> Answer<()> {
             .with_hint(format!("use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` and `-`")));
     }
     Ok(())
-}
-
-/// Generates a random endpoint id.
-pub(super) fn fresh_endpoint() -> Answer<EndpointId> {
-    super::random().map(EndpointId::from_bytes)
 }

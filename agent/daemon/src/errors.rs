@@ -1,9 +1,11 @@
 //! Converts the errors of drivers, tables and the core into errors of the control API.
 
-use weft_api::Kind;
+use std::collections::BTreeMap;
+
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
+use weft_api::{Kind, NodeId};
 
 pub(crate) fn stopping() -> ControlError {
     ControlError::unavailable("the agent is stopping")
@@ -78,4 +80,17 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
         T::Reserved(_) => "use another table name",
     };
     ControlError::new(kind, error.to_string()).with_hint(hint)
+}
+
+/// Member names by node id.
+pub(crate) type Names = BTreeMap<NodeId, String>;
+
+/// Returns a member's name, or its short id if the name is unknown.
+pub(crate) fn name(node: NodeId, names: &Names) -> String {
+    names.get(&node).cloned().unwrap_or_else(|| node.short())
+}
+
+/// Formats member names as a comma-separated list.
+pub(crate) fn listed(nodes: &[NodeId], names: &Names) -> String {
+    nodes.iter().map(|node| format!("`{}`", name(*node, names))).collect::<Vec<_>>().join(", ")
 }

@@ -4,7 +4,7 @@
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_api::control::ControlError;
-use weft_api::{Boot, ClusterId, NodeId, Space, Write};
+use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
 
 use crate::store::{Store, StoreError};
 
@@ -108,6 +108,11 @@ pub fn random<const N: usize>() -> Result<[u8; N], getrandom::Error> {
 /// Like [`random`], but returns a failure as a `ControlError`.
 pub(crate) fn random_id<const N: usize>() -> Result<[u8; N], ControlError> {
     random().map_err(|error| ControlError::internal(error.to_string()))
+}
+
+/// Generates a random endpoint id.
+pub(crate) fn random_endpoint_id() -> Result<EndpointId, ControlError> {
+    random_id().map(EndpointId::from_bytes)
 }
 
 #[cfg(test)]

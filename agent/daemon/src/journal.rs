@@ -11,6 +11,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_api::control::EventQuery;
+use weft_node::endpoints::Endpoint;
 
 /// The file size, in bytes, at which the journal is rotated: the current file replaces the older
 /// file, and a new file is started.
@@ -115,6 +116,20 @@ impl Journal {
     /// Subscribes to this host's events and to those forwarded from other hosts.
     pub(crate) fn subscribe(&self) -> Option<broadcast::Receiver<Event>> {
         self.0.as_ref().map(|shared| shared.all_hosts.subscribe())
+    }
+
+    pub(crate) fn note_endpoint(&self, severity: Severity, endpoint: &Endpoint, text: &str) {
+        let (class, network) = ((severity, Topic::Endpoint), Some(endpoint.network_name.as_str()));
+        self.record(class, network, &endpoint.called(), text);
+    }
+
+    pub(crate) fn note_join(&self, endpoint: &Endpoint) {
+        let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
+        self.note_endpoint(Severity::Info, endpoint, &format!("joined at {}", at.join(", ")));
+    }
+
+    pub(crate) fn note_network(&self, name: &str, text: &str) {
+        self.record((Severity::Info, Topic::Network), Some(name), name, text);
     }
 }
 

@@ -5,6 +5,26 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::OwnedMutexGuard;
+use weft_api::control::AttachmentKey;
+
+/// The locks of resources outside the node's state machine, which itself needs none. Attachments
+/// and endpoints share one set, so that the order of their locks is checked.
+pub(crate) type ResourceLocks = KeyedLocks<LockKey>;
+
+/// A lockable resource. A task must take locks in the order of these variants; debug builds check
+/// this.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LockKey {
+    /// A CNI attachment. It is locked because runtimes repeat and abort calls, and because a DEL
+    /// that was queued while the agent was down must run before a new ADD.
+    Attachment(AttachmentKey),
+    /// A network that a CNI configuration names. Locked while the network's first container creates
+    /// the network.
+    Network(String),
+    /// A network namespace. Locked from when its interfaces are read until the endpoint has joined
+    /// it.
+    Namespace(String),
+}
 
 /// Releases its lock when dropped.
 #[derive(Debug)]

@@ -2,9 +2,9 @@
 //! the replicated definitions.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use weft_agent_client::network_options::bridge;
-use weft_agent_client::network_options::{self, validate_subnet};
+use weft_agent_client::network_options::{self, bridge, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{
     AttachedNode, ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
@@ -19,11 +19,18 @@ use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, access};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
-use super::{Controller, random};
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::host::{HostRouting, Uplink, WireGuard};
+use crate::identity::random_id;
 use crate::overlay_driver::options::VXLAN_IDS;
 use crate::registry::IpamDriver;
-use crate::third_party;
+use crate::requests;
+use crate::settings::Settings;
+use crate::third_party::{self, ThirdParty};
+
+mod version_check;
 
 /// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -31,9 +38,33 @@ const NAME_BYTES_MAX: usize = 128;
 /// Number of retries when a peer creates the same network concurrently.
 const CONFLICT_RETRIES: usize = 1;
 
-impl Controller {
-    pub(crate) async fn list_networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
-        let listed = self.node(move |node, _| {
+/// Creates, inspects and deletes the cluster's networks.
+#[derive(Debug)]
+pub(crate) struct Networks {
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    third_party: Arc<ThirdParty>,
+    definitions: Arc<Definitions>,
+    uplink: Arc<Uplink>,
+    routing: Arc<HostRouting>,
+    wireguard: Arc<WireGuard>,
+}
+
+impl Networks {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        third_party: Arc<ThirdParty>,
+        definitions: Arc<Definitions>,
+        uplink: Arc<Uplink>,
+        routing: Arc<HostRouting>,
+        wireguard: Arc<WireGuard>,
+    ) -> Self {
+        Self { core, settings, third_party, definitions, uplink, routing, wireguard }
+    }
+
+    pub(crate) async fn list(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+        let listed = self.core.with_node(move |node, _| {
             let definitions = node.db().definitions();
             let matching = definitions
                 .filter(|definition| filter.matches(&definition.id.to_string(), &definition.name));
@@ -44,22 +75,23 @@ impl Controller {
         Ok(networks)
     }
 
-    pub(crate) async fn inspect_network(
+    pub(crate) async fn inspect(
         &self,
         network: &NetworkRef,
         detail: Detail,
     ) -> Answer<NetworkResource> {
-        let definition = self.definition(network).await?;
+        let definition = self.definitions.resolve(network).await?;
         let is_encrypted = definition.is_encrypted();
         let mut network = self
-            .node(move |node, _| {
+            .core
+            .with_node(move |node, _| {
                 let is_verbose = detail == Detail::Verbose;
                 let detail = is_verbose.then(|| network_detail(node, definition.id));
                 NetworkResource { detail, ..resource(node, &definition) }
             })
             .await?;
         if let Some(detail) = network.detail.as_mut().filter(|_| is_encrypted) {
-            let mut tunnels = self.encrypted_tunnels().await;
+            let mut tunnels = self.wireguard.tunnels().await;
             detail.nodes.iter_mut().for_each(|node| node.encrypted = tunnels.remove(&node.id));
         }
         Ok(network)
@@ -67,22 +99,22 @@ impl Controller {
 
     /// Creates a network unless it overlaps a member's on-link subnets. Returns the existing
     /// network if its name and settings match.
-    pub(crate) async fn define_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    pub(crate) async fn create(&self, request: NetworkCreate) -> Answer<NetworkResource> {
         // A node that has just joined may not have published its routes yet.
-        self.publish_host_routes().await;
-        self.check_subnet_overlap(&request).await?;
-        self.define_overlapping_network(request).await
+        self.routing.publish().await;
+        self.routing.check_subnet_overlap(&request).await?;
+        self.create_overlapping(request).await
     }
 
     /// Creates a network without the subnet overlap check.
-    pub(crate) async fn define_overlapping_network(
+    pub(crate) async fn create_overlapping(
         &self,
         request: NetworkCreate,
     ) -> Answer<NetworkResource> {
-        let request = self.settle_encryption(request).await?;
+        let request = self.resolve_encryption(request).await?;
         validate(&request)?;
         self.check_mtu(&request)?;
-        self.check_releases(&request).await?;
+        self.check_versions(&request).await?;
         let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
         let ipam = self.third_party.ipam_driver(&request.ipam).await?;
         for _ in 0..CONFLICT_RETRIES {
@@ -103,17 +135,17 @@ impl Controller {
         ipam: &IpamDriver,
         scope: Scope,
     ) -> Answer<NetworkResource> {
-        let id = NetworkId::from_bytes(random()?);
+        let id = NetworkId::from_bytes(random_id()?);
         let _lock = self.third_party.lock_pools(id).await;
         let defined = match self.third_party.request_pools(id, request, ipam, scope).await {
-            Ok(request) => self.claim_definition(id, request).await,
+            Ok(request) => self.propose_definition(id, request).await,
             Err(error) => Err(error),
         };
         self.third_party.release_pools_locked(id).await;
         defined
     }
 
-    async fn claim_definition(
+    async fn propose_definition(
         &self,
         id: NetworkId,
         mut request: NetworkCreate,
@@ -127,18 +159,18 @@ impl Controller {
         let define = move |node: &mut Node, call, now| {
             node.define_network(id, request, vnis, call, now);
         };
-        let Reply::Network(definition) = self.ask(define).await? else {
+        let Reply::Network(definition) = requests::submit(&self.core, define).await? else {
             return Err(ControlError::internal("unexpected reply to a network request"));
         };
         if definition.id == id {
             tracing::info!(network = %id, name = definition.name, "network created");
-            self.note_network(&definition.name, "was created");
+            self.settings.journal.note_network(&definition.name, "was created");
         }
-        self.node(move |node, _| resource(node, &definition)).await
+        self.core.with_node(move |node, _| resource(node, &definition)).await
     }
 
     fn check_mtu(&self, request: &NetworkCreate) -> Answer<()> {
-        let maximum = self.largest_mtu(&request.driver);
+        let maximum = self.uplink.largest_mtu(&request.driver);
         let is_encrypted = request.driver == Definition::ENCRYPTED_OVERLAY;
         let overhead = if is_encrypted { "VXLAN and WireGuard" } else { "VXLAN" };
         match request.mtu {
@@ -154,25 +186,21 @@ impl Controller {
         }
     }
 
-    /// Returns the largest MTU for a network with this driver: the uplink's MTU minus the
-    /// encapsulation overhead.
-    pub(crate) fn largest_mtu(&self, driver: &str) -> u32 {
-        let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
-        let overhead = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
-        self.uplink_mtu().saturating_sub(overhead)
-    }
-
-    pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
-        let definition = self.definition(network).await?;
+    pub(crate) async fn delete(&self, network: &NetworkRef) -> Answer<()> {
+        let definition = self.definitions.resolve(network).await?;
         self.check_not_accessed(&definition).await?;
         // For a Swarm network, check here whether peers still use it. Peers refuse the deletion of
         // any other network that they use, but not of a Swarm network.
         if swarm_network_id(&definition).is_some() {
-            let (network, own) = (definition.id, self.node_id().await?);
-            let mut nodes = self.attached_members(network).await?;
+            let (network, own) = (definition.id, self.core.node_id().await?);
+            let mut nodes = self.definitions.attached_members(network).await?;
             nodes.retain(|node| *node != own);
             if !nodes.is_empty() {
-                return Err(self.claim_error(ClaimError::InUse { network, nodes }).await);
+                return Err(requests::proposal_error(
+                    &self.core,
+                    ClaimError::InUse { network, nodes },
+                )
+                .await);
             }
         }
         self.delete_definition(&definition).await
@@ -181,43 +209,46 @@ impl Controller {
     /// Refuses to delete an exposed network, or one with a published service.
     async fn check_not_accessed(&self, network: &Definition) -> Answer<()> {
         let (id, name) = (network.id, network.name.clone());
-        self.node(move |node, _| {
-            if let Some((_, service)) = access::published(node).keys().find(|key| key.0 == id) {
-                let error = format!("network `{name}` has the published service `{service}`");
-                let hint = format!("run `weft service rm {service} --network {name}` first");
-                return Err(ControlError::forbidden(error).with_hint(hint));
-            }
-            if let Some((_, host)) = access::exposures(node).keys().find(|key| key.0 == id) {
-                let error = format!("network `{name}` is exposed on `{}`", node.member_name(*host));
-                let hint = format!("run `weft unexpose {name}` on that node first");
-                return Err(ControlError::forbidden(error).with_hint(hint));
-            }
-            Ok(())
-        })
-        .await?
+        self.core
+            .with_node(move |node, _| {
+                if let Some((_, service)) = access::published(node).keys().find(|key| key.0 == id) {
+                    let error = format!("network `{name}` has the published service `{service}`");
+                    let hint = format!("run `weft service rm {service} --network {name}` first");
+                    return Err(ControlError::forbidden(error).with_hint(hint));
+                }
+                if let Some((_, host)) = access::exposures(node).keys().find(|key| key.0 == id) {
+                    let error =
+                        format!("network `{name}` is exposed on `{}`", node.member_name(*host));
+                    let hint = format!("run `weft unexpose {name}` on that node first");
+                    return Err(ControlError::forbidden(error).with_hint(hint));
+                }
+                Ok(())
+            })
+            .await?
     }
 
     /// Deletes a network without local endpoints, if the peers accept.
     pub(crate) async fn delete_definition(&self, definition: &Definition) -> Answer<()> {
         let id = definition.id;
-        self.ask(move |node, call, now| node.abandon_network(id, call, now)).await?;
+        requests::submit(&self.core, move |node, call, now| node.abandon_network(id, call, now))
+            .await?;
         let _pools = self.third_party.lock_pools(definition.id).await;
         self.third_party.record_pools_to_release(definition).await?;
-        let outcome = self.claim_deletion(definition).await;
+        let outcome = self.propose_deletion(definition).await;
         self.third_party.release_pools_locked(definition.id).await;
         outcome
     }
 
-    async fn claim_deletion(&self, definition: &Definition) -> Answer<()> {
+    async fn propose_deletion(&self, definition: &Definition) -> Answer<()> {
         let network = definition.id;
         let delete = move |node: &mut Node, now| node.with_db(now, |db| db.undefine(network, now));
-        match self.claim(delete).await? {
+        match requests::propose(&self.core, delete).await? {
             Outcome::Deleted(_) => {
                 tracing::info!(network = %definition.id, name = definition.name, "network deleted");
-                self.note_network(&definition.name, "was deleted");
+                self.settings.journal.note_network(&definition.name, "was deleted");
                 Ok(())
             }
-            Outcome::Refused(error) => Err(self.claim_error(error).await),
+            Outcome::Refused(error) => Err(requests::proposal_error(&self.core, error).await),
             Outcome::Defined(_)
             | Outcome::Joined(_)
             | Outcome::Forgotten(_)
@@ -225,6 +256,82 @@ impl Controller {
                 "internal error: unexpected result of the request to delete a network",
             )),
         }
+    }
+
+    /// Creates a network, or returns the existing one with the same name and matching settings.
+    pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
+        let made = self.create(request).await?;
+        self.definitions.resolve(&NetworkRef::new(made.id.to_string())).await
+    }
+
+    /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
+    /// network, only live nodes count.
+    pub(crate) async fn delete_if_unused(&self, network: NetworkId) -> Answer<bool> {
+        if self.core.with_endpoints(move |all| all.in_use(network)).await? {
+            return Ok(false);
+        }
+        // Do not propose the deletion while a peer is attached. The peer would refuse the proposal,
+        // and while the proposal was pending, nothing new could attach to the network.
+        let has_peers = move |node: &mut Node, _| {
+            let db = node.db();
+            let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();
+            let is_failed = |id| db.member(id).is_some_and(|member| !member.state.is_live());
+            db.attached(network)
+                .into_iter()
+                .any(|id| id != node.id() && !(is_swarms && is_failed(id)))
+        };
+        if self.core.with_node(has_peers).await? {
+            return Ok(false);
+        }
+        let deletion = async {
+            let definition =
+                self.definitions.resolve(&NetworkRef::new(network.to_string())).await?;
+            self.delete_definition(&definition).await
+        };
+        match deletion.await {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
+            Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Decides whether the requested network is encrypted. If the request does not specify it, an
+    /// existing network keeps its setting and a new one gets this host's default.
+    async fn resolve_encryption(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
+        let requested = network_options::settle_encryption(&mut request)?;
+        let existing = self.definitions.named(&request.name).await?;
+        if let (Some(requested), Some(existing)) = (requested, &existing)
+            && Definition::is_built_in(&existing.driver)
+            && requested != existing.is_encrypted()
+        {
+            let is = if requested { "unencrypted" } else { "encrypted" };
+            let error = format!(
+                "network `{}` already exists and is {is}, which cannot be changed",
+                existing.name
+            );
+            return Err(ControlError::conflict(error)
+                .with_hint("choose another name, or remove that network first"));
+        }
+        match requested {
+            Some(true) => {}
+            // Remove the option that disables encryption from the request. Keep the option only if
+            // the existing network has it too, so that the settings still match: older releases
+            // stored the option in the network's definition.
+            Some(false) => request.options.retain(|key, value| {
+                let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
+                is_kept
+                    || network_options::encryption(key, value)
+                        == network_options::EncryptionRequest::Unsaid
+            }),
+            None if request.driver == Definition::OVERLAY
+                && existing.map_or(self.settings.encrypted, |n| n.is_encrypted()) =>
+            {
+                Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
+            }
+            None => {}
+        }
+        Ok(request)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::Severity;
@@ -18,23 +18,47 @@ use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox
 use weft_overlay::netlink::Namespace;
 use weft_overlay::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
-use super::engine::now_s;
-use super::{Controller, default_routes, driver_error};
+use crate::attachments::ports;
+use crate::clock::now_s;
 use crate::control::Answer;
-use crate::core::Task;
+use crate::core::{CoreHandle, Task};
+use crate::dns_state::DnsState;
+use crate::enforcer::Enforcer;
+use crate::engine::awaits_name;
+use crate::errors::driver_error;
+use crate::host::{Uplink, kernel_release};
+use crate::journal::Journal;
 use crate::overlay_driver::options::limits_of;
-use crate::overlay_driver::portmap;
-use crate::third_party::AllocationError;
+use crate::overlay_driver::{OverlayDriver, portmap};
+use crate::requests;
+use crate::subscriptions::Subscriptions;
+use crate::third_party::{AllocationError, ThirdParty};
+
+mod default_routes;
 
 /// Number of attempts to rejoin an existing sandbox at start-up.
 const JOIN_ATTEMPTS: u32 = 5;
 /// Initial delay between attempts to rejoin a sandbox at start-up. It doubles each time.
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
-impl Controller {
+/// The task that runs driver operations.
+#[derive(Debug)]
+pub(crate) struct Operations {
+    pub(crate) core: CoreHandle,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) journal: Journal,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) third_party: Arc<ThirdParty>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) uplink: Arc<Uplink>,
+}
+
+impl Operations {
     /// Runs driver operations concurrently until `stop`. When the node's cluster membership ends,
     /// the drivers' state is cleared before any operation of a new membership starts.
-    pub(crate) async fn work(
+    pub(crate) async fn run(
         self: Arc<Self>,
         mut tasks: mpsc::UnboundedReceiver<Task>,
         stop: CancellationToken,
@@ -49,24 +73,24 @@ impl Controller {
             match task {
                 None => return,
                 Some(Task::Work { membership, id, work }) => {
-                    let controller = self.clone();
+                    let this = self.clone();
                     running.spawn(async move {
-                        let outcome = controller.clone().perform_isolated(*work).await;
+                        let outcome = this.clone().perform_isolated(*work).await;
                         let report = move |core: &mut crate::core::Core, now| {
                             core.worked(membership, id, outcome, now);
                         };
                         // This fails only while the agent stops. The result is then lost, and the
                         // agent recovers the state at its next start.
-                        let _ = controller.core.call(report).await;
-                        controller.dns.moved.notify_one();
-                        controller.access_changes.send_replace(());
+                        let _ = this.core.call(report).await;
+                        this.dns.moved.notify_one();
+                        this.access_changes.send_replace(());
                     });
                 }
                 Some(Task::Clear) => {
                     self.dns.synced.send_replace(false);
                     self.overlay.set_synced(false).await;
                     while running.join_next().await.is_some() {}
-                    self.registrations.clear();
+                    self.subscriptions.clear();
                     self.overlay.clear().await;
                     self.third_party.wake();
                     self.dns.moved.notify_one();
@@ -86,14 +110,15 @@ impl Controller {
 
     async fn perform(&self, work: Operation) -> Outcome {
         match work {
-            Operation::MakeNetwork(definition) => self.make_network(definition).await?,
-            Operation::EndNetwork(network) => self.end_network(network).await,
+            Operation::MakeNetwork(definition) => self.create_network(definition).await?,
+            Operation::EndNetwork(network) => self.delete_network(network).await,
             Operation::LetGo(network) => self.overlay.let_go(network).await,
             Operation::Allocate { definition, endpoint, wanted, mac } => {
                 return match self.third_party.allocate(&definition, endpoint, *wanted, mac).await {
                     Ok(done) => Ok(done),
                     Err(AllocationError::Refused { requested, error }) => {
-                        Err(self.no_such_address(definition.id, requested, error).await)
+                        Err(requests::allocation_error(&self.core, definition.id, requested, error)
+                            .await)
                     }
                     Err(AllocationError::Other(error)) => Err(error),
                 };
@@ -138,7 +163,7 @@ impl Controller {
         Ok(Done::Whole)
     }
 
-    async fn make_network(&self, definition: Box<Definition>) -> Answer<()> {
+    async fn create_network(&self, definition: Box<Definition>) -> Answer<()> {
         let (id, name) = (definition.id, definition.driver.clone());
         let tables = if Definition::is_built_in(&definition.driver) {
             // The policies must be in force before the network has its first device.
@@ -150,13 +175,13 @@ impl Controller {
         };
         for table in tables {
             let driver = self.third_party.network_driver(&name).await?.driver;
-            self.register_table(id, &table, driver).await?;
+            self.subscriptions.subscribe(id, &table, driver).await?;
         }
         Ok(())
     }
 
-    async fn end_network(&self, network: NetworkId) {
-        self.registrations.remove(network);
+    async fn delete_network(&self, network: NetworkId) {
+        self.subscriptions.remove(network);
         if self.third_party.may_have_network(network) {
             self.third_party.delete_network(network).await;
         } else if let Err(error) = self.overlay.end_network(network).await {
@@ -190,8 +215,8 @@ impl Controller {
         let mut left = if taken == SetupMode::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
         let mut pause = JOIN_RETRY;
         let value = loop {
-            let (key, far) = (sandbox.key.clone(), far_end(&sandbox, taken));
-            let entered = self.overlay.enter(endpoint.network, endpoint.id, key, far).await;
+            let (key, end) = (sandbox.key.clone(), container_end(&sandbox, taken));
+            let entered = self.overlay.enter(endpoint.network, endpoint.id, key, end).await;
             left -= 1;
             match entered {
                 Ok(record) => break record,
@@ -206,7 +231,7 @@ impl Controller {
                 Err(error) => return Err(join_error(definition, error)),
             }
         };
-        if let Err(error) = self.publish_attachment(endpoint, &sandbox).await {
+        if let Err(error) = ports::publish(&self.overlay, endpoint, &sandbox).await {
             if taken == SetupMode::First {
                 // Undo the join here, because the node's state machine assumes that a failed
                 // operation leaves nothing behind.
@@ -220,21 +245,22 @@ impl Controller {
         if !is_ours {
             sandbox.ifname = names::handed(endpoint.id);
         }
-        sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
-        if taken == SetupMode::First && !self.awaits_name(endpoint) {
-            self.note_join(endpoint);
+        sandbox.mtu =
+            Some(definition.mtu.unwrap_or_else(|| self.uplink.largest_mtu(&definition.driver)));
+        if taken == SetupMode::First && !awaits_name(&self.dns, endpoint) {
+            self.journal.note_join(endpoint);
         }
         let (table, key) = (PEER_TABLE.to_owned(), endpoint.id.to_string());
         Ok(Done::Joined(Box::new(sandbox), vec![TableEntry { table, key, value }]))
     }
 
     async fn leave(&self, network: NetworkId, endpoint: EndpointId, keep: bool) {
-        let known = self.endpoints(move |all| all.get(endpoint).cloned()).await;
+        let known = self.core.with_endpoints(move |all| all.get(endpoint).cloned()).await;
         if let Ok(Some(known)) = known {
-            if self.awaits_name(&known) {
-                self.note_join(&known);
+            if awaits_name(&self.dns, &known) {
+                self.journal.note_join(&known);
             }
-            self.note_endpoint(Severity::Info, &known, "left");
+            self.journal.note_endpoint(Severity::Info, &known, "left");
         }
         if self.third_party.drives(endpoint) {
             return self.third_party.leave(endpoint).await;
@@ -256,17 +282,29 @@ impl Controller {
         let settled = if published.is_empty() { ports } else { portmap::to_value(&published) };
         Ok(Done::Published(settled))
     }
+
+    /// Returns the timestamp to store for a new attachment to a sandbox.
+    ///
+    /// The timestamps also determine the sandbox's DNS search order. Each is therefore later than
+    /// the sandbox's earlier ones, even if the clock was set back.
+    async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
+        let key = sandbox.to_owned();
+        let last = self.core.with_endpoints(move |all| {
+            all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
+        });
+        last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
+    }
 }
 
 /// Converts a driver error, and adds a hint if this host cannot encrypt.
 fn join_error(definition: &Definition, error: DriverError) -> ControlError {
     let lacks = definition.is_encrypted() && error.kind() == Kind::Forbidden;
     let control = driver_error(error);
-    let hint = lacks.then(|| encryption::remedy(&control.error, &super::encryption::release()));
+    let hint = lacks.then(|| encryption::remedy(&control.error, &kernel_release()));
     ControlError { hint: hint.or(control.hint), ..control }
 }
 
-fn far_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {
+fn container_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {
     match (sandbox.placed_by, taken) {
         (PlacedBy::Engine, SetupMode::First) => ContainerEnd::Handed(HandOver::First),
         (PlacedBy::Engine, SetupMode::Again) => ContainerEnd::Handed(HandOver::Adopted),

@@ -5,7 +5,7 @@ mod editing;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
 };
@@ -17,9 +17,12 @@ use weft_node::policies;
 use weft_policy::{Checked, Checker, Isolation, Mode, Policy, Selector, Table, TooLarge, Verdict};
 
 use crate::control::{Answer, NetworkRef, PolicyApi};
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
-use crate::enforcer::{Enforced, selector_at};
+use crate::enforcer::{Enforced, Enforcer, selector_at};
+use crate::settings::Settings;
+use crate::supervisor::RequestTasks;
 
 /// The maximum number of rows per verdict in the result of a check.
 const CHECKED_MAX: usize = 100;
@@ -27,20 +30,42 @@ const CHECKED_MAX: usize = 100;
 /// Serves the requests for network policies.
 #[derive(Debug)]
 pub(crate) struct Policies {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    tasks: RequestTasks,
+    access_changes: watch::Sender<()>,
+    enforcer: Arc<Enforcer>,
+    definitions: Arc<Definitions>,
     diagnostics: Arc<Diagnostics>,
     /// Locked from the review of a policy until it is stored, so that its tests still hold.
     editing: Mutex<()>,
 }
 
 impl Policies {
-    pub(crate) fn new(controller: Arc<Controller>, diagnostics: Arc<Diagnostics>) -> Self {
-        Self { controller, diagnostics, editing: Mutex::new(()) }
+    pub(crate) fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        tasks: RequestTasks,
+        access_changes: watch::Sender<()>,
+        enforcer: Arc<Enforcer>,
+        definitions: Arc<Definitions>,
+        diagnostics: Arc<Diagnostics>,
+    ) -> Self {
+        Self {
+            core,
+            settings,
+            tasks,
+            access_changes,
+            enforcer,
+            definitions,
+            diagnostics,
+            editing: Mutex::new(()),
+        }
     }
 
     async fn current(&self, network: NetworkId) -> Option<Arc<Enforced>> {
-        self.controller.enforcer().update().await;
-        self.controller.enforcer().networks().remove(&network)
+        self.enforcer.update().await;
+        self.enforcer.networks().remove(&network)
     }
 
     /// Returns the error for a policy that does not exist.
@@ -72,19 +97,19 @@ async fn compiling<T: Send + 'static>(
 #[async_trait]
 impl PolicyApi for Policies {
     async fn apply(self: Arc<Self>, request: ApplyRequest) -> Answer<Applied> {
-        let tasks = self.controller.tasks().clone();
+        let tasks = self.tasks.clone();
         tasks.run(async move { self.apply_policy(request).await }).await?
     }
 
     async fn remove(self: Arc<Self>, network: NetworkRef, name: String) -> Answer<Applied> {
-        let tasks = self.controller.tasks().clone();
+        let tasks = self.tasks.clone();
         tasks.run(async move { self.remove_policy(network, name).await }).await?
     }
 
     async fn list(&self) -> Answer<Vec<PolicySummary>> {
-        self.controller.enforcer().update().await;
-        let networks = self.controller.enforcer().networks();
-        let summaries = self.controller.node(move |node, _| {
+        self.enforcer.update().await;
+        let networks = self.enforcer.networks();
+        let summaries = self.core.with_node(move |node, _| {
             let versions = policies::versions(node);
             let all = networks
                 .iter()
@@ -109,7 +134,7 @@ impl PolicyApi for Policies {
     }
 
     async fn inspect(&self, network: NetworkRef, name: String) -> Answer<Policy> {
-        let network = self.controller.definition(&network).await?;
+        let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
         let found =
             current.and_then(|it| it.policies().into_iter().find(|p| p.name == name).cloned());
@@ -120,7 +145,7 @@ impl PolicyApi for Policies {
     }
 
     async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Checked>> {
-        let network = self.controller.definition(&network).await?;
+        let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
         let topology = self.diagnostics.cluster_topology(&network).await?;
         compiling(move || {
@@ -136,7 +161,7 @@ impl PolicyApi for Policies {
     }
 
     async fn learn(&self, network: NetworkRef, request: LearnRequest) -> Answer<Learned> {
-        let network = self.controller.definition(&network).await?;
+        let network = self.definitions.resolve(&network).await?;
         let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
         let Flows { mut items, missing } = self.diagnostics.cluster_flows(query).await?;
         items.retain(|flow| flow.key.verdict != Verdict::Denied);
@@ -171,7 +196,7 @@ impl PolicyApi for Policies {
 
     async fn flows(&self, mut query: FlowQuery) -> Answer<Flows> {
         if let Some(network) = &query.network {
-            query.network = Some(self.controller.definition(&NetworkRef::new(network)).await?.name);
+            query.network = Some(self.definitions.resolve(&NetworkRef::new(network)).await?.name);
         }
         self.diagnostics.cluster_flows(query).await
     }

@@ -10,10 +10,18 @@ use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::{Namespace, link, namespace};
 
-use super::Controller;
-use super::sandboxes::{is_among, is_host};
+use crate::attachments::Attachments;
 use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
+use crate::core::CoreHandle;
+use crate::dns_state::DnsState;
+use crate::endpoints::sandboxes::{is_among, is_host};
+use crate::host::{HostRouting, WireGuard};
+use crate::overlay_driver::OverlayDriver;
+use crate::requests;
+use crate::settings::Settings;
+use crate::supervisor::RequestTasks;
+use crate::third_party::ThirdParty;
 
 /// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
 /// After this delay, entries that belong to no known endpoint count as orphans.
@@ -30,30 +38,44 @@ pub struct RestoreOutcome {
     pub stale: usize,
 }
 
-impl Controller {
+/// Brings this node from its stored state to being in sync with its peers.
+#[derive(Debug)]
+pub(crate) struct Restorer {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) third_party: Arc<ThirdParty>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) attachments: Arc<Attachments>,
+}
+
+impl Restorer {
     /// Restores the endpoints of the previous run, with their networks, addresses and sandboxes.
     /// Existing kernel state is adopted unchanged.
     ///
     /// # Errors
     /// The state file cannot be decoded, or the agent is stopping.
-    pub async fn restore(&self) -> Answer<RestoreOutcome> {
+    pub(crate) async fn restore(&self) -> Answer<RestoreOutcome> {
         self.third_party.restore().await?;
-        let endpoints: Vec<Endpoint> = self.endpoints(|all| all.all().cloned().collect()).await?;
-        self.note_earlier_boot(&endpoints).await;
+        let endpoints: Vec<Endpoint> =
+            self.core.with_endpoints(|all| all.all().cloned().collect()).await?;
+        self.attachments.spool_earlier_boot(&endpoints).await;
         let lost = self.lost_sandboxes(&endpoints).await;
-        let resumed = self.ask(move |node, call, now| node.resume(&lost, call, now)).await?;
+        let resumed =
+            requests::submit(&self.core, move |node, call, now| node.resume(&lost, call, now))
+                .await?;
         let Reply::Resumed(failed) = resumed else { return Ok(RestoreOutcome::default()) };
         for (network, endpoint, refusal) in failed {
-            let (endpoint, error) = (endpoint.map(|id| id.short()), self.refused(refusal).await);
+            let (endpoint, error) =
+                (endpoint.map(|id| id.short()), requests::explain(&self.core, refusal).await);
             tracing::warn!(%network, endpoint, %error, "restore failed");
         }
-        let stale = self.endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
+        let stale =
+            self.core.with_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
-    }
-
-    /// Enables reconciliation of the data path. Call this once the restore is complete.
-    pub async fn begin_reconciling(&self) {
-        self.overlay.set_restored().await;
     }
 
     /// Finds the endpoints whose sandbox is gone or was replaced.
@@ -89,16 +111,16 @@ impl Controller {
 
     /// Runs once the cluster-wide records are synced: publishes this host's routes, and schedules
     /// the removal of orphaned table entries and kernel state.
-    pub(super) async fn became_ready(self: &Arc<Self>) {
-        self.publish_host_routes().await;
-        self.publish_tunnel_end().await;
-        let (controller, core) = (self.clone(), self.core.clone());
+    pub(crate) async fn became_ready(self: &Arc<Self>) {
+        self.routing.publish().await;
+        self.wireguard.publish_tunnel_end().await;
+        let (this, core) = (self.clone(), self.core.clone());
         let Ok(ready) = core.call(|core, _| core.identity().map(|identity| identity.node)).await
         else {
             return;
         };
         self.tasks.spawn(async move {
-            let early = tokio::time::timeout(TABLE_SYNC_DELAY, controller.await_dns_records());
+            let early = tokio::time::timeout(TABLE_SYNC_DELAY, this.await_dns_records());
             let _ = tokio::join!(tokio::time::sleep(TABLE_SYNC_DELAY), early);
             // Stop if this node has left the cluster or rejoined with a new id during the wait. It
             // then does not know all its peers yet, and must not be marked as synced.
@@ -109,9 +131,9 @@ impl Controller {
             if !is_still().await {
                 return;
             }
-            controller.report_unreachable().await;
-            controller.overlay.set_synced(true).await;
-            controller.dns.synced.send_replace(true);
+            this.report_unreachable().await;
+            this.overlay.set_synced(true).await;
+            this.dns.synced.send_replace(true);
             // Do not delete leftover state while this node can reach no peer: that state may only
             // look unused because this node's disk lacks data that peers have. Also wait until the
             // endpoints are restored, because the restore needs some of the state from before the
@@ -119,19 +141,19 @@ impl Controller {
             let waits = |node: &mut weft_node::Node, _| {
                 node.is_cut_off() || node.endpoints().is_from_before()
             };
-            while controller.node(waits).await.unwrap_or(true) {
+            while core.with_node(waits).await.unwrap_or(true) {
                 tokio::time::sleep(TABLE_SYNC_DELAY).await;
                 if !is_still().await {
                     return;
                 }
             }
-            drop(controller.node(weft_node::Node::delete_strays).await);
+            drop(core.with_node(weft_node::Node::delete_strays).await);
         });
     }
 
     /// Passes the members' reachability to the data path.
-    pub(super) async fn report_unreachable(&self) {
-        let members = self.node(|node, _| {
+    pub(crate) async fn report_unreachable(&self) {
+        let members = self.core.with_node(|node, _| {
             let (mut unreachable, mut alive) = (BTreeSet::new(), BTreeSet::new());
             for member in node.db().members().filter(|member| !member.state.is_gone()) {
                 let is_alive = member.state == MemberState::Alive;
@@ -148,21 +170,15 @@ impl Controller {
     /// Until then, a newly started DNS resolver process leaves the containers' load balancing rules
     /// unchanged, unless it received the records from the resolver process that it replaced.
     async fn await_dns_records(&self) -> Answer<()> {
-        while !self.node(|node, now| weft_node::dns_updates::is_complete(node, now)).await? {
+        while !self
+            .core
+            .with_node(|node, now| weft_node::dns_updates::is_complete(node, now))
+            .await?
+        {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;
         }
         self.dns.synced.send_replace(true);
         Ok(())
-    }
-
-    /// Publishes this host's routes and name servers, so that default pools avoid them.
-    pub(crate) async fn publish_host_routes(&self) {
-        let routes = crate::host_routes::read().await;
-        let published =
-            self.node(move |node, now| crate::host_routes::publish(node, &routes, now)).await;
-        if let Ok(Err(error)) = published {
-            tracing::warn!(%error, "cannot publish host routes");
-        }
     }
 }
 

@@ -14,20 +14,46 @@ use weft_api::{Definition, NetworkId};
 use weft_networkdb::{Entry, WatchFilter};
 use weft_node::Node;
 
-use super::{Controller, table_error};
 use crate::control::{Answer, ErrorKind, NetworkRef};
+use crate::core::CoreHandle;
+use crate::definitions::{Definitions, resolve_in};
+use crate::errors::{no_cluster, table_error};
+use crate::registry::Registry;
+use crate::subscriptions::Subscriptions;
+use crate::supervisor::RequestTasks;
 
 /// Maximum length of a table name, in bytes.
 const TABLE_BYTES_MAX: usize = 64;
 /// Maximum number of lines queued for a watcher.
 const LINES_QUEUED_MAX: usize = 256;
 
-impl Controller {
-    pub(crate) async fn list_tables(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
-        let definition = self.attached_definition(network).await?;
+/// Reads, writes and watches the networks' replicated tables.
+#[derive(Debug)]
+pub(crate) struct Tables {
+    core: CoreHandle,
+    registry: Arc<Registry>,
+    tasks: RequestTasks,
+    definitions: Arc<Definitions>,
+    subscriptions: Arc<Subscriptions>,
+}
+
+impl Tables {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        registry: Arc<Registry>,
+        tasks: RequestTasks,
+        definitions: Arc<Definitions>,
+        subscriptions: Arc<Subscriptions>,
+    ) -> Self {
+        Self { core, registry, tasks, definitions, subscriptions }
+    }
+
+    pub(crate) async fn list(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
+        let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
         let tables = self
-            .node(move |node, _| {
+            .core
+            .with_node(move |node, _| {
                 let db = node.db();
                 db.tables(id)
                     .into_iter()
@@ -39,7 +65,7 @@ impl Controller {
             .into_iter()
             .map(|(name, entries)| (name.clone(), TableResource { name, entries, driver: None }))
             .collect();
-        for name in self.registrations.tables(id) {
+        for name in self.subscriptions.tables(id) {
             let row = rows.entry(name.clone());
             row.or_insert(TableResource { name, entries: 0, driver: None }).driver =
                 Some(definition.driver.clone());
@@ -52,14 +78,14 @@ impl Controller {
         network: &NetworkRef,
         table: String,
     ) -> Answer<Vec<EntryResource>> {
-        let definition = self.attached_definition(network).await?;
+        let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
-        let entries = self.node(move |node, _| {
+        let entries = self.core.with_node(move |node, _| {
             let called = |entry: Entry| (node.container_name(id, &entry.key), entry);
             node.db().walk(id, &table).map(called).collect::<Vec<_>>()
         });
         let entries = entries.await?;
-        let names = self.node_names().await;
+        let names = self.core.node_names().await;
         let resources = entries.into_iter().map(|(container, entry)| {
             let owner = names.get(&entry.owner).cloned();
             let mut resource = self.entry_resource(&definition, &entry, owner);
@@ -77,15 +103,15 @@ impl Controller {
         table: String,
         key: String,
     ) -> Answer<EntryResource> {
-        let definition = self.attached_definition(network).await?;
+        let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
         let Written { entry, owner } =
-            self.node(move |node, _| written(node, id, &table, &key)).await??;
+            self.core.with_node(move |node, _| written(node, id, &table, &key)).await??;
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(crate) async fn write_new_entry(
-        self: Arc<Self>,
+    pub(crate) async fn create_entry(
+        self: &Arc<Self>,
         network: &NetworkRef,
         table: String,
         request: EntryCreate,
@@ -109,8 +135,8 @@ impl Controller {
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(crate) async fn rewrite_entry(
-        self: Arc<Self>,
+    pub(crate) async fn update_entry(
+        self: &Arc<Self>,
         network: &NetworkRef,
         table: String,
         key: String,
@@ -126,8 +152,8 @@ impl Controller {
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(crate) async fn remove_entry(
-        self: Arc<Self>,
+    pub(crate) async fn delete_entry(
+        self: &Arc<Self>,
         network: &NetworkRef,
         table: String,
         key: String,
@@ -149,11 +175,11 @@ impl Controller {
         write: impl Fn(&mut Node, NetworkId, &str, Instant) -> Answer<T> + Clone + Send + 'static,
     ) -> Answer<(Definition, T)> {
         let attempt = || {
-            let controller = self.clone();
+            let this = self.clone();
             let (network, table, write) = (network.clone(), table.clone(), write.clone());
-            self.node(move |node, now| -> Answer<Answer<_>> {
-                let definition = Self::resolved(node, &network)?;
-                let written = controller
+            self.core.with_node(move |node, now| -> Answer<Answer<_>> {
+                let definition = resolve_in(node, &network)?;
+                let written = this
                     .check_writable(&definition, &table)
                     .and_then(|()| write(node, definition.id, &table, now));
                 Ok(written.map(|written| (definition, written)))
@@ -161,19 +187,19 @@ impl Controller {
         };
         match attempt().await? {
             Err(unknown) if unknown.kind == ErrorKind::NotFound => {
-                self.definition(network).await?;
+                self.definitions.resolve(network).await?;
                 attempt().await??
             }
             found => found?,
         }
     }
 
-    pub(crate) async fn watch_network(
+    pub(crate) async fn watch(
         self: Arc<Self>,
         network: &NetworkRef,
         query: WatchQuery,
     ) -> Answer<mpsc::Receiver<WatchLine>> {
-        let definition = self.attached_definition(network).await?;
+        let definition = self.definitions.resolve_attached(network).await?;
         let filter = WatchFilter {
             network: Some(definition.id),
             table: query.table.clone(),
@@ -183,7 +209,8 @@ impl Controller {
         // Start the watch and read the existing entries in one call to the core task, so that no
         // change is lost in between.
         let (id, mut events, present) = self
-            .core(move |core, _| {
+            .core
+            .with_core(move |core, _| {
                 let (id, events) = core.watch(filter)?;
                 let db = core.node()?.db();
                 let tables = query.table.map_or_else(
@@ -195,7 +222,7 @@ impl Controller {
                 Some((id, events, present))
             })
             .await?
-            .ok_or_else(super::no_cluster)?;
+            .ok_or_else(no_cluster)?;
         let (lines, receiver) = mpsc::channel(LINES_QUEUED_MAX);
         self.tasks.clone().spawn(async move {
             for entry in present {
@@ -226,25 +253,6 @@ impl Controller {
         Ok(receiver)
     }
 
-    /// Finds a network. Fails unless this node is attached to the network, because only attached
-    /// nodes have its tables.
-    pub(super) async fn attached_definition(&self, network: &NetworkRef) -> Answer<Definition> {
-        let definition = self.definition(network).await?;
-        let id = definition.id;
-        if self.node(move |node, _| node.db().is_attached(id)).await? {
-            return Ok(definition);
-        }
-        Err(ControlError::forbidden(format!(
-            "this node is not attached to network `{}`, so it has none of its tables",
-            definition.name
-        ))
-        .with_hint(format!(
-            "attach an endpoint or create a table entry on this node, or query an attached node \
-             (`weft network inspect {} --verbose` lists them)",
-            definition.name
-        )))
-    }
-
     fn check_writable(&self, definition: &Definition, table: &str) -> Answer<()> {
         let fits = |c: char| c.is_ascii_graphic() && c != '/';
         if table.is_empty() || table.len() > TABLE_BYTES_MAX || !table.chars().all(fits) {
@@ -258,7 +266,7 @@ impl Controller {
                 .with_hint("use another table name"));
         }
         if table == weft_overlay::PEER_TABLE
-            || self.registrations.tables(definition.id).iter().any(|name| name == table)
+            || self.subscriptions.tables(definition.id).iter().any(|name| name == table)
         {
             return Err(ControlError::forbidden(format!(
                 "table `{table}` belongs to network driver `{}`",
@@ -327,7 +335,7 @@ impl Controller {
         key: &str,
         value: &[u8],
     ) -> BTreeMap<String, String> {
-        if !self.registrations.tables(definition.id).iter().any(|name| name == table)
+        if !self.subscriptions.tables(definition.id).iter().any(|name| name == table)
             && table != weft_overlay::PEER_TABLE
         {
             return BTreeMap::new();

@@ -3,8 +3,8 @@
 //! Each resource is in the durable [`Ledger`] before the next plugin call, and stays there until
 //! the plugin has confirmed its release. Releases are retried while a plugin is unreachable.
 //!
-//! This component never calls the controller. A task must take any controller locks before this
-//! component's locks.
+//! A task must take any [`ResourceLocks`](crate::locks::ResourceLocks) before this component's
+//! locks.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

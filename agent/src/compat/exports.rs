@@ -37,8 +37,8 @@ pub mod control {
 
 /// This node's networks and endpoints.
 pub mod controller {
-    pub use weft_agent_daemon::compat::Api;
-    pub use weft_agent_daemon::controller::{Controller, Dispatcher, RestoreOutcome, Settings};
+    pub use weft_agent_daemon::compat::{Api, Dispatcher};
+    pub use weft_agent_daemon::controller::{Controller, RestoreOutcome, Settings};
 
     pub use crate::compat::inventory;
 }

@@ -235,8 +235,7 @@ fn counters() -> BTreeSet<String> {
                 let fields = fields.split(',').map(str::trim).filter(|field| !field.is_empty());
                 found.extend(fields.map(|field| format!("{prefix}{field}")));
             }
-        } else if path.starts_with("agent/daemon/src/core")
-            || path == "agent/daemon/src/controller/cluster.rs"
+        } else if path.starts_with("agent/daemon/src/core") || path == "agent/daemon/src/cluster.rs"
         {
             let names = text.split('"').skip(1).step_by(2).filter(is_name);
             found.extend(names.map(|name| match name.split_once('{') {

@@ -14,15 +14,13 @@ use weft_api::access::Publication;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_networkdb::MemberState;
-use weft_node::access;
 use weft_node::endpoints::Endpoint;
-use weft_node::{HOSTNAMES_TABLE, Node, services};
+use weft_node::{HOSTNAMES_TABLE, Node, access, services};
 
 use super::{HostAccess, check_gateway};
+use crate::clock::now_s;
+use crate::containers::container_views;
 use crate::control::Answer;
-use crate::controller::container_views;
-use crate::controller::engine::now_s;
-use crate::discovery::Services;
 use crate::engine_api::{ContainerNetwork, PUBLISH_LABEL};
 
 /// The interval between checks of the labels, while a container has the label `weft.publish` or a
@@ -76,7 +74,7 @@ impl LabelPublisher {
 
     /// Runs until the agent stops.
     pub(crate) async fn run(mut self) {
-        let mut changed = self.access.controller.access_changes().subscribe();
+        let mut changed = self.access.access_changes.subscribe();
         loop {
             let outcome = self.publish_all().await.and(self.withdraw_unused().await);
             if let Err(error) = outcome {
@@ -92,12 +90,12 @@ impl LabelPublisher {
     }
 
     async fn publish_all(&mut self) -> Answer<()> {
-        let containers = self.access.controller.dns().containers().publishing();
+        let containers = self.access.dns.containers().publishing();
         if containers.is_empty() {
             self.attempts.clear();
             return Ok(());
         }
-        let records = self.access.controller.node(|node, _| Records::of(node)).await?;
+        let records = self.access.core.with_node(|node, _| Records::of(node)).await?;
         let mut seen = BTreeSet::new();
         for places in containers {
             let Some((place, endpoint, network)) = self.select_network(places).await? else {
@@ -125,7 +123,7 @@ impl LabelPublisher {
                     let text = format!("has an unusable label `{PUBLISH_LABEL}`: {error}");
                     if attempt.failure.as_ref().is_none_or(|(last, _)| *last != text) {
                         tracing::warn!(endpoint = %endpoint.id, %error, "cannot publish service");
-                        self.access.controller.note_endpoint(Severity::Warning, &endpoint, &text);
+                        self.access.journal.note_endpoint(Severity::Warning, &endpoint, &text);
                     }
                     attempt.failure = Some((text, Instant::now() + RETRY_DELAY));
                 }
@@ -141,10 +139,10 @@ impl LabelPublisher {
         &self,
         places: Vec<ContainerNetwork>,
     ) -> Answer<Option<(ContainerNetwork, Endpoint, Definition)>> {
-        let (controller, mut ours) = (&self.access.controller, Vec::new());
+        let mut ours = Vec::new();
         for place in places {
-            if let Some(endpoint) = controller.engine_endpoint(&place.endpoint).await?
-                && let Some(network) = controller.definition_of(endpoint.network).await?
+            if let Some(endpoint) = self.access.engine_endpoints.find(&place.endpoint).await?
+                && let Some(network) = self.access.definitions.get(endpoint.network).await?
             {
                 ours.push((place, endpoint, network));
             }
@@ -153,7 +151,7 @@ impl LabelPublisher {
     }
 
     async fn withdraw_unused(&mut self) -> Answer<()> {
-        let look = self.access.controller.node(|node, _| {
+        let look = self.access.core.with_node(|node, _| {
             let mut members = node.db().members().map(|member| member.state);
             (presences(node), members.any(|state| state == MemberState::Failed))
         });
@@ -174,8 +172,7 @@ impl LabelPublisher {
             let is_certain = sighting.was_present && presence == Presence::NoContainers;
             let grace = if is_certain { GRACE_PERIOD } else { UNCERTAIN_GRACE_PERIOD };
             if sighting.missing_since.get_or_insert_with(Instant::now).elapsed() >= grace {
-                let services = Services::new(self.access.controller.clone());
-                services.set_published(key.0, &key.1, None).await?;
+                self.access.services.set_published(key.0, &key.1, None).await?;
             }
         }
         Ok(())

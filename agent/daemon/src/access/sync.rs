@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
@@ -15,7 +15,9 @@ use weft_overlay::access::Access;
 
 use super::reply_routes::{self, ReplyRouter};
 use crate::control::Answer;
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::overlay_driver::OverlayDriver;
+use crate::settings::Settings;
 
 /// The file in the run directory that stores the service backends on other nodes, so that the agent
 /// knows them right after a restart.
@@ -31,7 +33,10 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Applies the records of exposed networks and published services to this host's data path.
 #[derive(Debug)]
 pub(crate) struct AccessSync {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    overlay: OverlayDriver,
+    access_changes: watch::Sender<()>,
     backends_file: PathBuf,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     state: Mutex<State>,
@@ -48,34 +53,42 @@ struct State {
 }
 
 impl AccessSync {
-    pub(crate) fn new(controller: Arc<Controller>) -> Self {
-        let backends_file = controller.settings().run_dir.join(BACKENDS_FILE);
+    pub(crate) fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        overlay: OverlayDriver,
+        access_changes: watch::Sender<()>,
+    ) -> Self {
+        let backends_file = settings.run_dir.join(BACKENDS_FILE);
         // The file lists the services' backends on other nodes. If it is missing, published ports
         // open only once this node has synced the tables with its peers.
         let stored = std::fs::read(&backends_file).unwrap_or_default();
         let memory = BackendMemory::new(serde_json::from_slice(&stored).unwrap_or_default());
-        Self { controller, backends_file, state: Mutex::new(State { memory, ..State::default() }) }
-    }
-
-    pub(super) const fn controller(&self) -> &Arc<Controller> {
-        &self.controller
+        Self {
+            core,
+            settings,
+            overlay,
+            access_changes,
+            backends_file,
+            state: Mutex::new(State { memory, ..State::default() }),
+        }
     }
 
     /// Returns this host's own address if it differs from the address that peers use, as it does
     /// behind NAT.
     pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {
-        let settings = self.controller.settings();
+        let settings = &self.settings;
         Some(settings.local_address).filter(|local| *local != settings.advertise.ip())
     }
 
     /// Runs until the agent stops, which leaves the kernel state as it is.
     pub(crate) async fn run(&self) {
-        let mut changed = self.controller.access_changes().subscribe();
+        let mut changed = self.access_changes.subscribe();
         let mut router = ReplyRouter::default();
         // Update this host's address only once, because it cannot change while the agent runs.
         let address = self.address_behind_nat();
         let update = move |node: &mut _, now| access::set_local_address(node, address, now);
-        if let Ok(Err(error)) = self.controller.node(update).await {
+        if let Ok(Err(error)) = self.core.with_node(update).await {
             tracing::warn!(%error, "cannot update this host's address in its exposed networks");
         }
         loop {
@@ -83,7 +96,7 @@ impl AccessSync {
             // its periodic scan.
             drop(self.apply().await);
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
-            let wanted = self.controller.node(move |node, _| reply_routes::wanted(node, &access));
+            let wanted = self.core.with_node(move |node, _| reply_routes::wanted(node, &access));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             tokio::select! {
                 _ = changed.changed() => sleep(BATCH_DELAY).await,
@@ -98,7 +111,7 @@ impl AccessSync {
     pub(crate) async fn apply_and_wait(&self) -> Answer<()> {
         self.apply().await?;
         let created = async {
-            while self.controller.endpoints(|all| all.awaits_driver()).await? {
+            while self.core.with_endpoints(|all| all.awaits_driver()).await? {
                 sleep(BATCH_DELAY).await;
             }
             Ok(())
@@ -111,11 +124,11 @@ impl AccessSync {
     pub(super) async fn apply_to(&self, network: NetworkId) -> Answer<()> {
         self.apply_and_wait().await?;
         let refused =
-            self.controller.endpoints(move |all| all.refused_by_driver().any(|id| id == network));
+            self.core.with_endpoints(move |all| all.refused_by_driver().any(|id| id == network));
         let error = if refused.await? {
             Some("the network's devices cannot be created; its MTU may be too large".to_owned())
         } else {
-            self.controller.overlay().access_status().await.and_then(|status| status.error)
+            self.overlay.access_status().await.and_then(|status| status.error)
         };
         error.map_or(Ok(()), |error| {
             Err(ControlError::internal(format!(
@@ -128,7 +141,7 @@ impl AccessSync {
     async fn apply(&self) -> Answer<()> {
         let mut state = self.state.lock().await;
         let mut memory = state.memory.clone();
-        let derive = self.controller.core(move |core, now| {
+        let derive = self.core.with_core(move |core, now| {
             let node = core.node()?;
             memory.expire(node, now);
             Some((access::desired(node, &mut memory), memory))
@@ -142,7 +155,7 @@ impl AccessSync {
         state.memory = memory;
         let mut outcome = Ok(());
         if state.applied.as_ref() != Some(&desired) {
-            outcome = self.controller.overlay().set_access(desired.clone()).await;
+            outcome = self.overlay.set_access(desired.clone()).await;
         }
         let forwarding = desired.networks.iter().filter(|(_, access)| access.forwards());
         let networks: BTreeSet<_> = forwarding.map(|(id, _)| *id).collect();
@@ -152,7 +165,7 @@ impl AccessSync {
         if !state.requested.as_ref().is_some_and(is_current) {
             state.requested = Some((networks.clone(), Instant::now()));
             // This fails only outside a cluster, where there are no networks.
-            drop(self.controller.node(move |node, now| node.forward_into(networks, now)).await);
+            drop(self.core.with_node(move |node, now| node.forward_into(networks, now)).await);
         }
         outcome.map_err(crate::errors::driver_error)
     }

@@ -9,8 +9,8 @@ use weft_api::control::ControlError;
 use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, route};
 
+use super::Attachments;
 use crate::control::Answer;
-use crate::controller::Controller;
 
 /// An interface's state in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) struct InterfaceState {
     pub(super) gateways: BTreeSet<IpAddr>,
 }
 
-impl Controller {
+impl Attachments {
     pub(super) async fn faults_of(&self, endpoint: &Endpoint) -> Answer<Vec<String>> {
         let Some(sandbox) = &endpoint.sandbox else {
             return Ok(vec!["its namespace no longer exists".to_owned()]);
@@ -42,7 +42,8 @@ impl Controller {
         };
         let (network, entries) = (endpoint.network, sandbox.entries.clone());
         let missing = self
-            .node(move |node, _| {
+            .core
+            .with_node(move |node, _| {
                 let own = node.id();
                 let is_there = |(table, key): &(String, String)| {
                     node.db().entry(network, table, key).is_some_and(|entry| entry.owner == own)

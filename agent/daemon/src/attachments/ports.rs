@@ -12,30 +12,29 @@ use weft_api::control::ControlError;
 use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_overlay::publish::PUBLISHED_MAX;
 
-use super::{Controller, driver_error};
 use crate::control::Answer;
+use crate::errors::driver_error;
+use crate::overlay_driver::OverlayDriver;
 use crate::overlay_driver::portmap::PortBinding;
 
 /// Endpoint option with the port mappings as JSON.
 const PORTS: &str = "weft.endpoint.ports";
 
-impl Controller {
-    /// Publishes the ports of an attachment that has just joined `sandbox`.
-    pub(super) async fn publish_attachment(
-        &self,
-        endpoint: &Endpoint,
-        sandbox: &Sandbox,
-    ) -> Answer<()> {
-        let stored = endpoint.options.get(PORTS).filter(|_| endpoint.container.is_some());
-        let Some(stored) = stored else { return Ok(()) };
-        let ports: Vec<PortMapping> = serde_json::from_str(stored)
-            .map_err(|error| ControlError::internal(format!("option `{PORTS}`: {error}")))?;
-        // Publish ports only in the address families for which this endpoint provides the
-        // container's default route, because replies to clients follow the default route.
-        let gateways = sandbox.gateway.iter().chain(&sandbox.gateway_ipv6);
-        let bindings = gateways.flat_map(|gateway| bindings(&ports, *gateway)).collect();
-        self.overlay.publish(endpoint.network, endpoint.id, bindings).await.map_err(driver_error)
-    }
+/// Publishes the ports of an attachment that has just joined `sandbox`.
+pub(crate) async fn publish(
+    overlay: &OverlayDriver,
+    endpoint: &Endpoint,
+    sandbox: &Sandbox,
+) -> Answer<()> {
+    let stored = endpoint.options.get(PORTS).filter(|_| endpoint.container.is_some());
+    let Some(stored) = stored else { return Ok(()) };
+    let ports: Vec<PortMapping> = serde_json::from_str(stored)
+        .map_err(|error| ControlError::internal(format!("option `{PORTS}`: {error}")))?;
+    // Publish ports only in the address families for which this endpoint provides the
+    // container's default route, because replies to clients follow the default route.
+    let gateways = sandbox.gateway.iter().chain(&sandbox.gateway_ipv6);
+    let bindings = gateways.flat_map(|gateway| bindings(&ports, *gateway)).collect();
+    overlay.publish(endpoint.network, endpoint.id, bindings).await.map_err(driver_error)
 }
 
 /// Validates port mappings, and encodes them as endpoint options.

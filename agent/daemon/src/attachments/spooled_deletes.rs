@@ -10,22 +10,22 @@ use weft_agent_client::spool::{Listed, Spool};
 use weft_api::control::{AttachmentRef, ControlError};
 use weft_node::endpoints::Endpoint;
 
+use super::Attachments;
 use super::directory_watch::DirectoryWatch;
 use crate::boot::host_boot;
 use crate::control::Answer;
-use crate::controller::Controller;
 
 /// Retry delay after a deletion or the directory watch has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-impl Controller {
+impl Attachments {
     /// Processes existing and newly spooled DELs, until `stop`.
-    pub async fn end_detached_until(&self, stop: CancellationToken) {
+    pub(crate) async fn process_spool_until(&self, stop: CancellationToken) {
         let mut warned = false;
         loop {
             // Watch before reading, so that no file is missed.
-            let watched = self.watch_detached();
-            let ended = match self.end_detached().await {
+            let watched = self.watch_spool();
+            let ended = match self.process_spool().await {
                 Ok(()) => watched.as_ref().map(drop).map_err(internal),
                 failed => failed,
             };
@@ -60,14 +60,14 @@ impl Controller {
     /// Watches the directory in which the CNI plugin stores a DEL when it cannot reach the agent.
     /// One read at start-up is not enough, because a DEL may be stored just after the agent has
     /// restarted.
-    fn watch_detached(&self) -> io::Result<DirectoryWatch> {
+    fn watch_spool(&self) -> io::Result<DirectoryWatch> {
         let spool = self.spool();
         spool.make()?;
         DirectoryWatch::watch(spool.directory())
     }
 
     /// Processes all spooled DELs. Returns the last error.
-    async fn end_detached(&self) -> Answer<()> {
+    async fn process_spool(&self) -> Answer<()> {
         let spool = self.spool();
         let Listed { detached, damaged } =
             spawn_blocking(move || spool.list()).await.map_err(internal)?.map_err(internal)?;
@@ -76,8 +76,8 @@ impl Controller {
         }
         let mut ended = Ok(());
         for one in detached {
-            let _lock = self.lock_attachment(&one.key).await;
-            if let Err(error) = self.end_if_detached(&one).await {
+            let _lock = self.lock(&one.key).await;
+            if let Err(error) = self.delete_if_spooled(&one).await {
                 ended = Err(error);
             }
         }
@@ -87,12 +87,12 @@ impl Controller {
     /// Runs the CNI DEL that was queued on disk for this attachment while the agent was down, if
     /// there is one. The caller holds the attachment's lock, so that the DEL cannot delete a later
     /// attachment with the same key.
-    pub(super) async fn end_if_detached(&self, one: &AttachmentRef) -> Answer<()> {
+    pub(super) async fn delete_if_spooled(&self, one: &AttachmentRef) -> Answer<()> {
         let (spool, one) = (self.spool(), one.clone());
         if !spool.has(&one) {
             return Ok(());
         }
-        self.end_attachment_locked(&one).await?;
+        self.delete_locked(&one).await?;
         let AttachmentRef { network, key, .. } = &one;
         tracing::info!(network, container = key.container_id, ifname = key.ifname, "detached");
         spawn_blocking(move || spool.remove(&one)).await.map_err(internal)?.map_err(internal)
@@ -100,7 +100,7 @@ impl Controller {
 
     /// Queues a CNI DEL on disk for each container that was attached before the host last rebooted.
     /// No sandbox survives a reboot, and the runtime may never send a DEL for such a container.
-    pub(in crate::controller) async fn note_earlier_boot(&self, endpoints: &[Endpoint]) {
+    pub(crate) async fn spool_earlier_boot(&self, endpoints: &[Endpoint]) {
         let ended = of_earlier_boot(endpoints, host_boot().as_deref());
         let spool = self.spool();
         let write = move || ended.iter().try_for_each(|one| spool.add(one));
@@ -138,7 +138,7 @@ fn internal(error: impl std::fmt::Display) -> ControlError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::attachments::tests::joined;
+    use crate::attachments::tests::joined;
 
     #[test]
     fn selects_only_containers_of_an_earlier_boot() {

@@ -5,18 +5,15 @@ use weft_api::Definition;
 use weft_api::control::{AttachmentStatus, ClusterState};
 use weft_ipam::{Holding, Space};
 
+use super::Attachments;
+use crate::cluster::state_of;
 use crate::control::Answer;
-use crate::controller::Controller;
-use crate::controller::cluster::state_of;
 use crate::core::Core;
 use crate::core::cluster::is_isolated;
 
-impl Controller {
-    pub(crate) async fn attachment_status(
-        &self,
-        network: Option<String>,
-    ) -> Answer<AttachmentStatus> {
-        let found = self.core(move |core, _| match state_of(core) {
+impl Attachments {
+    pub(crate) async fn status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
+        let found = self.core.with_core(move |core, _| match state_of(core) {
             _ if core.node().is_some_and(|node| node.endpoints().is_closed()) => {
                 Err(unready("this node is leaving its cluster"))
             }
@@ -32,7 +29,7 @@ impl Controller {
         });
         let lack = match found.await? {
             Err(status) => return Ok(status),
-            Ok(true) => self.encryption_error().await,
+            Ok(true) => self.wireguard.support_error().await,
             Ok(false) => None,
         };
         let ready =

@@ -13,10 +13,10 @@ use weft_api::control::{
 };
 use weft_networkdb::{Eviction, EvictionStep, NetworkDb};
 
-use super::Controller;
-use super::cluster::listed;
+use super::Cluster;
 use super::forget::find_member;
 use crate::control::{Answer, ErrorKind};
+use crate::errors::listed;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for all nodes that stay in the cluster to acknowledge one step of an eviction.
@@ -24,7 +24,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for all remaining nodes to declare an evicted node failed, once they reject its traffic.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Controller {
+impl Cluster {
     /// Evicts nodes. Returns the evicted nodes, and the unreachable nodes that lost access because
     /// they did not receive the new cluster key.
     pub(crate) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
@@ -41,7 +41,7 @@ impl Controller {
                     ids.join(" ")
                 ))
         })?;
-        let mut members = self.list_members().await?;
+        let mut members = self.members().await?;
         members.retain(|member| excluded.contains(&member.id));
         Ok(members)
     }
@@ -57,11 +57,14 @@ impl Controller {
                 ControlError::invalid("no node was specified").with_hint("name at least one")
             );
         }
-        self.wait_for_sync().await?;
-        let members = self.list_members().await?;
+        self.definitions.wait_for_sync().await?;
+        let members = self.members().await?;
         let named = request.nodes.iter().map(|text| find_member(text, &members));
         let named = named.collect::<Answer<BTreeSet<NodeId>>>()?;
-        let plan = self.node(|node, now| node.with_db(now, |db| db.plan_eviction(named))).await?;
+        let plan = self
+            .core
+            .with_node(|node, now| node.with_db(now, |db| db.plan_eviction(named)))
+            .await?;
         if !request.force {
             check_safety(&plan, &members)?;
         }
@@ -99,7 +102,7 @@ impl Controller {
         let deadline = Instant::now() + FAILURE_TIMEOUT;
         loop {
             let nodes = nodes.iter().map(ToString::to_string).collect();
-            match self.forget_members(ForgetRequest { nodes, force }).await {
+            match self.forget(ForgetRequest { nodes, force }).await {
                 Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -121,12 +124,13 @@ impl Controller {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let pending = pending.clone();
-            let nodes = self.node(|node, now| node.with_db(now, |db| pending(db, now))).await?;
+            let nodes =
+                self.core.with_node(|node, now| node.with_db(now, |db| pending(db, now))).await?;
             if nodes.is_empty() {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let nodes = listed(&nodes, &self.node_names().await);
+                let nodes = listed(&nodes, &self.core.node_names().await);
                 return Err(ControlError::unavailable(format!("no answer from {nodes}")));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

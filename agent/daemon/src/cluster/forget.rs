@@ -8,25 +8,23 @@ use weft_api::control::{ControlError, ForgetRequest, MemberResource, MemberState
 use weft_networkdb::{ClaimError, Outcome};
 use weft_node::Node;
 
-use super::Controller;
-use super::cluster::{Names, listed};
+use super::Cluster;
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
+use crate::errors::{Names, listed};
+use crate::requests;
 
 const FORCE: &str = "\
     or add --force if all named members are permanently stopped; addresses that an \
     unreachable member got from the named members may then be allocated twice";
 
-impl Controller {
+impl Cluster {
     /// Permanently removes members from the cluster (`weft forget`), and returns them. It is not an
     /// error to name a member that has already left or been removed.
-    pub(crate) async fn forget_members(
-        &self,
-        request: ForgetRequest,
-    ) -> Answer<Vec<MemberResource>> {
-        let members = self.list_members().await?;
+    pub(crate) async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        let members = self.members().await?;
         let victims = named(&request.nodes, &members)?;
-        if !self.node(|node, _| node.ipam().knows_owners()).await? {
+        if !self.core.with_node(|node, _| node.ipam().knows_owners()).await? {
             return Err(ControlError::unavailable(
                 "this node has not synced address ownership yet",
             )
@@ -35,14 +33,14 @@ impl Controller {
         let reach = reach(request.force);
         let named: Vec<NodeId> = victims.iter().copied().collect();
         let forget = move |node: &mut Node, now| node.forget(named, reach, now);
-        match self.claim(forget).await? {
+        match requests::propose(&self.core, forget).await? {
             Outcome::Forgotten(nodes) => {
                 let named = members.iter().filter(|member| nodes.contains(&member.id));
                 let names: Vec<&str> = named.map(|member| member.name.as_str()).collect();
                 tracing::warn!(members = names.join(", "), "members forgotten");
             }
             Outcome::Refused(ClaimError::AlreadyGone { .. }) => {}
-            Outcome::Refused(error) => return Err(refused(&error, &self.node_names().await)),
+            Outcome::Refused(error) => return Err(refused(&error, &self.core.node_names().await)),
             Outcome::Defined(_)
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
@@ -52,7 +50,7 @@ impl Controller {
                 ));
             }
         }
-        let members = self.list_members().await?;
+        let members = self.members().await?;
         Ok(members.into_iter().filter(|member| victims.contains(&member.id)).collect())
     }
 }

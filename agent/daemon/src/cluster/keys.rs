@@ -4,14 +4,16 @@ use weft_api::control::{ControlError, KeyQuery, KeyResource, KeyRole, RotateRequ
 use weft_networkdb::{ClaimError, Key, KeyStatus, Outcome, Reach, RetireError};
 use weft_node::Node;
 
-use super::cluster::{Names, listed, name};
-use super::{Controller, random};
+use super::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
+use crate::errors::{Names, listed, name, no_cluster};
+use crate::identity::random_id;
+use crate::requests;
 
-impl Controller {
+impl Cluster {
     pub(crate) async fn list_keys(&self) -> Answer<Vec<KeyResource>> {
-        let names = self.node_names().await;
-        let keys = self.node(|node, _| node.db().keys()).await?;
+        let names = self.core.node_names().await;
+        let keys = self.core.with_node(|node, _| node.db().keys()).await?;
         Ok(keys.into_iter().map(|key| resource(key, &names)).collect())
     }
 
@@ -19,14 +21,14 @@ impl Controller {
         // Fail early if this node is not in a cluster. The rotation request would be dropped, and
         // the error would wrongly say that the agent is stopping.
         self.list_keys().await?;
-        let key = random()?;
+        let key = random_id()?;
         let reach = reach(request.force);
         let rotate = move |node: &mut Node, now| {
             node.with_db(now, |db| db.rotate_key(Key::from_bytes(key), reach, now))
         };
-        match self.claim(rotate).await? {
+        match requests::propose(&self.core, rotate).await? {
             Outcome::Rotated(key) => tracing::warn!(%key, "the cluster's key was rotated"),
-            Outcome::Refused(error) => return Err(refused(&error, &self.node_names().await)),
+            Outcome::Refused(error) => return Err(refused(&error, &self.core.node_names().await)),
             Outcome::Defined(_)
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
@@ -40,23 +42,24 @@ impl Controller {
     }
 
     pub(crate) async fn retire_key(&self, wanted: String, query: KeyQuery) -> Answer<()> {
-        let keys = self.node(|node, _| node.db().keys()).await?;
+        let keys = self.core.with_node(|node, _| node.db().keys()).await?;
         let describe = |key: &KeyStatus| (key.id.to_string(), key.id.to_string());
         let key = resolve("key", &wanted, keys, describe)?.id;
         let reach = reach(query.force);
         let retired = self
-            .core(move |core, now| {
+            .core
+            .with_core(move |core, now| {
                 let node = core.node_mut()?;
                 Some(node.with_db(now, |db| db.retire_key(key, reach, now)))
             })
             .await?
-            .ok_or_else(super::no_cluster)?;
+            .ok_or_else(no_cluster)?;
         match retired {
             Ok(()) => {
                 tracing::warn!(%key, "key retired");
                 Ok(())
             }
-            Err(error) => Err(not_retired(&error, &self.node_names().await)),
+            Err(error) => Err(not_retired(&error, &self.core.node_names().await)),
         }
     }
 }

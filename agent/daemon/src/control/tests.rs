@@ -1,4 +1,4 @@
-//! Tests of server and client over a real Unix socket, with a recording mock as the controller.
+//! Tests of server and client over a real Unix socket, with a recording mock as the handlers.
 
 mod form;
 mod recorder;

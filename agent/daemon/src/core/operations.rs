@@ -1,4 +1,4 @@
-//! The queue of driver operations, from the core to the controller.
+//! The queue of driver operations, from the core to the task that runs them.
 
 use tokio::sync::mpsc;
 use weft_node::endpoints::{Operation, OperationId};

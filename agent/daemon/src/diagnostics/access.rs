@@ -20,8 +20,8 @@ const NODES_LISTED_MAX: usize = 5;
 impl Diagnostics {
     /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
     pub(super) async fn access_checks(&self) -> Answer<Vec<Check>> {
-        let mut status = self.controller.overlay().access_status().await.unwrap_or_default();
-        let state = self.controller.node(|node, _| {
+        let mut status = self.overlay.access_status().await.unwrap_or_default();
+        let state = self.core.with_node(|node, _| {
             let is_used =
                 !access::exposures(node).is_empty() || !access::published(node).is_empty();
             (is_used, node.endpoints().refused_by_driver().next().map(|id| node.network_name(id)))
@@ -29,14 +29,14 @@ impl Diagnostics {
         let (is_used, refused) = state.await?;
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
-        let closed = self.controller.node(|node, _| ports_without_family(node)).await?;
+        let closed = self.core.with_node(|node, _| ports_without_family(node)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 
     /// Checks that every live node can load the eBPF programs that route replies, and can open
     /// these ports.
     pub(crate) async fn check_access_on_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
-        let members = self.controller.node(|node, _| {
+        let members = self.core.with_node(|node, _| {
             let live = node.db().members().filter(|member| member.state.is_live());
             live.map(|member| (member.id, node.member_name(member.id))).collect::<Vec<_>>()
         });

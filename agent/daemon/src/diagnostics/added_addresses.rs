@@ -27,7 +27,7 @@ impl Diagnostics {
             let joined = all.all().filter(|e| e.sandbox.is_some());
             (joined.cloned().collect::<Vec<Endpoint>>(), allocated(all))
         };
-        let (endpoints, allocated) = self.controller.endpoints(joined).await?;
+        let (endpoints, allocated) = self.core.with_endpoints(joined).await?;
         for endpoint in endpoints {
             let added = self.added_excluding(&allocated, &endpoint).await?;
             checks.extend(doctor::added_addresses(&endpoint.called(), &added));
@@ -37,7 +37,7 @@ impl Diagnostics {
 
     /// Returns the addresses that were added in one endpoint's namespace.
     pub(crate) async fn added_to(&self, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
-        let allocated = self.controller.endpoints(allocated).await?;
+        let allocated = self.core.with_endpoints(allocated).await?;
         self.added_excluding(&allocated, endpoint).await
     }
 
@@ -47,7 +47,7 @@ impl Diagnostics {
         endpoint: &Endpoint,
     ) -> Answer<Vec<AddedAddress>> {
         let Some(sandbox) = &endpoint.sandbox else { return Ok(Vec::new()) };
-        let Some(definition) = self.controller.definition_of(endpoint.network).await? else {
+        let Some(definition) = self.definitions.get(endpoint.network).await? else {
             return Ok(Vec::new());
         };
         // The endpoint may be being deleted, and its namespace already gone.
@@ -76,8 +76,8 @@ impl Diagnostics {
         let gateways: BTreeSet<IpAddr> =
             definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect();
         let network = definition.id;
-        self.controller
-            .node(move |node, _| {
+        self.core
+            .with_node(move |node, _| {
                 let records = node.db().walk(network, PEER_TABLE);
                 let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
                 let allocated = records.flat_map(|record| record.v4.into_iter().chain(record.v6));

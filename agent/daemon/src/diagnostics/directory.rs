@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
+use futures_util::stream::{self, FuturesUnordered};
 use weft_agent_client::views::{ContainerView, ServiceView, UnknownNetwork};
 use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::peer_messages::Call;
@@ -15,8 +15,8 @@ use weft_node::{Node, services};
 
 use super::Diagnostics;
 use super::peer_client::Timeouts;
+use crate::containers::{container_views, containers, with_reachability};
 use crate::control::{Answer, NetworkRef};
-use crate::controller::{container_views, containers, with_reachability};
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
 /// Maximum number of attached nodes that are asked for one network's containers.
@@ -83,10 +83,10 @@ impl Diagnostics {
     /// Lists one network, or all.
     pub(super) async fn directory(&self, network: Option<String>) -> Answer<Directory> {
         let only = match network {
-            Some(network) => Some(self.controller.definition(&NetworkRef::new(network)).await?.id),
+            Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
             None => None,
         };
-        let networks = self.controller.node(move |node, _| {
+        let networks = self.core.with_node(move |node, _| {
             let all = node.db().definitions().map(|network| network.id);
             let all = all.filter(|id| only.is_none_or(|only| only == *id));
             let (attached, others): (Vec<_>, Vec<_>) =
@@ -96,7 +96,7 @@ impl Diagnostics {
         let (attached, others) = networks.await?;
         let fetches = stream::iter(others).map(|(id, sources)| self.fetch(id, sources));
         let fetched = fetches.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
-        self.controller.node(move |node, _| Directory::of(node, &attached, fetched)).await
+        self.core.with_node(move |node, _| Directory::of(node, &attached, fetched)).await
     }
 
     async fn fetch(&self, network: NetworkId, sources: Vec<(NodeId, String, bool)>) -> Fetched {
@@ -128,7 +128,7 @@ impl Diagnostics {
         &self,
         id: NetworkId,
     ) -> Answer<Vec<ContainerResource>> {
-        let listed = self.controller.node(move |node, now| {
+        let listed = self.core.with_node(move |node, now| {
             let db = node.db();
             let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
             Some(containers(node, db.definition(id).filter(|_| is_complete)?))

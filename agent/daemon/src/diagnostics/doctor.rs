@@ -36,22 +36,18 @@ impl Diagnostics {
             checks.extend(kernel().await);
         }
         checks.push(self.pins());
-        let address = self.controller.settings().local_address;
+        let address = self.settings.local_address;
         checks
             .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
         checks.extend(self.ports().await?);
         // A node outside a cluster has no networks.
-        let networks =
-            self.controller.list_networks(ListFilter::default()).await.unwrap_or_default();
+        let networks = self.networks.list(ListFilter::default()).await.unwrap_or_default();
         checks.extend(self.host_paths.checks(address, &networks, depth).await);
         checks.extend(neighbour_tables());
-        checks.push(doctor::disk(
-            &self.controller.settings().data_dir,
-            free(&self.controller.settings().data_dir),
-        ));
+        checks.push(doctor::disk(&self.settings.data_dir, free(&self.settings.data_dir)));
         let lateness = lateness().await;
         checks.push(doctor::clock(lateness, self.stalls.last(), Instant::now()));
-        let path = self.controller.overlay().status().await.unwrap_or_default();
+        let path = self.overlay.status().await.unwrap_or_default();
         let conflicts = self.describe_conflicts(path.conflicts).await;
         let failure = path.last_failure.as_deref();
         checks.extend(doctor::data_path(path.failed_operations, failure, &conflicts));
@@ -65,7 +61,7 @@ impl Diagnostics {
         let failure = path.shortcut_failure.as_deref();
         checks.push(doctor::fast_path::shortcut(path.shortcut.as_ref(), failure));
         checks.extend(self.engine_checks().await?);
-        let alarms = self.controller.core(|core, _| core.alarms().clone()).await?;
+        let alarms = self.core.with_core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
         checks.extend(self.cluster_checks(depth).await?);
         if depth == DoctorDepth::Quick {
@@ -77,42 +73,39 @@ impl Diagnostics {
 
     /// Checks members and networks, which exist only in a cluster.
     async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
-        if !self.controller.is_member().await {
+        if !self.core.is_member().await {
             let hint = "create a cluster with `weft init`, or join one with `weft join ADDR`";
             return Ok(vec![Check::warn("cluster", "this node is not in a cluster", hint)]);
         }
-        let networks = self.controller.list_networks(ListFilter::default()).await?;
-        self.controller.follow_uplink().await;
-        let mut checks = vec![doctor::mtu(
-            self.controller.uplink_mtu(),
-            self.controller.settings().advertise.ip(),
-            &networks,
-        )];
-        let members = self.controller.list_members().await?;
-        let foreign = self.controller.core(|core, _| core.foreign_hosts()).await?;
+        let networks = self.networks.list(ListFilter::default()).await?;
+        self.uplink.refresh().await;
+        let mut checks =
+            vec![doctor::mtu(self.uplink.mtu(), self.settings.advertise.ip(), &networks)];
+        let members = self.cluster.members().await?;
+        let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
         checks.extend(doctor::peer_checks(&members, &foreign));
         checks.extend(membership::other_clusters(&foreign, &members));
         let eviction =
-            self.controller.node(|node, _| node.db().unfinished_eviction().cloned()).await?;
+            self.core.with_node(|node, _| node.db().unfinished_eviction().cloned()).await?;
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Skip the tunnel checks if this host has lost its underlay address. Every probe would
         // fail, and the hint would wrongly blame the firewall.
-        if !SystemHost::lacks_address(self.controller.settings().local_address) {
+        if !SystemHost::lacks_address(self.settings.local_address) {
             checks.extend(self.tunnel_checks(&members, &networks, depth).await?);
         }
-        checks.extend(self.controller.encryption_checks(&networks, depth).await);
-        let (sent, missed) = self.controller.node(|node, _| node.db().probes()).await?;
+        checks.extend(self.wireguard.checks(&networks, depth).await);
+        let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         checks.extend(doctor::frozen(&networks));
         let endpoints =
-            self.controller.endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
+            self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
-        let (sandboxes, ended) = self.controller.dns().state();
+        let (sandboxes, ended) = self.dns.state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
-        checks.extend(doctor::services(&self.controller.dns().service_errors()));
-        let balancer = self.controller.overlay().balancer_status().await;
+        checks.extend(doctor::services(&self.dns.service_errors()));
+        let balancer = self.overlay.balancer_status().await;
         checks.extend(balancer.as_ref().and_then(doctor::load_balancer));
-        let health = self.controller.node(|node, _| {
+        let health = self.core.with_node(|node, _| {
             let local = Directory::local(node);
             let attached = node.db().own_attachments().into_iter();
             let networks = attached.filter_map(|id| node.db().definition(id));
@@ -126,35 +119,32 @@ impl Diagnostics {
         checks.extend(self.swarm_checks().await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
-            self.controller.node(|node, _| crate::host_routes::by_host(node)).await?;
+            self.core.with_node(|node, _| crate::host_routes::by_host(node)).await?;
         checks.extend(doctor::overlaps(&networks, &routes));
         Ok(checks)
     }
 
     async fn ports(&self) -> Answer<[Check; 2]> {
-        let gossip = self.controller.settings().advertise.port();
-        let tunnels = self.controller.settings().vxlan_port;
+        let gossip = self.settings.advertise.port();
+        let tunnels = self.settings.vxlan_port;
         let joined =
-            self.controller.endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
+            self.core.with_endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
         let joined = joined.await?;
         // If a network's namespace still exists, Weft also counts as the owner of the VXLAN port:
         // VXLAN devices from before the agent's restart may not have been removed yet.
-        let pinned = std::fs::read_dir(self.controller.settings().run_dir.join("netns"));
+        let pinned = std::fs::read_dir(self.settings.run_dir.join("netns"));
         let ours = joined
             || self.tunnels.broken().is_none()
             || pinned.is_ok_and(|mut pinned| pinned.next().is_some());
-        let holder = if ours {
-            PortHolder::Us
-        } else {
-            port_holder(self.controller.settings().local_address, tunnels)
-        };
+        let holder =
+            if ours { PortHolder::Us } else { port_holder(self.settings.local_address, tunnels) };
         let gossip = doctor::port("gossip", gossip, &PortHolder::Us);
         Ok([gossip, doctor::port("vxlan", tunnels, &holder)])
     }
 
     fn pins(&self) -> Check {
         let inode = |path: &str| std::fs::metadata(path).ok().map(|metadata| metadata.ino());
-        let shared = is_shared(&read("/proc/self/mountinfo"), &self.controller.settings().run_dir);
+        let shared = is_shared(&read("/proc/self/mountinfo"), &self.settings.run_dir);
         doctor::pins(inode("/proc/self/ns/mnt"), inode("/proc/1/ns/mnt"), shared)
     }
 }

@@ -42,7 +42,7 @@ impl Diagnostics {
 
     /// Requests each peer's newest events, then older ones until the deadline.
     async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<Event> {
-        let others = self.controller.node(|node, _| {
+        let others = self.core.with_node(|node, _| {
             let others = node.db().members().filter(|member| member.id != node.id());
             others.map(|member| (member.id, member.name.clone(), member.state)).collect::<Vec<_>>()
         });
@@ -51,8 +51,7 @@ impl Diagnostics {
         // Limit concurrency, because the responses share a socket with gossip.
         let asked =
             stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
-        let (own, others) =
-            tokio::join!(self.controller.settings().journal.events(query.clone()), asked);
+        let (own, others) = tokio::join!(self.settings.journal.events(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())
     }
 
@@ -99,7 +98,7 @@ impl Diagnostics {
 
     /// Returns the peers that are alive.
     pub(super) async fn others(&self) -> Vec<NodeId> {
-        let others = self.controller.node(|node, _| {
+        let others = self.core.with_node(|node, _| {
             let own = node.id();
             let there = node.db().members().filter(|member| member.state == MemberState::Alive);
             there.map(|member| member.id).filter(|id| *id != own).collect()
@@ -114,8 +113,7 @@ impl Diagnostics {
     ) -> Answer<mpsc::Receiver<WatchLine<E>>> {
         // Subscribe before reading, so that no event is missed in between.
         let mut live = self
-            .controller
-            .settings()
+            .settings
             .journal
             .subscribe()
             .ok_or_else(|| ControlError::unavailable("this agent has no event journal"))?;
@@ -123,7 +121,7 @@ impl Diagnostics {
         let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);
         let diagnostics = self.clone();
-        self.controller.tasks().spawn(async move {
+        self.tasks.spawn(async move {
             let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
             // Events that occurred during the read also arrive on the subscription.
             let last = before.len().saturating_sub(DUPLICATES_MAX);

@@ -88,11 +88,13 @@ impl Diagnostics {
     /// Reads all metrics.
     pub(crate) async fn read_metrics(&self) -> Answer<Page> {
         let mut page = Page::default();
-        let path = self.controller.overlay().status().await.unwrap_or_default();
-        let status = self.controller.describe_status_with(Some(&path)).await?;
+        let path = self.overlay.status().await.unwrap_or_default();
+        let status = self.cluster.status_with(Some(&path)).await?;
         let (alarms, known) = self
-            .controller
-            .core(|core, _| (core.alarms().values().sum(), core.node().map(NodeSnapshot::read)))
+            .core
+            .with_core(|core, _| {
+                (core.alarms().values().sum(), core.node().map(NodeSnapshot::read))
+            })
             .await?;
         let name = [status.name.clone(), status.version.clone()];
         page.each(&f::NODE_INFO, ["name", "version"], [(name, 1.0)]);
@@ -103,19 +105,19 @@ impl Diagnostics {
         write_members(&mut page, &status);
         write_counters(&mut page, &status.counters);
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
-        self.controller.calls().tell(&mut page);
+        self.calls.tell(&mut page);
         // The remaining metrics exist only while this node is in a cluster.
         if let Some(known) = known {
             write_snapshot(&mut page, &known);
             self.monitor.write_metrics(&mut page, &known.peers);
-            let traffic = self.controller.overlay().tunnel_traffic(known.segments.clone());
+            let traffic = self.overlay.tunnel_traffic(known.segments.clone());
             let (pools, traffic, peers, encrypted) = tokio::join!(
-                self.controller.list_ipam(),
+                self.cluster.list_ipam(),
                 traffic,
                 self.traffic_by_member(),
-                self.controller.encrypted_tunnels()
+                self.wireguard.tunnels()
             );
-            let denials = self.controller.overlay().policy_status().await.denials;
+            let denials = self.overlay.policy_status().await.denials;
             write_denials(&mut page, &named(&known.networks, denials));
             write_pools(&mut page, &pools?, &known.networks);
             let traffic = traffic.unwrap_or_else(|error| {

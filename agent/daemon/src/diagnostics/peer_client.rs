@@ -83,7 +83,7 @@ impl Diagnostics {
         timeouts: Timeouts,
         call: Call,
     ) -> Answer<T> {
-        if self.controller.node(move |own, _| own.id() == node).await? {
+        if self.core.with_node(move |own, _| own.id() == node).await? {
             let response = serde_json::from_value(self.serve_call(call).await?);
             return response.map_err(|error| ControlError::internal(error.to_string()));
         }
@@ -143,6 +143,6 @@ impl Diagnostics {
     pub(super) async fn say(&self, to: NodeId, message: PeerMessage) {
         let bytes = message.encode();
         // This fails only while the agent is stopping.
-        drop(self.controller.core(move |core, now| core.say(to, bytes, now)).await);
+        drop(self.core.with_core(move |core, now| core.say(to, bytes, now)).await);
     }
 }

@@ -81,7 +81,7 @@ impl Incoming {
 impl Diagnostics {
     /// Serves peers' requests, and routes replies to local requesters, until `stop`.
     pub(crate) async fn serve_peer_requests(self: Arc<Self>, stop: CancellationToken) {
-        let Ok(mut messages) = self.controller.core(|core, _| core.subscribe_peer_messages()).await
+        let Ok(mut messages) = self.core.with_core(|core, _| core.subscribe_peer_messages()).await
         else {
             return;
         };
@@ -112,7 +112,7 @@ impl Diagnostics {
                     let mut waiters = locked(&self.incoming.traffic_waiters);
                     waiters.push((from, request_id));
                     if waiters.len() == 1 {
-                        self.controller.tasks().spawn(this.answer_traffic());
+                        self.tasks.spawn(this.answer_traffic());
                     }
                 }
             }
@@ -122,7 +122,7 @@ impl Diagnostics {
             PeerMessage::Subscribe {} => {
                 locked(&self.incoming.subscribers).insert(from, Instant::now() + SUBSCRIPTION_TTL);
             }
-            PeerMessage::Event { event } => self.controller.settings().journal.forward(event),
+            PeerMessage::Event { event } => self.settings.journal.forward(event),
             PeerMessage::Ack { request_id } => {
                 self.outgoing.deliver((from, request_id), Reply::Ack)
             }
@@ -160,12 +160,10 @@ impl Diagnostics {
                 Call::Collect(id) => json(self.finish_watch(id).await),
                 Call::Survey(network, depth) => json(self.survey(network, depth).await),
                 Call::AwaitPolicy(network, name, stamp) => {
-                    json(self.controller.enforcer().await_edit((network, &name), stamp).await)
+                    json(self.enforcer.await_edit((network, &name), stamp).await)
                 }
-                Call::Flows(query) => json(Ok(self.controller.enforcer().flows(&query).await)),
-                Call::CheckAccess(ports) => {
-                    json(self.controller.overlay().check_access(ports).await)
-                }
+                Call::Flows(query) => json(Ok(self.enforcer.flows(&query).await)),
+                Call::CheckAccess(ports) => json(self.overlay.check_access(ports).await),
             }
         })
     }
@@ -195,7 +193,7 @@ impl Diagnostics {
             return;
         }
         let this = self.clone();
-        self.controller.tasks().spawn(async move {
+        self.tasks.spawn(async move {
             let failure = |reason| vec![PeerMessage::Failure { request_id: key.1, reason }];
             let messages = match timeout(HANDLING_TIMEOUT, work).await {
                 Ok(Ok(response)) => Some(chunks(key.1, &response))
@@ -229,7 +227,7 @@ impl Diagnostics {
 
     /// Returns the newest events that fit in one response.
     async fn event_page(&self, query: EventQuery) -> EventPage {
-        let mut events = self.controller.settings().journal.events(query).await;
+        let mut events = self.settings.journal.events(query).await;
         let is_of_member = |event: &Event| event.kind == Topic::Member;
         if events.iter().filter(|event| is_of_member(event)).count() > MEMBER_EVENTS_MAX {
             events.retain(|event| !is_of_member(event));
@@ -239,7 +237,7 @@ impl Diagnostics {
 
     /// Sends local events to subscribed peers.
     pub(crate) async fn publish_events(self: Arc<Self>, stop: CancellationToken) {
-        let Some(mut events) = self.controller.settings().journal.subscribe_own() else { return };
+        let Some(mut events) = self.settings.journal.subscribe_own() else { return };
         while let Some(event) = stop.run_until_cancelled(events.recv()).await {
             match event {
                 // Do not send membership events, because every node detects membership changes

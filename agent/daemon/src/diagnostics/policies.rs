@@ -69,7 +69,7 @@ impl ClusterSurvey {
 
 impl Diagnostics {
     async fn call_all<T: DeserializeOwned>(&self, call: Call) -> Answer<Responses<T>> {
-        let members = self.controller.node(|node, _| {
+        let members = self.core.with_node(|node, _| {
             let all = node.db().members().filter(|member| !member.state.is_gone());
             all.map(|one| (node.member_name(one.id), one.id, one.state.is_live()))
                 .collect::<Vec<_>>()
@@ -94,10 +94,10 @@ impl Diagnostics {
 
     /// Returns the containers that this node knows. It knows none unless it is in the network.
     async fn local_topology(&self, network: NetworkId) -> Answer<Topology> {
-        if let Some(enforced) = self.controller.enforcer().networks().get(&network) {
+        if let Some(enforced) = self.enforcer.networks().get(&network) {
             return Ok(enforced.topology.clone());
         }
-        let topology = self.controller.node(move |node, now| {
+        let topology = self.core.with_node(move |node, now| {
             let definition = node.db().definition(network)?;
             Some(policies::topology(node, definition, &mut MemberMemory::default(), now))
         });
@@ -107,7 +107,7 @@ impl Diagnostics {
     /// Returns a network's containers on all nodes.
     pub(crate) async fn cluster_topology(&self, network: &Definition) -> Answer<Topology> {
         let id = network.id;
-        if self.controller.node(move |node, _| node.db().is_attached(id)).await? {
+        if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
             return self.local_topology(id).await;
         }
         Ok(self.survey_cluster(network, SurveyDepth::Members).await?.topology)
@@ -150,7 +150,7 @@ impl Diagnostics {
 
     /// Returns the sum of all nodes' flows.
     pub(crate) async fn cluster_flows(&self, query: FlowQuery) -> Answer<Flows> {
-        if self.controller.enforcer().networks().is_empty() {
+        if self.enforcer.networks().is_empty() {
             return Ok(Flows::default());
         }
         let responses = self.call_all::<Vec<Flow>>(Call::Flows(query)).await?;

@@ -69,7 +69,7 @@ impl Diagnostics {
                 // The source's node got no response from an agent on the path. Trace the path from
                 // this node instead: this node may reach both the source's and the destination's
                 // host, even if those hosts cannot reach each other.
-                let is_source = self.controller.node(move |own, _| own.id() == node).await?;
+                let is_source = self.core.with_node(move |own, _| own.id() == node).await?;
                 let path = match from.ok().filter(|_| !is_source) {
                     Some(from) => self.trace_paths(&directory, &request, from).await.ok(),
                     None => None,
@@ -103,7 +103,7 @@ impl Diagnostics {
     /// If this node already knows the containers that the trace needs, it waits at most
     /// `DIRECTORY_TIMEOUT` for other nodes, and then uses only its own data.
     async fn directory_for(&self, request: &TraceRequest, has_port: bool) -> Answer<Directory> {
-        let local = self.controller.node(|node, _| Directory::local(node)).await?;
+        let local = self.core.with_node(|node, _| Directory::local(node)).await?;
         let knows =
             |text| !matching(local.containers.iter().map(|one| &one.container), text).is_empty();
         if !knows(&request.from) || !(has_port || knows(&request.to)) {
@@ -142,7 +142,7 @@ impl Diagnostics {
     }
 
     async fn member_at(&self, ip: IpAddr) -> Answer<NodeId> {
-        let hosts = self.controller.node(|node, _| targets::hosts(node)).await?;
+        let hosts = self.core.with_node(|node, _| targets::hosts(node)).await?;
         hosts.into_iter().find(|host| host.address == ip).map(|host| host.id).ok_or_else(|| {
             ControlError::invalid(format!("cannot connect from {ip}: it is outside the cluster"))
                 .with_hint("the source must be a container or a node")

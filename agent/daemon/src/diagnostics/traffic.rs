@@ -48,19 +48,16 @@ impl Diagnostics {
     /// Reads the traffic counters per peer for unencrypted networks. Returns `None` if the agent is
     /// stopping.
     pub(super) async fn traffic_by_member(&self) -> Option<BTreeMap<NodeId, Traffic>> {
-        let mut members = self.controller.node(|node, _| by_address(node)).await.ok()?;
-        members
-            .retain(|host, _| host.is_ipv4() == self.controller.settings().local_address.is_ipv4());
-        let counted =
-            self.controller.overlay().traffic_by_host(members.keys().copied().collect()).await;
+        let mut members = self.core.with_node(|node, _| by_address(node)).await.ok()?;
+        members.retain(|host, _| host.is_ipv4() == self.settings.local_address.is_ipv4());
+        let counted = self.overlay.traffic_by_host(members.keys().copied().collect()).await;
         let named = |(host, traffic)| Some((*members.get(&host)?, traffic));
         Some(counted.ok()?.into_iter().filter_map(named).collect())
     }
 
     /// Reads the received bytes per peer, for both tunnel types.
     async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, TunnelKind), u64>> {
-        let (plain, encrypted) =
-            tokio::join!(self.traffic_by_member(), self.controller.encrypted_tunnels());
+        let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.wireguard.tunnels());
         let plain = plain?
             .into_iter()
             .map(|(from, all)| ((from, TunnelKind::Unencrypted), all.received.bytes));
@@ -111,7 +108,7 @@ impl Diagnostics {
 
     /// Collects the receive rates of all nodes.
     pub(crate) async fn read_traffic(&self) -> Answer<TrafficReport> {
-        let own = self.controller.node(|node, _| node.id()).await?;
+        let own = self.core.with_node(|node, _| node.id()).await?;
         let others = self.others().await;
         let mut asked = others;
         let unasked = asked.split_off(asked.len().min(PEERS_QUERIED_MAX));
@@ -120,7 +117,7 @@ impl Diagnostics {
         let (here, mut responses) = tokio::join!(self.measure_received(), asked);
         responses.push((own, here));
         responses.extend(unasked.into_iter().map(|host| (host, None)));
-        self.controller.node(move |node, _| report(node, responses)).await
+        self.core.with_node(move |node, _| report(node, responses)).await
     }
 }
 

@@ -40,7 +40,7 @@ impl Diagnostics {
     }
 
     async fn member_addresses(&self) -> BTreeMap<NodeId, IpAddr> {
-        let addresses = self.controller.node(|node, _| {
+        let addresses = self.core.with_node(|node, _| {
             let members = node.db().members();
             let present = members
                 .filter(|member| !matches!(member.state, Standing::Left | Standing::Forgotten));
@@ -54,12 +54,12 @@ impl Diagnostics {
     /// An encrypted network has a smaller MTU, but the encryption overhead makes its packets
     /// equally large on the wire.
     pub(super) fn full_size(&self, mtus: impl Iterator<Item = Option<u32>>) -> u32 {
-        let largest = self.controller.largest_mtu(Definition::OVERLAY);
+        let largest = self.uplink.largest_mtu(Definition::OVERLAY);
         mtus.map(|mtu| mtu.unwrap_or(largest).min(largest)).max().unwrap_or(largest)
     }
 
     pub(super) async fn way(&self, size: u32) -> Way {
-        let uplink = self.controller.uplink().await;
+        let uplink = self.uplink.link().await;
         Way { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
     }
 
@@ -74,7 +74,7 @@ impl Diagnostics {
         if let Some(why) = self.tunnels.broken() {
             return Ok(vec![tunnels::broken(&why)]);
         }
-        let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let size = way.size;
         let mut alive = members.to_vec();
@@ -101,7 +101,7 @@ impl Diagnostics {
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Drop the results for peers that failed during the probes. Another check reports
             // failed peers.
-            let now = self.controller.list_members().await?;
+            let now = self.cluster.members().await?;
             let is_there = |tried: &PeerProbe| {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
             };
@@ -150,14 +150,14 @@ impl Diagnostics {
 
     /// Finds a member that has not left, by name, id or id prefix.
     pub(super) async fn find_member(&self, member: &str) -> Answer<MemberResource> {
-        let members = self.controller.list_members().await?;
+        let members = self.cluster.members().await?;
         let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
         let present = members
             .iter()
             .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
         // Prefer a live member, because a reinstalled host has the same name as its failed former
         // node.
-        let live = crate::controller::only_named(member, &members, MemberState::is_live);
+        let live = crate::cluster::only_named(member, &members, MemberState::is_live);
         let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
         resolve("member", &member, present.cloned(), describe).map_err(|error| {
             if error.kind == ErrorKind::NotFound {
@@ -170,7 +170,7 @@ impl Diagnostics {
     /// Reads the uplink's transmit queue. An unreadable queue counts as empty.
     pub(super) async fn uplink_queue(&self) -> Queue {
         let read = async {
-            let link = self.controller.uplink().await?;
+            let link = self.uplink.link().await?;
             let mut connection = Connection::open(&Namespace::current().ok()?).await.ok()?;
             uplink::queue(&mut connection, link.index).await.ok()
         };
@@ -188,11 +188,11 @@ impl Diagnostics {
             let error = format!("this node cannot receive probes: {why}");
             return Err(ControlError::unavailable(error).with_hint("run `weft doctor` for details"));
         }
-        let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
         let size = match request.size {
             Some(size) => size,
             None => {
-                let networks = self.controller.list_networks(Default::default()).await?;
+                let networks = self.networks.list(Default::default()).await?;
                 self.full_size(networks.iter().map(|network| network.mtu))
             }
         };

@@ -11,8 +11,8 @@ use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, 
 use weft_node::access;
 
 use super::Diagnostics;
+use crate::containers::is_called;
 use crate::control::{Answer, ClusterViews};
-use crate::controller::is_called;
 
 #[async_trait]
 impl ClusterViews for Diagnostics {
@@ -28,7 +28,7 @@ impl ClusterViews for Diagnostics {
 
     async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
         let directory = self.directory(query.network).await?;
-        let mut published = self.controller.node(|node, _| access::published(node)).await?;
+        let mut published = self.core.with_node(|node, _| access::published(node)).await?;
         let mut items = directory.services;
         for view in &mut items {
             let key = (view.service.network_id, view.service.name.to_ascii_lowercase());

@@ -11,6 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::balancing::Balancing;
+use self::views::{Joined, Views};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -21,12 +23,13 @@ use weft_names::{Host, InNetwork, Update};
 use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
-use self::balancing::Balancing;
-use self::views::{Joined, Views};
 use super::endpoint_changes::{Change, EndpointChanges};
 use super::resolver_process::Resolver;
 use crate::control::Answer;
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::dns_state::DnsState;
+use crate::overlay_driver::OverlayDriver;
+use crate::settings::Settings;
 
 /// The resolver's socket in the run directory. A new resolver process connects to the socket to
 /// take over from the running one.
@@ -45,18 +48,26 @@ const BALANCER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Starts the DNS server process, and keeps its records current.
 #[derive(Debug)]
 pub(crate) struct DnsSync {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    overlay: OverlayDriver,
+    dns: Arc<DnsState>,
 }
 
 impl DnsSync {
-    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+    pub(crate) const fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        overlay: OverlayDriver,
+        dns: Arc<DnsState>,
+    ) -> Self {
+        Self { core, settings, overlay, dns }
     }
 
     /// Keeps a resolver process running until `stop`. The process outlives the agent.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let keep = async {
-            let socket = self.controller.settings().run_dir.join(SOCKET);
+            let socket = self.settings.run_dir.join(SOCKET);
             let mut pause = RESTART_DELAY;
             loop {
                 self.needs_resolver(&socket).await;
@@ -70,7 +81,7 @@ impl DnsSync {
                 };
                 let again_ms = pause.as_millis();
                 tracing::warn!(%error, again_ms, "restarting the resolver");
-                self.controller.dns().lost(error.to_string());
+                self.dns.lost(error.to_string());
                 tokio::time::sleep(pause).await;
             }
         };
@@ -86,13 +97,13 @@ impl DnsSync {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
-        self.controller.dns().begun();
+        self.dns.begun();
         let Err(lost) = self.sync_all(&mut resolver).await;
         // Read the resolver's last reports, which may explain the exit.
         let last_reports = async {
             loop {
                 match resolver.report().await {
-                    Ok(report) => self.controller.dns().note(report),
+                    Ok(report) => self.dns.note(report),
                     Err(ended) => return ended,
                 }
             }
@@ -105,7 +116,7 @@ impl DnsSync {
     async fn needs_resolver(&self, socket: &Path) {
         // Start the resolver in advance for a Docker Engine, whose first container sends DNS
         // queries as soon as it starts, and if the resolver listens on the host.
-        let settings = self.controller.settings();
+        let settings = &self.settings;
         let is_asked = settings.docker.as_ref().is_some_and(|docker| docker.scope == Scope::Local)
             || settings.names.listen.is_some();
         if is_asked || UnixStream::connect(socket).await.is_ok() {
@@ -117,7 +128,7 @@ impl DnsSync {
         let mut endpoints = EndpointChanges::default();
         while self.endpoint_changes(&mut endpoints).await.iter().all(|(_, joined)| joined.is_none())
         {
-            self.controller.dns().moved.notified().await;
+            self.dns.moved.notified().await;
         }
     }
 
@@ -130,15 +141,14 @@ impl DnsSync {
             let mut served = Served::default();
             resolver.send(&[Update::SyncStart]).await?;
             let changes = self.changes(&mut served).await;
-            let follow = self.controller.core(|core, _| core.follow_containers());
+            let follow = self.core.with_core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
                 // Outside a cluster there are no containers.
                 resolver.send(&changes).await?;
                 resolver.send(&[Update::SyncEnd]).await?;
                 // Also wake when an endpoint joins, so that the first container after `weft init`
                 // or `weft join` gets DNS without waiting for the poll interval.
-                let _ = tokio::time::timeout(POLL_INTERVAL, self.controller.dns().moved.notified())
-                    .await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, self.dns.moved.notified()).await;
                 continue;
             };
             let mut balancing = Balancing::default();
@@ -158,7 +168,7 @@ impl DnsSync {
     ) -> io::Result<()> {
         let mut balancer_check = tokio::time::interval(BALANCER_CHECK_INTERVAL);
         balancer_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut synced = self.controller.dns().synced.subscribe();
+        let mut synced = self.dns.synced.subscribe();
         loop {
             tokio::select! {
                 update = more.recv() => {
@@ -167,7 +177,7 @@ impl DnsSync {
                     let records = [update].into_iter().chain(queued(more)).collect();
                     self.send_records(resolver, records, balancing).await?;
                 }
-                () = self.controller.dns().moved.notified() => {
+                () = self.dns.moved.notified() => {
                     let changes = self.changes(served).await;
                     balancing.built_in = served.sandboxes.built_in_networks();
                     // Send the records before the sandbox changes. Once the resolver has a
@@ -182,10 +192,10 @@ impl DnsSync {
                     resolver.send(&[Update::SyncEnd]).await?;
                 }
                 _ = balancer_check.tick(), if balancing.is_relied_on() => {
-                    let update = balancing.announce(self.controller.overlay()).await;
+                    let update = balancing.announce(&self.overlay).await;
                     resolver.send(update.as_slice()).await?;
                 }
-                report = resolver.report() => self.controller.dns().note(report?),
+                report = resolver.report() => self.dns.note(report?),
             }
         }
     }
@@ -198,7 +208,7 @@ impl DnsSync {
         balancing: &mut Balancing,
     ) -> io::Result<()> {
         balancing.note(&records);
-        let mut updates = Vec::from_iter(balancing.apply(self.controller.overlay()).await);
+        let mut updates = Vec::from_iter(balancing.apply(&self.overlay).await);
         updates.extend(self.with_identities(records).await);
         resolver.send(&updates).await
     }
@@ -208,7 +218,7 @@ impl DnsSync {
         if records.is_empty() {
             return Vec::new();
         }
-        let updates = self.controller.core(move |core, _| {
+        let updates = self.core.with_core(move |core, _| {
             let ids = core.node().map(|node| identities(node, &records)).unwrap_or_default();
             ids.into_iter().chain(records).collect()
         });
@@ -226,7 +236,7 @@ impl DnsSync {
         if served.host.as_ref() != Some(&host) {
             changes.push(Update::Host(served.host.insert(host).clone()));
         }
-        let containers = self.controller.dns().containers();
+        let containers = self.dns.containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
         let sets = served.sandboxes.engine_sets().into_iter();
         let others: BTreeMap<_, _> = sets.map(|set| (set.clone(), containers.names(set))).collect();
@@ -239,7 +249,7 @@ impl DnsSync {
         served.others = others;
         changes.extend(views);
         for path in removed {
-            self.controller.dns().forget(&path);
+            self.dns.forget(&path);
             changes.push(Update::SandboxRemoved(path));
         }
         changes
@@ -247,8 +257,8 @@ impl DnsSync {
 
     /// Returns the DNS settings for programs on this host.
     async fn host_names(&self) -> Host {
-        let config::Names { listen, servers } = self.controller.settings().names.clone();
-        let networks = self.controller.core(|core, _| {
+        let config::Names { listen, servers } = self.settings.names.clone();
+        let networks = self.core.with_core(|core, _| {
             let Some(node) = core.node() else { return Vec::new() };
             let attached = node.db().own_attachments().into_iter();
             let of = |network| {
@@ -265,7 +275,7 @@ impl DnsSync {
 
     /// Returns the services of all networks that this node is attached to.
     async fn own_services(&self) -> Vec<weft_names::ServiceRecord> {
-        let services = self.controller.core(|core, _| {
+        let services = self.core.with_core(|core, _| {
             let services = core.node().map(services::here).unwrap_or_default().into_iter();
             let served = services.map(|Service { network, name, addresses }| {
                 weft_names::ServiceRecord { network, name: name.name, addresses }
@@ -278,8 +288,7 @@ impl DnsSync {
     /// Returns the endpoints that have changed, each with its sandbox if it has one.
     async fn endpoint_changes(&self, endpoints: &mut EndpointChanges) -> Vec<Change<Joined>> {
         let mut known = std::mem::take(endpoints);
-        let read =
-            self.controller.core(move |core, _| (known.read(core.node(), Joined::of), known));
+        let read = self.core.with_core(move |core, _| (known.read(core.node(), Joined::of), known));
         let changes;
         (changes, *endpoints) = unless_stopping(read).await;
         changes

@@ -17,8 +17,9 @@ use weft_overlay::netlink::namespace::run_in;
 
 use super::endpoint_changes::{Change, EndpointChanges};
 use crate::control::Answer;
-use crate::controller::Controller;
-use crate::core::Revision;
+use crate::core::{CoreHandle, Revision};
+use crate::dns_state::DnsState;
+use crate::endpoints::Endpoints;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,12 +63,18 @@ struct Candidate {
 /// Checks this host's service backends, and publishes the healthy ones.
 #[derive(Debug)]
 pub(crate) struct HealthChecker {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    dns: Arc<DnsState>,
+    endpoints: Arc<Endpoints>,
 }
 
 impl HealthChecker {
-    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+    pub(crate) const fn new(
+        core: CoreHandle,
+        dns: Arc<DnsState>,
+        endpoints: Arc<Endpoints>,
+    ) -> Self {
+        Self { core, dns, endpoints }
     }
 
     /// Checks the backends and publishes the healthy ones, until `stop`.
@@ -87,7 +94,7 @@ impl HealthChecker {
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
         self.read_changes(known).await?;
         let ours = {
-            let containers = self.controller.dns().containers();
+            let containers = self.dns.containers();
             let to_check = known.candidates.values().filter_map(|one| {
                 match &one.engine_endpoint {
                     // Skip containers that the engine has not reported yet. Also skip Swarm tasks,
@@ -112,7 +119,7 @@ impl HealthChecker {
         for ((serves, is_inconclusive), candidate) in checked.await {
             inconclusive.extend(is_inconclusive.then_some(candidate.endpoint));
             if serves != candidate.published {
-                self.controller.serve(candidate.endpoint, serves).await?;
+                self.endpoints.set_served(candidate.endpoint, serves).await?;
             }
         }
         known.inconclusive = inconclusive;
@@ -123,7 +130,7 @@ impl HealthChecker {
     /// last round. Outside a cluster there are none.
     async fn read_changes(&self, known: &mut LastRound) -> Answer<()> {
         let (before, mut endpoints) = (known.revision, std::mem::take(&mut known.endpoints));
-        let read = self.controller.core(move |core, _| {
+        let read = self.core.with_core(move |core, _| {
             let (node, revision) = (core.node(), core.revision());
             let changes = (revision != before).then(|| {
                 let services = node.map(services::here).unwrap_or_default();
@@ -135,7 +142,7 @@ impl HealthChecker {
         (known.revision, known.endpoints, changes) = read.await?;
         if changes.is_some_and(|(services, candidates)| known.update(services, candidates)) {
             // The services' DNS records have changed.
-            self.controller.dns().moved.notify_one();
+            self.dns.moved.notify_one();
         }
         Ok(())
     }

@@ -13,18 +13,36 @@ use weft_node::services::{Service, ServiceName, of_network};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
 
+use crate::addresses::Addresses;
+use crate::containers::container_views;
 use crate::control::{Answer, ErrorKind, NetworkRef};
-use crate::controller::{Controller, container_views};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::dns_state::DnsState;
+use crate::engine::EngineEndpoints;
+use crate::journal::Journal;
 
 /// Creates, lists and deletes services.
 #[derive(Debug)]
 pub(crate) struct Services {
-    controller: Arc<Controller>,
+    core: CoreHandle,
+    journal: Journal,
+    dns: Arc<DnsState>,
+    definitions: Arc<Definitions>,
+    addresses: Arc<Addresses>,
+    engine_endpoints: Arc<EngineEndpoints>,
 }
 
 impl Services {
-    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+    pub(crate) const fn new(
+        core: CoreHandle,
+        journal: Journal,
+        dns: Arc<DnsState>,
+        definitions: Arc<Definitions>,
+        addresses: Arc<Addresses>,
+        engine_endpoints: Arc<EngineEndpoints>,
+    ) -> Self {
+        Self { core, journal, dns, definitions, addresses, engine_endpoints }
     }
 
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
@@ -38,7 +56,7 @@ impl Services {
         request: ServiceCreate,
         fixed: &[IpAddr],
     ) -> Answer<ServiceResource> {
-        let definition = self.controller.definition(&NetworkRef::new(request.network)).await?;
+        let definition = self.definitions.resolve(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
             return Err(ControlError::invalid(format!(
@@ -81,7 +99,7 @@ impl Services {
             }
             let within = subnet.range.filter(|_| want == Want::First);
             let allocated = self
-                .controller
+                .addresses
                 .allocate_held(definition.id, subnet.pool, want, within, name.purpose())
                 .await;
             if let Err(error) = allocated {
@@ -91,9 +109,9 @@ impl Services {
                 return Err(error);
             }
         }
-        self.controller.dns().moved.notify_one();
+        self.dns.moved.notify_one();
         if existing.is_empty() {
-            self.controller
+            self.journal
                 .note_network(&definition.name, &format!("has a new service `{}`", name.name));
         }
         let made: Vec<ServiceResource> = if existing.is_empty() {
@@ -118,7 +136,7 @@ impl Services {
         label: &str,
         addresses: &str,
     ) -> bool {
-        let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await else {
+        let Ok(Some(endpoint)) = self.engine_endpoints.find(engine_endpoint).await else {
             return true;
         };
         let made = async {
@@ -139,7 +157,7 @@ impl Services {
             // The address label applies to all of the container's networks, so drop the addresses
             // that belong to other networks.
             let network = endpoint.network;
-            let elsewhere = self.controller.definitions().await?;
+            let elsewhere = self.definitions.all().await?;
             let elsewhere = elsewhere.iter().filter(|one| one.id != network);
             let pools: Vec<_> = elsewhere.flat_map(|one| &one.subnets).map(|s| s.pool).collect();
             addresses.retain(|address| !pools.iter().any(|pool| pool.contains(*address)));
@@ -153,17 +171,17 @@ impl Services {
         }
         tracing::warn!(endpoint = %endpoint.id, label, %error, "cannot create service from label");
         let text = format!("has an unusable label `weft.service={label}`: {error}");
-        self.controller.note_endpoint(Severity::Warning, &endpoint, &text);
+        self.journal.note_endpoint(Severity::Warning, &endpoint, &text);
         true
     }
 
     /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
-        let definition = self.controller.definition(network).await?;
+        let definition = self.definitions.resolve(network).await?;
         let was_published = self.set_published(definition.id, name, None).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? || was_published {
-            self.controller.dns().moved.notify_one();
-            self.controller
+            self.dns.moved.notify_one();
+            self.journal
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));
             return Ok(());
         }
@@ -179,7 +197,7 @@ impl Services {
         published: Option<Published>,
     ) -> Answer<bool> {
         let key = (network, name.to_ascii_lowercase());
-        let written = self.controller.node(move |node, now| {
+        let written = self.core.with_node(move |node, now| {
             let before = access::published(node).remove(&key);
             let ports = |record: &Option<Published>| record.clone().map(|one| one.publication);
             let has_changed = ports(&before) != ports(&published);
@@ -198,7 +216,7 @@ impl Services {
                 let mut subnets = definition.subnets.iter();
                 let of = subnets.find(|subnet| subnet.pool.contains(*address));
                 let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
-                self.controller
+                self.addresses
                     .release_held(definition.id, pool, *address, service.name.purpose())
                     .await?;
             }
@@ -209,7 +227,7 @@ impl Services {
     async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
         let definition = definition.clone();
         let mut services =
-            self.controller.node(move |node, _| of_network(node, &definition)).await?;
+            self.core.with_node(move |node, _| of_network(node, &definition)).await?;
         services.retain(|service| service.name.name == name);
         Ok(services)
     }
@@ -217,11 +235,11 @@ impl Services {
     /// Lists the services of one network, or of all.
     pub(crate) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
         let only = match query.network {
-            Some(network) => Some(self.controller.definition(&NetworkRef::new(network)).await?.id),
+            Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
             None => None,
         };
-        self.controller
-            .node(move |node, _| {
+        self.core
+            .with_node(move |node, _| {
                 let networks =
                     node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
                 let mut all: Vec<_> =

@@ -17,7 +17,7 @@ use weft_node::swarm::has_swarm_ipam;
 
 use super::{Plugin, checked_id, port_families};
 use crate::control::Answer;
-use crate::controller::engine::{EngineEndpointRequest, Handed, PORT_MAP};
+use crate::engine::{EngineEndpointRequest, EngineInterface, PORT_MAP};
 
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
@@ -59,7 +59,7 @@ impl Plugin {
         // Delete orphaned endpoints that still have these addresses. With Weft's IPAM driver, this
         // already happened when the engine requested the addresses.
         if has_swarm_ipam(&definition)
-            && self.controller.engine_endpoint(&engine_endpoint).await?.is_none()
+            && self.engine_endpoints.find(&engine_endpoint).await?.is_none()
         {
             for address in &addresses {
                 self.delete_orphan_at(definition.id, *address).await?;
@@ -72,13 +72,13 @@ impl Plugin {
             mac,
             options: user_options(&request.options),
         };
-        let made = self.controller.make_engine_endpoint(&definition, wanted).await?;
+        let made = self.engine_endpoints.create(&definition, wanted).await?;
         Ok(CreateEndpointResponse { interface: response_interface(asked, &made) })
     }
 
     pub(super) async fn delete_endpoint(&self, request: EndpointRequest) -> Answer<()> {
         let id = checked_id("EndpointID", &request.endpoint_id)?;
-        self.controller.end_engine_endpoint(id).await
+        self.engine_endpoints.delete(id).await
     }
 
     pub(super) async fn endpoint_oper_info(
@@ -104,13 +104,13 @@ impl Plugin {
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
         self.endpoint_called(&request.endpoint_id).await;
         let (id, key) = (endpoint.id, &request.sandbox_key);
-        let handed = self.controller.hand_over(id, &definition, key, hold.way_out).await?;
+        let handed = self.engine_endpoints.join(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
         self.state.engine_runs.send_replace(());
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
         // if the namespace does not exist yet: engines before version 28 create it after this call.
         if weft_agent_dns::namespace(key).is_some() {
-            self.controller.dns().serves(key).await;
+            self.dns.serves(key).await;
         }
         Ok(join_response(handed))
     }
@@ -118,8 +118,8 @@ impl Plugin {
     pub(super) async fn leave(&self, request: EndpointRequest) -> Answer<()> {
         let id = checked_id("EndpointID", &request.endpoint_id)?;
         self.endpoint_called(id).await;
-        match self.controller.engine_endpoint(id).await? {
-            Some(endpoint) => self.controller.take_back(endpoint.id).await,
+        match self.engine_endpoints.find(id).await? {
+            Some(endpoint) => self.engine_endpoints.leave(endpoint.id).await,
             None => Ok(()),
         }
     }
@@ -137,7 +137,7 @@ impl Plugin {
             return Ok(());
         }
         let ports = port_families::own_ports(&endpoint, &definition, ports).await;
-        self.controller.publish_ports(endpoint.id, ports).await
+        self.engine_endpoints.publish_ports(endpoint.id, ports).await
     }
 
     pub(super) async fn revoke_external_connectivity(
@@ -145,8 +145,8 @@ impl Plugin {
         request: EndpointRequest,
     ) -> Answer<()> {
         let id = checked_id("EndpointID", &request.endpoint_id)?;
-        match self.controller.engine_endpoint(id).await? {
-            Some(endpoint) => self.controller.unpublish_ports(endpoint.id).await,
+        match self.engine_endpoints.find(id).await? {
+            Some(endpoint) => self.engine_endpoints.unpublish_ports(endpoint.id).await,
             None => Ok(()),
         }
     }
@@ -155,11 +155,11 @@ impl Plugin {
     /// definition of that network.
     async fn held(&self, network_id: &str) -> Answer<(Hold, Definition)> {
         let id = checked_id("NetworkID", network_id)?;
-        let hold = self.controller.hold_of(id).await?.ok_or_else(|| {
+        let hold = self.holds.find(id).await?.ok_or_else(|| {
             ControlError::not_found(format!("no network ({id}) exists"))
                 .with_hint("the agent does not know this network; remove and recreate it")
         })?;
-        let definition = self.controller.definition_of(hold.network).await?.ok_or_else(|| {
+        let definition = self.definitions.get(hold.network).await?.ok_or_else(|| {
             ControlError::not_found(format!(
                 "the Weft network that Docker network ({id}) uses has been deleted"
             ))
@@ -171,7 +171,7 @@ impl Plugin {
     async fn endpoint(&self, network_id: &str, endpoint_id: &str) -> Answer<Endpoint> {
         checked_id("NetworkID", network_id)?;
         let id = checked_id("EndpointID", endpoint_id)?;
-        self.controller.engine_endpoint(id).await?.ok_or_else(|| {
+        self.engine_endpoints.find(id).await?.ok_or_else(|| {
             ControlError::not_found(format!("no endpoint ({id}) exists"))
                 .with_hint("start the container again")
         })
@@ -202,7 +202,7 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
     own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-fn join_response(handed: Handed) -> JoinResponse {
+fn join_response(handed: EngineInterface) -> JoinResponse {
     let text = |gateway: Option<IpAddr>| gateway.map_or_else(String::new, |g| g.to_string());
     let routes = handed.routes.into_iter().map(|(destination, next_hop)| StaticRoute {
         destination: destination.to_string(),
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn join_response_omits_empty_fields() {
-        let handed = Handed {
+        let handed = EngineInterface {
             src_name: "wh0".into(),
             gateway: None,
             gateway_ipv6: None,

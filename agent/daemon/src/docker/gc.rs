@@ -14,8 +14,9 @@ use weft_node::endpoints::Endpoint;
 
 use super::Plugin;
 use super::records::{PREFIX, RetryPolicy};
+use crate::addresses::LINGERING_S_MAX;
+use crate::clock::now_s;
 use crate::control::{Answer, ErrorKind};
-use crate::controller::engine::{LINGERING_S_MAX, now_s};
 
 /// How long a restarted engine gets to delete the endpoints of its previous run.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -112,14 +113,14 @@ impl Plugin {
     /// # Errors
     /// A record cannot be decoded, or the agent is stopping.
     pub async fn restore(&self) -> Answer<()> {
-        let records = self.controller.kept(PREFIX).await?;
+        let records = self.core.records(PREFIX).await?;
         let restored = self.records().restore(&records);
         restored.and_then(|()| self.granted().restore(&records)).map_err(|error| {
             weft_api::control::ControlError::internal(format!(
                 "cannot decode a record of the Docker plugin: {error}"
             ))
         })?;
-        let unjoined = self.controller.unjoined_engine_endpoints().await?;
+        let unjoined = self.engine_endpoints.unjoined().await?;
         self.activity().update(&unjoined, FoundAt::Startup);
         Ok(())
     }
@@ -136,7 +137,7 @@ impl Plugin {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.state.local_gc.notified() => {}
-                () = self.controller.engines_changed() => {}
+                () = self.addresses.gc_due() => {}
                 () = sleep_until(due) => {}
             }
         }
@@ -161,14 +162,14 @@ impl Plugin {
     async fn collect_local(&self) -> Option<Instant> {
         let now = Instant::now();
         let seconds = |left: u64| now + Duration::from_secs(left.max(1));
-        let claims = match self.controller.expire_bookings(self.unused_s_max, LINGERING_S_MAX).await
-        {
-            Ok(left) => left.map(seconds),
-            Err(error) => {
-                tracing::warn!(%error, "cannot release unused addresses");
-                Some(now + RETRY_MAX)
-            }
-        };
+        let claims =
+            match self.addresses.expire_reservations(self.unused_s_max, LINGERING_S_MAX).await {
+                Ok(left) => left.map(seconds),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot release unused addresses");
+                    Some(now + RETRY_MAX)
+                }
+            };
         let endpoints = self.delete_orphans().await;
         claims.into_iter().chain(endpoints).min()
     }
@@ -188,7 +189,7 @@ impl Plugin {
     /// Records that an endpoint is about to be created, to join or to leave a sandbox.
     pub(super) async fn endpoint_called(&self, engine_endpoint: &str) {
         // There is nothing to record if the endpoint is unknown or the agent is stopping.
-        if let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await {
+        if let Ok(Some(endpoint)) = self.engine_endpoints.find(engine_endpoint).await {
             self.activity().called(endpoint.id);
         }
     }
@@ -209,7 +210,7 @@ impl Plugin {
     /// the leftover endpoints that it knows. But the engine forgets an endpoint whose deletion call
     /// failed, for example because the agent was down.
     async fn delete_orphans(&self) -> Option<Instant> {
-        let endpoints = self.controller.unjoined_engine_endpoints().await.unwrap_or_default();
+        let endpoints = self.engine_endpoints.unjoined().await.unwrap_or_default();
         self.activity().update(&endpoints, FoundAt::Runtime);
         let now = Instant::now();
         let mut next: Option<Instant> = None;
@@ -231,7 +232,7 @@ impl Plugin {
     /// requests the address for another endpoint, which shows that the engine has forgotten the old
     /// one.
     pub(super) async fn delete_orphan_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
-        let unjoined = self.controller.unjoined_engine_endpoints().await?;
+        let unjoined = self.engine_endpoints.unjoined().await?;
         let is_it = |endpoint: &&Endpoint| endpoint.network == network && endpoint.has(address);
         let holder = unjoined.iter().find(is_it);
         match holder.filter(|holder| self.activity().is_past_joining(holder)) {
@@ -255,7 +256,7 @@ impl Plugin {
             }
             left
         };
-        self.controller.delete_unjoined_endpoint(&engine.engine_endpoint, is_left).await
+        self.engine_endpoints.delete_unjoined(&engine.engine_endpoint, is_left).await
     }
 
     /// Releases expired pool reservations, and returns the seconds until the next one expires.
@@ -301,7 +302,7 @@ impl Plugin {
             if done {
                 let write = self.records().retired(network);
                 attempts.remove(&network);
-                if let Err(error) = self.controller.keep([write]).await {
+                if let Err(error) = self.core.persist([write]).await {
                     tracing::warn!(%error, "cannot persist network deletion");
                 }
             } else {
@@ -316,7 +317,7 @@ impl Plugin {
 impl Plugin {
     /// Tries to delete a network. Returns `true` if no further attempt is needed.
     async fn is_deleted(&self, network: NetworkId, policy: RetryPolicy, attempts: u32) -> bool {
-        match self.controller.retire_network(network).await {
+        match self.networks.delete_if_unused(network).await {
             Ok(deleted) => deleted || gives_up(policy, attempts),
             // The network does not exist, for example because this node has left its cluster.
             Err(error) if error.kind == ErrorKind::NotFound => true,

@@ -16,6 +16,7 @@ use weft_api::plugin::ipam::{
 };
 use weft_ipam::{Purpose as Held, Want};
 use weft_node::endpoints::AllocatedBy;
+use weft_node::first_host;
 
 use super::network_match::is_created_by_docker;
 use super::pool_id::{AddressSpace, PoolId};
@@ -24,8 +25,8 @@ use super::records::Origin;
 use super::reservations::PoolSpec;
 use super::settings::{NETWORK, named_network};
 use super::{DEFINITION_TIMEOUT, Plugin};
+use crate::addresses::RequestedAddress;
 use crate::control::{Answer, ErrorKind};
-use crate::controller::engine::{RequestedAddress, first_host};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
 /// How many addresses at the end of a pool are tried as the gateway if the pool's first address is
@@ -105,7 +106,7 @@ impl Plugin {
         {
             return Err(ControlError::invalid(format!("range `{sub}` needs a --subnet")));
         }
-        let node = self.controller.node_id().await?;
+        let node = self.core.node_id().await?;
         let id = PoolId::new(space, node, network, pool, asked.sub_pool);
         Ok(RequestPoolResponse {
             pool_id: id.to_string(),
@@ -118,12 +119,12 @@ impl Plugin {
     /// Swarm leader makes such a request, and so does every node for its first task in the network.
     async fn is_swarm_pool(&self, pool: Option<IpNetwork>) -> Answer<bool> {
         let (Scope::Global, Some(pool)) = (self.scope, pool) else { return Ok(false) };
-        Ok(self.controller.definition_with(pool).await?.is_some())
+        Ok(self.definitions.with_subnet(pool).await?.is_some())
     }
 
     async fn awaited_pool(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         let has = move |d: &Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
-        self.controller.awaited(DEFINITION_TIMEOUT, has).await
+        self.definitions.wait_for(DEFINITION_TIMEOUT, has).await
     }
 
     pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Answer<()> {
@@ -167,7 +168,7 @@ impl Plugin {
                 let (pool, within) = (id.pool, id.sub_pool);
                 let network = definition.id;
                 let wanted = RequestedAddress { network, pool, address, within, mac, by };
-                self.controller.book_address(wanted).await?
+                self.addresses.reserve(wanted).await?
             }
             Purpose::Swarm => {
                 let want = match address {
@@ -193,18 +194,18 @@ impl Plugin {
         };
         // There is nothing to release if no network has this pool: the network was deleted, or was
         // never created.
-        let Some(definition) = self.controller.definition_with(id.pool).await? else {
+        let Some(definition) = self.definitions.with_subnet(id.pool).await? else {
             return Ok(());
         };
         let network = definition.id;
         match id.space {
             AddressSpace::Global => {
                 let write = self.granted().take_back(id.pool, address);
-                self.controller.keep(write).await?;
-                self.controller.release_held(network, id.pool, address, Held::Swarm).await
+                self.core.persist(write).await?;
+                self.addresses.release_held(network, id.pool, address, Held::Swarm).await
             }
             AddressSpace::Local => {
-                self.controller.let_go(network, address).await?;
+                self.addresses.cancel_reservation(network, address).await?;
                 self.release_auxiliary(&definition, id.pool, address).await
             }
         }
@@ -212,7 +213,7 @@ impl Plugin {
 
     /// Returns the gateway, which is the same on every host for the network's lifetime.
     async fn gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
-        let Some(definition) = self.controller.definition_with(id.pool).await? else {
+        let Some(definition) = self.definitions.with_subnet(id.pool).await? else {
             return self.reserved_gateway(id, asked).await;
         };
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == id.pool);
@@ -247,12 +248,12 @@ impl Plugin {
         pool: IpNetwork,
         asked: Option<IpAddr>,
     ) -> Answer<IpNetwork> {
-        let there = self.controller.held_for(definition.id, pool, &Held::Gateway).await?;
+        let there = self.addresses.held_for(definition.id, pool, &Held::Gateway).await?;
         if let (Some(there), None) = (there.first(), asked) {
             return with_prefix(*there, pool);
         }
         let take = async |want| {
-            self.controller.allocate_held(definition.id, pool, want, None, Held::Gateway).await
+            self.addresses.allocate_held(definition.id, pool, want, None, Held::Gateway).await
         };
         if let Some(asked) = asked {
             return take(Want::Exact(asked)).await;
@@ -283,8 +284,8 @@ impl Plugin {
         );
         Ok(named
             && is_created_by_docker(definition)
-            && !self.controller.is_held(definition.id).await?
-            && self.controller.attached_members(definition.id).await?.is_empty())
+            && !self.holds.is_held(definition.id).await?
+            && self.definitions.attached_members(definition.id).await?.is_empty())
     }
 
     async fn reserved_gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
@@ -305,7 +306,7 @@ impl Plugin {
     async fn auxiliary(&self, id: &PoolId, address: Option<IpAddr>) -> Answer<IpNetwork> {
         let address =
             address.ok_or_else(|| ControlError::invalid("`Address` is missing in the request"))?;
-        let Some(definition) = self.controller.definition_with(id.pool).await? else {
+        let Some(definition) = self.definitions.with_subnet(id.pool).await? else {
             // The network does not exist yet, so only check that its pool is reserved. The address
             // is reserved when the network is created.
             if self.records().reservation(id.pool).is_none() {
@@ -331,7 +332,7 @@ impl Plugin {
             return with_prefix(address, pool);
         }
         let held = Held::Auxiliary(address.to_string());
-        self.controller.allocate_held(definition.id, pool, want, None, held).await
+        self.addresses.allocate_held(definition.id, pool, want, None, held).await
     }
 
     /// Releases an auxiliary address, but only if no engine uses the network. Weft does not record
@@ -346,38 +347,38 @@ impl Plugin {
             return Ok(());
         }
         let held = Held::Auxiliary(address.to_string());
-        self.controller.release_held(definition.id, pool, address, held).await
+        self.addresses.release_held(definition.id, pool, address, held).await
     }
 
     /// Releases all engines' auxiliary addresses once no engine uses the network.
     async fn release_auxiliaries(&self, pool: IpNetwork) -> Answer<()> {
-        let Some(definition) = self.controller.definition_with(pool).await? else { return Ok(()) };
+        let Some(definition) = self.definitions.with_subnet(pool).await? else { return Ok(()) };
         if self.is_used_by_engines(&definition).await? {
             return Ok(());
         }
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == pool);
-        for address in self.controller.set_aside(definition.id, pool).await? {
+        for address in self.addresses.auxiliary(definition.id, pool).await? {
             if subnet.is_some_and(|s| s.auxiliary.values().any(|one| *one == address)) {
                 continue;
             }
             let held = Held::Auxiliary(address.to_string());
-            self.controller.release_held(definition.id, pool, address, held).await?;
+            self.addresses.release_held(definition.id, pool, address, held).await?;
         }
         Ok(())
     }
 
     async fn is_used_by_engines(&self, definition: &Definition) -> Answer<bool> {
-        if self.controller.is_held(definition.id).await? {
+        if self.holds.is_held(definition.id).await? {
             return Ok(true);
         }
-        let own = self.controller.node_id().await?;
-        let attached = self.controller.attached_members(definition.id).await?;
+        let own = self.core.node_id().await?;
+        let attached = self.definitions.attached_members(definition.id).await?;
         Ok(attached.iter().any(|node| *node != own))
     }
 
     /// Returns a pool's network, waiting for one that was just created on another node.
     pub(super) async fn network_of(&self, id: &PoolId) -> Answer<Definition> {
-        if let Some(definition) = self.controller.definition_with(id.pool).await? {
+        if let Some(definition) = self.definitions.with_subnet(id.pool).await? {
             return Ok(definition);
         }
         if self.records().reservation(id.pool).is_some() && id.space == AddressSpace::Local {

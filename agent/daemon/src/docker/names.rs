@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::engine::EngineError;
 
 use super::Plugin;
-use crate::discovery::Services;
 use crate::engine_api::{Change, EngineApi};
 
 /// Maximum number of concurrent inspections. Inspecting a starting container blocks until it has
@@ -85,7 +84,7 @@ impl Plugin {
     pub async fn follow_names(self: Arc<Self>, stop: CancellationToken) {
         let mut calls = self.state.engine_runs.subscribe();
         let follow = async {
-            let sandboxes = self.controller.engine_sandboxes().await;
+            let sandboxes = self.engine_endpoints.sandboxes().await;
             let mut runs = sandboxes.iter().any(|path| weft_agent_dns::namespace(path).is_some());
             let mut pause = RETRY;
             loop {
@@ -123,13 +122,13 @@ impl Plugin {
     /// Returns whether the engine's DNS server listens in one of its containers. This detects a
     /// running engine that makes no plugin calls, for example after the event stream broke.
     async fn engine_serves_dns(&self) -> bool {
-        let sandboxes = self.controller.engine_sandboxes().await.into_iter().take(MAX_CONCURRENT);
+        let sandboxes = self.engine_endpoints.sandboxes().await.into_iter().take(MAX_CONCURRENT);
         let probes: FuturesUnordered<_> = sandboxes.map(weft_agent_dns::engine_listens).collect();
         probes.any(std::future::ready).await
     }
 
     fn note_unreadable(&self, error: &EngineError) {
-        let names = self.controller.dns();
+        let names = &self.dns;
         if !std::mem::replace(&mut names.containers_mut().is_unreadable, true) {
             tracing::warn!(%error, "cannot read container names from the engine");
             names.moved.notify_one();
@@ -144,7 +143,7 @@ impl Plugin {
         let mut queue = ChangeQueue::default();
         let mut loading = self.resync(engine, &mut queue).await?;
         let (loaded_by, mut received) = (Instant::now() + LOADING_MAX, 0);
-        let names = self.controller.dns();
+        let names = &self.dns;
         names.containers_mut().is_unreadable = false;
         self.state.follows_engine.store(true, Ordering::Relaxed);
         *pause = RETRY;
@@ -206,7 +205,7 @@ impl Plugin {
         queue: &mut ChangeQueue,
     ) -> Result<BTreeSet<String>, EngineError> {
         let running: BTreeSet<String> = engine.containers().await?.into_iter().collect();
-        let names = self.controller.dns();
+        let names = &self.dns;
         if names.containers_mut().keep(&running) {
             names.moved.notify_one();
         }
@@ -216,7 +215,7 @@ impl Plugin {
 
     /// Applies one container's change. Returns false if the container has to be inspected again.
     async fn apply_change(&self, engine: &EngineApi, id: &str, change: Change) -> bool {
-        let names = self.controller.dns();
+        let names = &self.dns;
         let mut places = names.containers().places(id).to_vec();
         match change {
             Change::Exited => places.clear(),
@@ -239,28 +238,26 @@ impl Plugin {
             }
         };
         for place in &places {
-            let renamed = self.controller.rename_engine_endpoint(
-                &place.endpoint,
-                place.names.clone(),
-                labels.clone(),
-            );
+            let renamed =
+                self.engine_endpoints.rename(&place.endpoint, place.names.clone(), labels.clone());
             if let Err(error) = renamed.await {
                 tracing::warn!(container = id, %error, "cannot apply container names");
             }
         }
         let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();
-        let names = self.controller.dns();
+        let names = &self.dns;
         if names.containers_mut().put(id, places) {
             names.moved.notify_one();
         }
         let mut is_done = true;
         for place in labelled {
             let label = place.label.unwrap_or_default();
-            is_done &= Services::new(self.controller.clone())
+            is_done &= self
+                .services
                 .create_labelled_service(&place.endpoint, &label, &place.service_addresses)
                 .await;
         }
-        self.controller.access_changes().send_replace(());
+        self.access_changes.send_replace(());
         is_done
     }
 }

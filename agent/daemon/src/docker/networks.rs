@@ -59,8 +59,8 @@ impl Plugin {
         };
         let options = serde_json::to_value(&request.options)
             .map_err(|error| ControlError::internal(error.to_string()))?;
-        if let Some(hold) = self.controller.hold_of(&id).await?
-            && let Some(definition) = self.controller.definition_of(hold.network).await?
+        if let Some(hold) = self.holds.find(&id).await?
+            && let Some(definition) = self.definitions.get(hold.network).await?
         {
             return self.create_again(hold, &definition, &spec, options).await;
         }
@@ -82,12 +82,12 @@ impl Plugin {
             options,
         };
         let id = hold.engine_network.clone();
-        self.controller.hold_network(&definition, hold).await?;
+        self.holds.acquire(&definition, hold).await?;
         if from == PoolsFrom::Weft
             && !is_swarm_network(&id)
             && let Err(error) = self.reserve_auxiliaries_again(&definition, &spec).await
         {
-            self.controller.release_hold(&id).await?;
+            self.holds.release(&id).await?;
             return Err(error);
         }
         for pool in spec.data.iter().filter_map(|data| data.pool) {
@@ -121,7 +121,7 @@ impl Plugin {
         if hold.options == options {
             return Ok(());
         }
-        self.controller.renew_hold(Hold { options, ..hold }).await
+        self.holds.update(Hold { options, ..hold }).await
     }
 
     /// Reserves the network's auxiliary addresses again, after recording that this engine uses the
@@ -175,8 +175,8 @@ impl Plugin {
     ) -> Answer<(Definition, PoolsFrom)> {
         if let Some(cluster) = spec.settings.cluster_network {
             let definition = self
-                .controller
-                .awaited(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)
+                .definitions
+                .wait_for(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)
                 .await?;
             let definition = definition.ok_or_else(|| {
                 ControlError::not_found(format!(
@@ -214,7 +214,7 @@ impl Plugin {
                     names.push(name);
                 }
                 Some(Origin::Found(_) | Origin::Asked | Origin::Default) | None => {
-                    let theirs = self.controller.definition_with(pool).await?;
+                    let theirs = self.definitions.with_subnet(pool).await?;
                     match (theirs, &asked) {
                         (Some(theirs), Some(asked)) if theirs.name == *asked => {}
                         (Some(theirs), None) if theirs.name == own => {}
@@ -238,7 +238,7 @@ impl Plugin {
     /// network, because `pool` then cannot be that network's subnet. The option cannot select the
     /// subnet, because Docker sends the option only after the subnet is chosen.
     async fn check_network_option(&self, name: &str, pool: ipnetwork::IpNetwork) -> Answer<()> {
-        let Some(definition) = self.controller.definition_named(name).await? else { return Ok(()) };
+        let Some(definition) = self.definitions.named(name).await? else { return Ok(()) };
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
         let subnet = pools.first().map_or("", String::as_str);
         let written = format!("ipam: {{driver: {}, config: [{{subnet: {subnet}}}]}}", self.name);
@@ -266,7 +266,7 @@ impl Plugin {
         let swarm = more.get(SWARM_NETWORK_OPTION).map(String::as_str);
         let mut refused = None;
         for _ in 0..ATTEMPTS {
-            if let Some(definition) = self.controller.definition_named(name).await? {
+            if let Some(definition) = self.definitions.named(name).await? {
                 check_swarm_owner(&definition, swarm)?;
                 let contradictions = spec.contradictions(&definition);
                 let marked = swarm.is_none() || swarm_network_id(&definition) == swarm;
@@ -280,7 +280,7 @@ impl Plugin {
                     return Err(mismatch_error(&definition, &contradictions));
                 }
             }
-            match self.controller.get_or_create(spec.request(name, more.clone())).await {
+            match self.networks.get_or_create(spec.request(name, more.clone())).await {
                 Ok(definition) => return require_match(definition, spec),
                 // Another node created the network first. The next attempt compares that network
                 // with `spec`.
@@ -297,13 +297,13 @@ impl Plugin {
     pub(super) async fn delete_network(&self, request: NetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?;
         // Delete endpoints that the engine forgot in a crash.
-        for endpoint in self.controller.engine_endpoints(id).await? {
+        for endpoint in self.engine_endpoints.of_network(id).await? {
             if let Some(engine) = &endpoint.engine {
-                self.controller.end_engine_endpoint(&engine.engine_endpoint).await?;
+                self.engine_endpoints.delete(&engine.engine_endpoint).await?;
             }
         }
-        let Some(network) = self.controller.release_hold(id).await? else { return Ok(()) };
-        let definition = self.controller.definition_of(network).await?;
+        let Some(network) = self.holds.release(id).await? else { return Ok(()) };
+        let definition = self.definitions.get(network).await?;
         if definition.is_some_and(|definition| is_created_by_docker(&definition))
             && !is_swarm_network(id)
         {

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, Space, Write};
 
-use crate::controller::engine::since_s;
+use crate::clock::since_s;
 
 /// Key prefix of reservations.
 const RESERVATION: &[u8] = b"docker/pool/";

@@ -50,8 +50,7 @@ impl Plugin {
         };
         let subject = refused.to_string();
         if self.state.refusals.add(Refusal { refused, error: error.clone() }) {
-            let (journal, text) =
-                (&self.controller.settings().journal, format!("refused: {error}"));
+            let (journal, text) = (&self.journal, format!("refused: {error}"));
             journal.record((Severity::Error, Topic::Network), network.as_deref(), &subject, &text);
         }
     }

@@ -11,9 +11,9 @@ use weft_node::swarm::swarm_network_id;
 use super::Plugin;
 use super::network_match::{DOCKER, MADE_BY, is_created_by_docker};
 use super::records::{Origin, Reservation, RetryPolicy};
+use crate::clock::now_s;
 use crate::control::Answer;
-use crate::controller::engine::now_s;
-use crate::controller::engine::only_built_in;
+use crate::engine::only_built_in;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Attempts to resolve a network that other nodes create or delete concurrently.
@@ -41,7 +41,7 @@ impl Plugin {
         }
         // Publish this host's routes first. Automatically chosen subnets avoid the published routes
         // of all hosts, and this host's routes may have just changed.
-        self.controller.publish_host_routes().await;
+        self.routing.publish().await;
         let (pool, origin) = match (&wanted.network, wanted.pool) {
             (Some(name), _) => {
                 (self.pool_of_named(name, wanted).await?, Origin::Named(name.clone()))
@@ -61,7 +61,7 @@ impl Plugin {
 
     pub(super) async fn persist_reservation(&self, reservation: Reservation) -> Answer<()> {
         let write = self.records().reserve(reservation);
-        self.controller.keep([write]).await?;
+        self.core.persist([write]).await?;
         self.state.cluster_gc.notify_one();
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Plugin {
     /// Removes a reservation, because its network was created or abandoned.
     pub(super) async fn end_reservation(&self, pool: IpNetwork) -> Answer<Option<Reservation>> {
         let Some((reservation, write)) = self.records().unreserve(pool) else { return Ok(None) };
-        self.controller.keep([write]).await?;
+        self.core.persist([write]).await?;
         Ok(Some(reservation))
     }
 
@@ -78,16 +78,16 @@ impl Plugin {
         let Some(reservation) = self.end_reservation(pool).await? else { return Ok(()) };
         match reservation.origin {
             Origin::Default => {
-                if self.controller.definition_with(pool).await?.is_none() {
-                    self.controller.return_pool(pool).await?;
+                if self.definitions.with_subnet(pool).await?.is_none() {
+                    self.addresses.return_pool(pool).await?;
                 }
             }
             Origin::Named(name) => {
-                if let Some(definition) = self.controller.definition_named(&name).await?
+                if let Some(definition) = self.definitions.named(&name).await?
                     && is_created_by_docker(&definition)
                     // Never delete a Swarm network just because its creation failed on one node.
                     && swarm_network_id(&definition).is_none()
-                    && !self.controller.is_held(definition.id).await?
+                    && !self.holds.is_held(definition.id).await?
                 {
                     self.retire(definition.id, RetryPolicy::Briefly).await?;
                 }
@@ -104,7 +104,7 @@ impl Plugin {
         policy: RetryPolicy,
     ) -> Answer<()> {
         let write: Write = self.records().retire(network, policy);
-        self.controller.keep([write]).await?;
+        self.core.persist([write]).await?;
         self.state.cluster_gc.notify_one();
         Ok(())
     }
@@ -112,11 +112,11 @@ impl Plugin {
     /// Returns a subnet of the named network, creating the network if needed.
     async fn pool_of_named(&self, name: &str, wanted: &PoolSpec) -> Answer<IpNetwork> {
         for _ in 0..ATTEMPTS {
-            let definition = match self.controller.definition_named(name).await? {
+            let definition = match self.definitions.named(name).await? {
                 Some(definition) => definition,
                 None => {
                     let request = self.first_request(name, wanted).await?;
-                    match self.controller.get_or_create(request).await {
+                    match self.networks.get_or_create(request).await {
                         Ok(definition) => definition,
                         // Another engine created the network first, with different settings. The
                         // next attempt looks up that network.
@@ -138,7 +138,7 @@ impl Plugin {
             if !self.replace(&definition, None).await? {
                 return Err(no_such_subnet(&definition, wanted));
             }
-            match self.controller.get_or_create(grown).await {
+            match self.networks.get_or_create(grown).await {
                 Ok(_) => {}
                 Err(error) if error.kind == crate::control::ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
@@ -240,19 +240,19 @@ impl Plugin {
         let is_anothers = swarm_network_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
         if !is_created_by_docker(definition)
             || is_anothers
-            || self.controller.is_held(definition.id).await?
+            || self.holds.is_held(definition.id).await?
         {
             return Ok(false);
         }
-        if !self.controller.attached_members(definition.id).await?.is_empty() {
+        if !self.definitions.attached_members(definition.id).await?.is_empty() {
             return Ok(false);
         }
-        self.controller.retire_network(definition.id).await
+        self.networks.delete_if_unused(definition.id).await
     }
 
     /// Classifies a pool that was specified with `--subnet`.
     async fn origin_of(&self, pool: IpNetwork) -> Answer<Origin> {
-        let definitions = self.controller.definitions().await?;
+        let definitions = self.definitions.all().await?;
         for definition in &definitions {
             for subnet in &definition.subnets {
                 if subnet.pool == pool {
@@ -280,7 +280,7 @@ impl Plugin {
     async fn default_pool(&self, v6: bool) -> Answer<IpNetwork> {
         let want = if v6 { BlockWant::Default6 } else { BlockWant::Default4 };
         let avoid = self.records().reservations().map(|reservation| reservation.pool).collect();
-        self.controller.reserve_pool(want, avoid).await
+        self.addresses.reserve_pool(want, avoid).await
     }
 }
 

@@ -130,8 +130,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
     plugin.record_engine_call();
     let started = std::time::Instant::now();
     let (called, call) = (plugin.clone(), path.clone());
-    let outcome =
-        plugin.controller.tasks().run(async move { dispatch(&called, &call, &body).await });
+    let outcome = plugin.tasks.run(async move { dispatch(&called, &call, &body).await });
     let outcome = outcome.await.unwrap_or_else(Outcome::Failed);
     let took = started.elapsed();
     let took_us = took.as_micros();
@@ -141,7 +140,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
     };
     if !matches!(outcome, Outcome::NotACall) {
         let call = path.trim_start_matches('/');
-        plugin.controller.calls().engine(call, took, refusal.is_some());
+        plugin.calls.engine(call, took, refusal.is_some());
     }
     match refusal {
         None => tracing::debug!(call = path, took_us, "engine call"),

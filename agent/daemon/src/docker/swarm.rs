@@ -26,7 +26,7 @@ use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::controller::check_network_name;
+use crate::networks::check_network_name;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
@@ -87,7 +87,7 @@ impl Plugin {
         };
         let pools: Vec<_> = definition.subnets.iter().map(|subnet| subnet.pool).collect();
         let writes = self.granted().register_network(&pools, id, registration);
-        self.controller.keep(writes).await?;
+        self.core.persist(writes).await?;
         for pool in spec.data.iter().filter_map(|data| data.pool) {
             self.end_reservation(pool).await?;
         }
@@ -99,7 +99,7 @@ impl Plugin {
 
     async fn swarm_network(&self, id: &str, spec: &NetworkSpec) -> Answer<Definition> {
         let known = spec.settings.cluster_network;
-        let definitions = self.controller.definitions().await?;
+        let definitions = self.definitions.all().await?;
         let existing = definitions.into_iter().find(|definition| {
             Some(definition.id) == known || swarm_network_id(definition) == Some(id)
         });
@@ -156,7 +156,7 @@ impl Plugin {
         drop(self.await_users(Some(&name), None, None).await);
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {
-            if self.controller.definition_named(&name).await?.is_none() {
+            if self.definitions.named(&name).await?.is_none() {
                 return Ok(name);
             }
         }
@@ -200,11 +200,11 @@ impl Plugin {
         }
         let (network, purpose) = (definition.id, Purpose::Swarm);
         let allocated =
-            self.controller.allocate_held(network, id.pool, want, id.sub_pool, purpose).await;
+            self.addresses.allocate_held(network, id.pool, want, id.sub_pool, purpose).await;
         match (&allocated, named) {
             (Ok(allocated), _) => {
                 self.granted().give(id.pool, allocated.ip());
-                self.controller.keep([address_write(id.pool, allocated.ip())]).await?;
+                self.core.persist([address_write(id.pool, allocated.ip())]).await?;
             }
             (Err(_), Some(address)) => {
                 // The allocation failed, so remove the address from the set of granted addresses.
@@ -220,7 +220,7 @@ impl Plugin {
     /// engine itself announces only the nodes that join the Swarm after the plugin was enabled.
     pub(super) async fn discover_managers(&self, engine: &Engine) -> Infallible {
         let mut delay = MANAGERS_POLL_MIN;
-        while !self.controller.is_member().await {
+        while !self.core.is_member().await {
             match engine.host().await {
                 Ok(host) => {
                     for address in host.swarm.other_managers() {

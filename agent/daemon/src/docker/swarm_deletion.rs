@@ -19,7 +19,7 @@ use weft_node::swarm::swarm_network_id;
 use super::records::RetryPolicy;
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::controller::engine::AttachedMember;
+use crate::definitions::AttachedMember;
 
 /// How long a Swarm leader's request waits for the deletion of a removed network that has the
 /// requested name or subnet.
@@ -35,15 +35,15 @@ impl Plugin {
     pub(super) async fn free_network(&self, request: NetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?;
         let writes = self.granted().end(id);
-        self.controller.keep(writes).await?;
-        let definitions = self.controller.definitions().await?;
+        self.core.persist(writes).await?;
+        let definitions = self.definitions.all().await?;
         let of_swarm =
             definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
         // Withdraw the network's exposure to hosts (`weft expose`) and its published services.
         // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;
-        let withdrawn = self.controller.node(move |node, now| withdraw_all(node, network, now));
+        let withdrawn = self.core.with_node(move |node, now| withdraw_all(node, network, now));
         withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;
         self.retire(definition.id, RetryPolicy::Always).await
     }
@@ -73,13 +73,13 @@ impl Plugin {
     ) -> Answer<()> {
         let deadline = Instant::now() + DELETION_TIMEOUT;
         while let Some(removed) = self.pending_deletion(name, pool).await? {
-            let mut users = self.controller.live_attached_members(removed.id).await?;
+            let mut users = self.definitions.live_attached_members(removed.id).await?;
             users.retain(|user| nodes.as_ref().is_none_or(|nodes| is_ready_node(user, nodes)));
             if users.is_empty() {
                 // Run on a separate task, so that the deadline does not cancel the deletion.
-                let (controller, definition) = (self.controller.clone(), removed.clone());
-                let deletion = async move { controller.delete_definition(&definition).await };
-                let deletion = self.controller.tasks().run(deletion);
+                let (networks, definition) = (self.networks.clone(), removed.clone());
+                let deletion = async move { networks.delete_definition(&definition).await };
+                let deletion = self.tasks.run(deletion);
                 if matches!(timeout_at(deadline, deletion).await, Ok(Ok(Ok(())))) {
                     continue;
                 }
@@ -106,7 +106,7 @@ impl Plugin {
                     .iter()
                     .any(|subnet| pool.is_some_and(|pool| overlap(subnet.pool, pool)))
         };
-        let definitions = self.controller.definitions().await?;
+        let definitions = self.definitions.all().await?;
         Ok(definitions.into_iter().find(|definition| {
             retiring.get(&definition.id) == Some(&RetryPolicy::Always) && conflicts(definition)
         }))

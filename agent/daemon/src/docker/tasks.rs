@@ -128,7 +128,7 @@ impl Plugin {
     /// them, and would forward the queries to the upstream DNS server.
     fn tasks(&self) -> Tasks {
         let mut tasks = Tasks::new();
-        let containers = self.controller.dns().containers();
+        let containers = self.dns.containers();
         for (name, place) in containers.tasks().filter(|(_, place)| !place.is_starting) {
             let service = Service {
                 name: name.to_owned(),
@@ -147,7 +147,7 @@ impl Plugin {
         service: &Service,
         endpoints: Vec<String>,
     ) -> anyhow::Result<Option<TaskHealth>> {
-        let here = self.controller.engine_endpoints_in_place(endpoints).await?;
+        let here = self.engine_endpoints.joined(endpoints).await?;
         let Some((_, sandbox)) = here.values().next() else { return Ok(None) };
         let healthy = healthy_tasks(&sandbox.key, service).await?;
         Ok(Some(TaskHealth { here, healthy }))
@@ -168,7 +168,7 @@ impl Plugin {
         // Withdraw stopping tasks first, without waiting for further queries.
         for (id, (endpoint, sandbox)) in &health.here {
             if !backends.contains(id) && !sandbox.serves.is_empty() {
-                self.controller.serve(endpoint.id, Vec::new()).await?;
+                self.endpoints.set_served(endpoint.id, Vec::new()).await?;
             }
         }
         let mut is_settled = backends.len() == health.here.len();
@@ -199,7 +199,7 @@ impl Plugin {
         let serves: Vec<IpAddr> = known.addresses.union(&published).copied().collect();
         for (endpoint, sandbox) in backends.iter().map(|id| &health.here[id]) {
             if sandbox.serves != serves {
-                self.controller.serve(endpoint.id, serves.clone()).await?;
+                self.endpoints.set_served(endpoint.id, serves.clone()).await?;
             }
         }
         Ok(is_settled)

@@ -21,8 +21,8 @@ use weft_names::TASKS;
 use weft_node::Node;
 
 use super::Plugin;
+use crate::containers::containers;
 use crate::control::Answer;
-use crate::controller::containers;
 
 /// The table of published VIPs. Key: `NODE/SERVICE/ADDRESS`. The value is empty.
 const TABLE: &str = "weft.swarm_vips";
@@ -78,7 +78,7 @@ impl Plugin {
         let name = format!("{}.{}", service.name, service.network_name);
         let mut found: BTreeSet<IpAddr> = resolve(sandbox, &name).await.ok()?.into_iter().collect();
         let (tasks, is_shared) = (tasks.to_vec(), found.len() > 1);
-        let vips = self.controller.node(move |node, _| {
+        let vips = self.core.with_node(move |node, _| {
             let definition = node.db().definition(network)?;
             found.retain(|one| definition.subnets.iter().any(|subnet| subnet.pool.contains(*one)));
             if found.is_empty() {
@@ -114,7 +114,7 @@ impl Plugin {
         service: &str,
     ) -> Answer<BTreeSet<IpAddr>> {
         let service = service.to_owned();
-        let published = self.controller.node(move |node, _| {
+        let published = self.core.with_node(move |node, _| {
             let vips = node.db().walk(network, TABLE).filter_map(|entry| parse_key(&entry.key));
             vips.filter(|(name, _)| *name == service).map(|(_, address)| address).collect()
         });
@@ -154,7 +154,7 @@ impl Plugin {
         read.retain(|network, _| sources.contains_key(network));
         let mut listed = None;
         for (&network, source) in &sources {
-            let services = self.controller.node(move |node, _| services(node, network)).await?;
+            let services = self.core.with_node(move |node, _| services(node, network)).await?;
             let last = read.get(&network).filter(|(_, at)| at.elapsed() < READ_INTERVAL);
             let mut due = services.clone();
             due.retain(|name, tasks| last.is_none_or(|(last, _)| last.get(name) != Some(tasks)));
@@ -171,12 +171,12 @@ impl Plugin {
             }
             read.insert(network, (services.clone(), at));
             let write = move |node: &mut Node, now| write(node, network, &services, &known, now);
-            self.controller.node(write).await?;
+            self.core.with_node(write).await?;
         }
         // Delete this node's entries in a network's VIP table once the network has no local
         // container. A node that owns table entries stays attached to the network.
         let used: BTreeSet<NetworkId> = sources.keys().copied().collect();
-        let withdraw = self.controller.node(move |node, now| {
+        let withdraw = self.core.with_node(move |node, now| {
             for network in node.db().own_attachments() {
                 if !used.contains(&network) && node.endpoints().of(network).next().is_none() {
                     write(node, network, &BTreeMap::new(), &BTreeMap::new(), now);
@@ -189,11 +189,11 @@ impl Plugin {
 
     async fn sources(&self) -> Answer<BTreeMap<NetworkId, QuerySource>> {
         let names: BTreeMap<String, String> = {
-            let containers = self.controller.dns().containers();
+            let containers = self.dns.containers();
             let places = containers.all().filter(|place| is_swarm_network(&place.network));
             places.map(|place| (place.network.clone(), place.network_name.clone())).collect()
         };
-        let sources = self.controller.endpoints(move |all| {
+        let sources = self.core.with_endpoints(move |all| {
             let sources = all.all().filter_map(|endpoint| {
                 let engine_network = endpoint.engine.as_ref()?.engine_network.clone();
                 let engine_name = names.get(&engine_network)?.clone();

@@ -8,19 +8,19 @@ use std::os::unix::fs::MetadataExt;
 use weft_api::EndpointId;
 use weft_api::control::{AttachmentKey, EndpointResource};
 
-use super::Controller;
+use super::Endpoints;
 
 /// Number of hexadecimal digits in a container id.
 const ID_DIGITS: usize = 64;
 
-impl Controller {
+impl Endpoints {
     /// Adds container ids to Docker endpoints. This works only if the agent can see the container's
     /// processes and their cgroup path contains the container id.
-    pub(crate) async fn name_containers(
+    pub(crate) async fn with_container_ids(
         &self,
         endpoints: Vec<EndpointResource>,
     ) -> Vec<EndpointResource> {
-        let of_engines = self.endpoints(|all| {
+        let of_engines = self.core.with_endpoints(|all| {
             let of_engines = all.all().filter(|endpoint| endpoint.engine.is_some());
             of_engines.map(|endpoint| endpoint.id).collect()
         });

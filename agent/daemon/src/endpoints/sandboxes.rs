@@ -3,20 +3,22 @@
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
 use weft_node::endpoints::{Endpoint, EndpointCommand, Leave, Place, PlacedBy, Sandbox};
+use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::link::{self, Link};
 use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::{connection::Connection, route};
+use weft_overlay::netlink::route;
 
-use super::Controller;
-use super::endpoints::fresh_endpoint;
-use super::locks::{LockGuard, LockKey};
+use super::Endpoints;
 use crate::boot::host_boot;
 use crate::control::Answer;
+use crate::identity::random_endpoint_id;
+use crate::locks::{LockGuard, LockKey};
+use crate::requests;
 
 /// Maximum number of automatically named interfaces in a sandbox.
 const INTERFACES_MAX: usize = 256;
 
-impl Controller {
+impl Endpoints {
     /// Locks and inspects the namespace that an endpoint is about to join. Other joins to the same
     /// namespace wait for the returned lock, so they see the interface and routes that this join
     /// adds.
@@ -24,7 +26,7 @@ impl Controller {
         &self,
         request: EndpointJoin,
         is_containers: bool,
-    ) -> Answer<(Box<Place>, LockGuard)> {
+    ) -> Answer<(Box<Place>, LockGuard<LockKey>)> {
         let request = EndpointJoin { netns: resolve_parent(&request.netns), ..request };
         self.leave_vanished(&request).await?;
         let lock = self.locks.lock(LockKey::Namespace(request.netns.clone())).await;
@@ -44,32 +46,11 @@ impl Controller {
             is_named,
             default_route: !is_routed,
             there: there.collect::<Vec<(String, Option<Mac>)>>(),
-            id: fresh_endpoint()?.to_string(),
+            id: random_endpoint_id()?.to_string(),
             boot: host_boot(),
             placed_by: PlacedBy::Driver,
         };
         Ok((Box::new(place), lock))
-    }
-
-    /// The namespace paths of the engine's containers.
-    pub(crate) async fn engine_sandboxes(&self) -> Vec<String> {
-        let paths = self.endpoints(|all| {
-            let of_engine = all.all().filter(|endpoint| endpoint.engine.is_some());
-            of_engine.filter_map(|one| Some(one.sandbox.as_ref()?.key.clone())).collect()
-        });
-        paths.await.unwrap_or_default()
-    }
-
-    /// Returns the timestamp to store for a new attachment to a sandbox.
-    ///
-    /// The timestamps also determine the sandbox's DNS search order. Each is therefore later than
-    /// the sandbox's earlier ones, even if the clock was set back.
-    pub(super) async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
-        let key = sandbox.to_owned();
-        let last = self.endpoints(move |all| {
-            all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
-        });
-        last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
     }
 
     /// Frees the requested interface name if an earlier endpoint has that name in the sandbox but
@@ -80,7 +61,7 @@ impl Controller {
     async fn leave_vanished(&self, request: &EndpointJoin) -> Answer<()> {
         let Some(ifname) = request.ifname.clone() else { return Ok(()) };
         let netns = request.netns.clone();
-        let here = self.endpoints(move |all| {
+        let here = self.core.with_endpoints(move |all| {
             let here = all.in_sandbox(&netns).filter(|(_, sandbox)| {
                 sandbox.ifname == ifname && sandbox.placed_by == PlacedBy::Driver
             });
@@ -94,7 +75,7 @@ impl Controller {
             }
             let id: EndpointId = endpoint.id;
             tracing::info!(endpoint = %id, netns = request.netns, "endpoint's interface is gone");
-            self.order(id, EndpointCommand::Leave(Leave::Lost)).await?;
+            requests::command(&self.core, id, EndpointCommand::Leave(Leave::Lost)).await?;
         }
         Ok(())
     }
@@ -109,7 +90,7 @@ async fn is_routed(namespace: &Namespace) -> Answer<bool> {
 }
 
 /// Checks that the namespace exists and that the interface name is free in it.
-pub(super) async fn check_join(request: &EndpointJoin) -> Answer<()> {
+pub(crate) async fn check_join(request: &EndpointJoin) -> Answer<()> {
     let namespace = open(&request.netns)?;
     match &request.ifname {
         Some(name) => checked_ifname(&namespace, name.clone()).await.map(drop),
@@ -138,7 +119,7 @@ fn resolve_parent(path: &str) -> String {
     whole.as_deref().unwrap_or(path).to_string_lossy().into_owned()
 }
 
-pub(super) fn open(path: &str) -> Answer<Namespace> {
+pub(crate) fn open(path: &str) -> Answer<Namespace> {
     check_path(path)?;
     let namespace = Namespace::open(path).map_err(|error| {
         ControlError::not_found(error.to_string()).with_hint(
@@ -155,11 +136,11 @@ pub(super) fn open(path: &str) -> Answer<Namespace> {
 }
 
 /// Returns whether this is the agent's own namespace.
-pub(super) fn is_host(namespace: &Namespace) -> bool {
+pub(crate) fn is_host(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|host| host.inode() == namespace.inode())
 }
 
-pub(super) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {
+pub(crate) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {
     Ok(links(namespace).await?.into_iter().map(|link| link.name).collect())
 }
 
@@ -172,7 +153,7 @@ async fn links(namespace: &Namespace) -> Answer<Vec<Link>> {
 
 /// Returns whether the endpoint's interface is among `links`, by name or, if renamed, by MAC
 /// address.
-pub(super) fn is_among(links: &[Link], endpoint: &Endpoint, sandbox: &Sandbox) -> bool {
+pub(crate) fn is_among(links: &[Link], endpoint: &Endpoint, sandbox: &Sandbox) -> bool {
     links.iter().any(|link| link.name == sandbox.ifname || link.mac == endpoint.mac)
 }
 

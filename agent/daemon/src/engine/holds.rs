@@ -1,66 +1,69 @@
 //! Manages holds. A hold is a record that keeps this node attached to a network that the Docker
 //! Engine uses, even while the network has no local endpoints.
 
+use std::sync::Arc;
+
 use weft_api::control::ControlError;
-use weft_api::{Definition, NetworkId, NodeId, Space, Write};
+use weft_api::{Definition, NetworkId};
 use weft_node::endpoints::Hold;
 
+use super::EngineEndpoints;
 use crate::control::{Answer, NetworkRef};
-use crate::controller::Controller;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::requests;
 
-impl Controller {
-    /// Writes another component's records, such as the Docker plugin's, to the state file. Returns
-    /// once they are on disk.
-    pub(crate) async fn keep(&self, writes: impl IntoIterator<Item = Write>) -> Answer<()> {
-        let writes: Vec<Write> = writes.into_iter().collect();
-        self.core(move |core, _| core.persist(writes)).await
-    }
+/// The networks that this host's Docker Engine uses.
+#[derive(Debug)]
+pub(crate) struct Holds {
+    core: CoreHandle,
+    definitions: Arc<Definitions>,
+    engine_endpoints: Arc<EngineEndpoints>,
+}
 
-    /// Reads the records whose keys start with `prefix`.
-    pub(crate) async fn kept(&self, prefix: &'static [u8]) -> Answer<Vec<(Vec<u8>, Vec<u8>)>> {
-        let records = self
-            .core(|core, _| core.load(Space::Controller))
-            .await?
-            .map_err(|error| ControlError::internal(error.to_string()))?;
-        Ok(records.into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
-    }
-
-    /// Returns the id of this node, which must be in a cluster.
-    pub(crate) async fn node_id(&self) -> Answer<NodeId> {
-        self.node(|node, _| node.id()).await
+impl Holds {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        definitions: Arc<Definitions>,
+        engine_endpoints: Arc<EngineEndpoints>,
+    ) -> Self {
+        Self { core, definitions, engine_endpoints }
     }
 
     /// Returns the hold for an engine's network: the record that keeps this node attached to the
     /// corresponding Weft network.
-    pub(crate) async fn hold_of(&self, engine_network: &str) -> Answer<Option<Hold>> {
+    pub(crate) async fn find(&self, engine_network: &str) -> Answer<Option<Hold>> {
         let id = engine_network.to_owned();
-        self.endpoints(move |all| all.hold(&id).cloned()).await
+        self.core.with_endpoints(move |all| all.hold(&id).cloned()).await
     }
 
     /// Returns whether this node has recorded that this host's Docker Engine uses the network.
     pub(crate) async fn is_held(&self, network: NetworkId) -> Answer<bool> {
-        self.endpoints(move |all| all.is_held(network)).await
+        self.core.with_endpoints(move |all| all.is_held(network)).await
     }
 
     /// Records that the Docker Engine uses a network, which keeps this node attached to the network
     /// until the engine deletes it.
-    pub(crate) async fn hold_network(&self, definition: &Definition, hold: Hold) -> Answer<()> {
+    pub(crate) async fn acquire(&self, definition: &Definition, hold: Hold) -> Answer<()> {
         only_built_in(definition)?;
-        self.ask(move |node, call, now| node.hold_network(hold, call, now)).await.map(drop)
+        requests::submit(&self.core, move |node, call, now| node.hold_network(hold, call, now))
+            .await
+            .map(drop)
     }
 
     /// Updates the record that the Docker Engine uses a network (the `Hold`) with the engine's
     /// latest data.
-    pub(crate) async fn renew_hold(&self, hold: Hold) -> Answer<()> {
-        self.node(move |node, _| node.renew_hold(hold)).await
+    pub(crate) async fn update(&self, hold: Hold) -> Answer<()> {
+        self.core.with_node(move |node, _| node.renew_hold(hold)).await
     }
 
     /// Deletes the record that the Docker Engine uses a network, and detaches this node from the
     /// network if nothing else uses it. Returns the network, or `None` if there was no such record.
-    pub(crate) async fn release_hold(&self, engine_network: &str) -> Answer<Option<NetworkId>> {
-        let Some(hold) = self.hold_of(engine_network).await? else { return Ok(None) };
+    pub(crate) async fn release(&self, engine_network: &str) -> Answer<Option<NetworkId>> {
+        let Some(hold) = self.find(engine_network).await? else { return Ok(None) };
         let id = engine_network.to_owned();
-        self.ask(move |node, call, now| node.release_hold(&id, call, now)).await?;
+        requests::submit(&self.core, move |node, call, now| node.release_hold(&id, call, now))
+            .await?;
         Ok(Some(hold.network))
     }
 
@@ -69,26 +72,26 @@ impl Controller {
     ///
     /// Deletes the engine's endpoints that have no sandbox. If no local endpoint remains, also
     /// releases the holds, which record that the engine uses the network.
-    pub(crate) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
-        let network = self.definition(network).await?.id;
-        for endpoint in self.unjoined_engine_endpoints().await? {
+    pub(crate) async fn force_release(&self, network: &NetworkRef) -> Answer<()> {
+        let network = self.definitions.resolve(network).await?.id;
+        for endpoint in self.engine_endpoints.unjoined().await? {
             if let (true, Some(engine)) = (endpoint.network == network, &endpoint.engine) {
-                self.delete_unjoined_endpoint(&engine.engine_endpoint, |_| true).await?;
+                self.engine_endpoints.delete_unjoined(&engine.engine_endpoint, |_| true).await?;
             }
         }
-        if !self.endpoints_of(network).await?.is_empty() {
+        if self.core.with_endpoints(move |all| all.of(network).next().is_some()).await? {
             // Endpoints remain, so keep the records that the engine uses the network. Return no
             // error: the deletion of the network will fail with its own error about the endpoints.
             return Ok(());
         }
-        let engines = self.endpoints(move |all| {
+        let engines = self.core.with_endpoints(move |all| {
             let of = all.holds().filter(|hold| hold.network == network);
             of.map(|hold| hold.engine_network.clone()).collect::<Vec<_>>()
         });
         for engine_network in engines.await? {
             tracing::warn!(%network, engine_network, "removing the Docker Engine's reference to \
                  the network");
-            self.release_hold(&engine_network).await?;
+            self.release(&engine_network).await?;
         }
         Ok(())
     }

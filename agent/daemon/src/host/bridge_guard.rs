@@ -5,28 +5,32 @@ use std::time::Duration;
 
 use weft_api::Definition;
 
-use super::Controller;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::overlay_driver::OverlayDriver;
 
 /// How often to check the networks without a notification. Notifications are dropped when the event
 /// dispatcher falls behind.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Controller {
-    /// Adds or removes the firewall rules that block containers on the host's own bridges from the
-    /// VXLAN port, as networks are created and deleted. The rules stay when the agent stops.
-    pub(crate) async fn maintain_bridge_guard(&self) {
-        let mut is_guarded = None;
-        loop {
-            let changed = self.defined.notified();
-            let is_needed = self.core(|core, _| {
-                core.node().is_some_and(|node| node.db().definitions().any(uses_host_vxlan))
-            });
-            let Ok(is_needed) = is_needed.await else { return };
-            if is_guarded.replace(is_needed) != Some(is_needed) {
-                self.overlay.guard_bridges(is_needed).await;
-            }
-            let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
+/// Adds or removes the firewall rules that block containers on the host's own bridges from the
+/// VXLAN port, as networks are created and deleted. The rules stay when the agent stops.
+pub(crate) async fn maintain(
+    core: &CoreHandle,
+    definitions: &Definitions,
+    overlay: &OverlayDriver,
+) {
+    let mut is_guarded = None;
+    loop {
+        let changed = definitions.changed();
+        let is_needed = core.with_core(|core, _| {
+            core.node().is_some_and(|node| node.db().definitions().any(uses_host_vxlan))
+        });
+        let Ok(is_needed) = is_needed.await else { return };
+        if is_guarded.replace(is_needed) != Some(is_needed) {
+            overlay.guard_bridges(is_needed).await;
         }
+        let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
     }
 }
 

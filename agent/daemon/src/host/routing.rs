@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
@@ -19,8 +20,9 @@ use weft_overlay::netlink::{
     Connection, Namespace, NetlinkError, blocking_routes, exempt_addresses,
 };
 
-use super::Controller;
 use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
 use crate::host_routes::{self, HostRoute, Reach};
 
 /// Delay that batches route changes before they are published.
@@ -39,17 +41,29 @@ struct Exceptions {
     encrypted: BTreeSet<IpNetwork>,
 }
 
-impl Controller {
+/// Publishes this host's routes, and keeps Weft's subnets from overriding them.
+#[derive(Debug)]
+pub(crate) struct HostRouting {
+    core: CoreHandle,
+    definitions: Arc<Definitions>,
+}
+
+impl HostRouting {
+    pub(crate) const fn new(core: CoreHandle, definitions: Arc<Definitions>) -> Self {
+        Self { core, definitions }
+    }
+
     /// Refuses a new network whose subnets overlap a member's on-link subnets. Existing networks
     /// are not checked.
-    pub(super) async fn check_subnet_overlap(&self, request: &NetworkCreate) -> Answer<()> {
+    pub(crate) async fn check_subnet_overlap(&self, request: &NetworkCreate) -> Answer<()> {
         // A third-party driver may use the host's LAN on purpose.
         if request.subnets.is_empty() || !Definition::is_built_in(&request.driver) {
             return Ok(());
         }
         let name = request.name.clone();
         let (exists, routes) = self
-            .node(move |node, _| {
+            .core
+            .with_node(move |node, _| {
                 (node.db().definition_by_name(&name).is_some(), host_routes::of_members(node))
             })
             .await?;
@@ -71,8 +85,8 @@ impl Controller {
 
     /// Lists the overlaps between members' host routes and a network's subnets.
     pub(crate) async fn overlaps_of(&self, network: &NetworkRef) -> Answer<Vec<NetworkOverlap>> {
-        let definition = self.definition(network).await?;
-        let routes = self.node(|node, _| host_routes::of_members(node)).await?;
+        let definition = self.definitions.resolve(network).await?;
+        let routes = self.core.with_node(|node, _| host_routes::of_members(node)).await?;
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))
     }
 
@@ -80,7 +94,7 @@ impl Controller {
     /// cluster. Returns an error while the agent stops, because an empty result would make the
     /// caller remove the installed routes.
     async fn routing_exceptions(&self) -> Answer<Exceptions> {
-        let read = self.core(|core, _| {
+        let read = self.core.with_core(|core, _| {
             let node = &*core.node_mut()?;
             let used = subnets(node, |network| node.endpoints().in_use(network.id));
             Some((used, subnets(node, Definition::is_encrypted), members(node)))
@@ -96,7 +110,7 @@ impl Controller {
 
     /// Watches the host's routes until `stop`, publishes them to the cluster, and maintains the
     /// routing exceptions.
-    pub(crate) async fn follow_host_routes(&self, stop: CancellationToken) {
+    pub(crate) async fn maintain(&self, stop: CancellationToken) {
         let mut changes = Changes::listen()
             .inspect_err(|error| tracing::warn!(%error, "cannot watch for route changes"))
             .ok();
@@ -108,7 +122,7 @@ impl Controller {
             // Install the routing exceptions before anything else, because the route to a new Weft
             // subnet could otherwise cut this host off from a peer or name server in that subnet.
             // Install them on every pass, because another program may have flushed them.
-            let defined = self.defined.notified();
+            let defined = self.definitions.changed();
             if let Ok(exceptions) = self.routing_exceptions().await {
                 let is_empty = exceptions == Exceptions::default();
                 if !(is_empty && is_clean) {
@@ -124,8 +138,8 @@ impl Controller {
                     () = stop.cancelled() => return,
                     () = tokio::time::sleep(DEBOUNCE) => {}
                 }
-                if self.is_member().await {
-                    self.publish_host_routes().await;
+                if self.core.is_member().await {
+                    self.publish().await;
                 }
             }
             let change = async {
@@ -140,6 +154,16 @@ impl Controller {
                 () = defined => false,
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
+        }
+    }
+
+    /// Publishes this host's routes and name servers, so that default pools avoid them.
+    pub(crate) async fn publish(&self) {
+        let routes = host_routes::read().await;
+        let published =
+            self.core.with_node(move |node, now| host_routes::publish(node, &routes, now)).await;
+        if let Ok(Err(error)) = published {
+            tracing::warn!(%error, "cannot publish host routes");
         }
     }
 }
@@ -190,10 +214,7 @@ fn members(node: &Node) -> Vec<IpAddr> {
 }
 
 /// Returns each member's first route that overlaps each pool. On-link routes take precedence.
-pub(super) fn overlaps(
-    pools: impl Iterator<Item = IpNetwork>,
-    routes: &[HostRoute],
-) -> Vec<NetworkOverlap> {
+fn overlaps(pools: impl Iterator<Item = IpNetwork>, routes: &[HostRoute]) -> Vec<NetworkOverlap> {
     let mut found: Vec<NetworkOverlap> = Vec::new();
     for subnet in pools {
         let mut meeting: Vec<&HostRoute> =

@@ -1,42 +1,49 @@
 //! Monitors host settings that may change while the agent runs: tracks the uplink's MTU, and raises
 //! the limits of the kernel's neighbour tables.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weft_api::Definition;
+use weft_overlay::netlink::link::Link;
 use weft_overlay::netlink::neighbour_tables::{self, LowThreshold};
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link::Link, uplink};
+use weft_overlay::netlink::{Connection, Namespace, NetlinkError, uplink};
 
-use super::Controller;
+use crate::core::CoreHandle;
+use crate::overlay_driver::OverlayDriver;
+use crate::settings::Settings;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The MTU of the interface that holds the advertised address, in bytes.
+/// The interface that holds this host's address on the underlay.
 #[derive(Debug)]
-pub(super) struct UplinkMtu(AtomicU32);
-
-impl UplinkMtu {
-    pub(super) const fn new(mtu: u32) -> Self {
-        Self(AtomicU32::new(mtu))
-    }
+pub(crate) struct Uplink {
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    overlay: OverlayDriver,
+    mtu: AtomicU32,
 }
 
-impl Controller {
+impl Uplink {
+    pub(crate) fn new(core: CoreHandle, settings: Arc<Settings>, overlay: OverlayDriver) -> Self {
+        Self { mtu: AtomicU32::new(settings.uplink_mtu), core, settings, overlay }
+    }
+
     /// The uplink's last observed MTU, in bytes.
-    pub(crate) fn uplink_mtu(&self) -> u32 {
-        self.uplink_mtu.0.load(Ordering::Relaxed)
+    pub(crate) fn mtu(&self) -> u32 {
+        self.mtu.load(Ordering::Relaxed)
     }
 
     /// Finds the interface that holds this host's address on the underlay.
-    pub(crate) async fn uplink(&self) -> Option<Link> {
+    pub(crate) async fn link(&self) -> Option<Link> {
         let mut connection = Connection::open(&Namespace::current().ok()?).await.ok()?;
         uplink::find(&mut connection, self.settings.local_address).await.ok()?
     }
 
     /// Polls the host's settings until `stop`.
-    pub(crate) async fn follow_host(&self, stop: CancellationToken) {
+    pub(crate) async fn monitor(&self, stop: CancellationToken) {
         let mut refused = false;
         loop {
             match tokio::task::spawn_blocking(raise).await {
@@ -55,14 +62,14 @@ impl Controller {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            self.follow_uplink().await;
+            self.refresh().await;
         }
     }
 
     /// Applies a changed uplink MTU. Does nothing if the uplink is missing or has lost its address.
-    pub(crate) async fn follow_uplink(&self) {
-        let Some(Link { name, mtu, .. }) = self.uplink().await else { return };
-        let before = self.uplink_mtu.0.swap(mtu, Ordering::Relaxed);
+    pub(crate) async fn refresh(&self) {
+        let Some(Link { name, mtu, .. }) = self.link().await else { return };
+        let before = self.mtu.swap(mtu, Ordering::Relaxed);
         if before != mtu {
             tracing::info!(uplink = name, before, mtu, "uplink MTU changed");
             self.overlay.set_uplink_mtu(mtu).await;
@@ -72,8 +79,16 @@ impl Controller {
                 move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
             // Ignore the error: this node is then not in a cluster, so it has no endpoints to
             // update.
-            drop(self.node(move |node, now| node.note_mtu(of, now)).await);
+            drop(self.core.with_node(move |node, now| node.note_mtu(of, now)).await);
         }
+    }
+
+    /// Returns the largest MTU for a network with this driver: the uplink's MTU minus the
+    /// encapsulation overhead.
+    pub(crate) fn largest_mtu(&self, driver: &str) -> u32 {
+        let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
+        let overhead = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
+        self.mtu().saturating_sub(overhead)
     }
 }
 

@@ -10,31 +10,31 @@ use weft_api::control::{ControlError, NetworkCreate};
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
-use super::Controller;
+use super::Networks;
 use crate::control::Answer;
 
 /// How long a member that has just joined may take to publish its tunnel ports.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Controller {
+impl Networks {
     /// Refuses to create a network with multicast or floating addresses while any member runs
     /// release 0.1.0.
     ///
     /// In such a network, containers answer ARP requests themselves. Release 0.1.0 drops those
     /// replies, so the containers on that member would be unreachable.
-    pub(super) async fn check_releases(&self, request: &NetworkCreate) -> Answer<()> {
+    pub(super) async fn check_versions(&self, request: &NetworkCreate) -> Answer<()> {
         let mut options = [Definition::MULTICAST, Definition::FLOATING].into_iter();
         let Some(option) = options.find(|option| network_options::wants(&request.options, option))
         else {
             return Ok(());
         };
         let is_ours = Definition::is_built_in(&request.driver);
-        if !is_ours || self.definition_named(&request.name).await?.is_some() {
+        if !is_ours || self.definitions.named(&request.name).await?.is_some() {
             return Ok(());
         }
         let deadline = Instant::now() + PUBLISH_TIMEOUT;
-        while let Some(member) = self.node(|node, _| of_first_release(node)).await? {
+        while let Some(member) = self.core.with_node(|node, _| of_first_release(node)).await? {
             if Instant::now() >= deadline {
                 let error =
                     format!("`{member}` runs 0.1.0, which does not support {option} networks");

@@ -13,8 +13,8 @@ use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_overlay::netlink::{Connection, route};
 use weft_overlay::op::Route;
 
-use super::sandboxes::open;
 use crate::control::Answer;
+use crate::endpoints::sandboxes::open;
 
 /// Chooses the gateways for the default routes that the endpoint will provide, and stores them in
 /// `sandbox`. Called before the endpoint joins the sandbox.

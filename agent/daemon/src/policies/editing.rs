@@ -74,7 +74,7 @@ impl Policies {
     pub(super) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run } = request;
         policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
-        let network = self.controller.definition(&NetworkRef::new(&policy.network)).await?;
+        let network = self.definitions.resolve(&NetworkRef::new(&policy.network)).await?;
         check_editable(&network, &policy.name)?;
         policy.network.clone_from(&network.name);
         let depth = if dry_run { SurveyDepth::Connections } else { SurveyDepth::Enforcement };
@@ -127,10 +127,10 @@ impl Policies {
     }
 
     pub(super) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
-        let network = self.controller.definition(&network).await?;
+        let network = self.definitions.resolve(&network).await?;
         let (id, key) = (network.id, name.clone());
         let editing = self.editing.lock().await;
-        let known = self.controller.node(move |node, _| policies::version(node, id, &key)).await?;
+        let known = self.core.with_node(move |node, _| policies::version(node, id, &key)).await?;
         // Removing a removed policy again settles a conflict that the removal has won.
         if known.is_none_or(|version| version.digest.is_none() && version.overruled.is_empty()) {
             return Err(self.no_such(&network, &name).await);
@@ -157,12 +157,12 @@ impl Policies {
         let (id, key) = (network.id, name.to_owned());
         let write =
             move |node: &mut _, now| policies::write(node, (id, &key), policy.as_deref(), now);
-        let stamp = self.controller.node(write).await?.map_err(|error| {
+        let stamp = self.core.with_node(write).await?.map_err(|error| {
             ControlError::invalid(format!("cannot store policy `{name}`: {error}"))
         })?;
-        let (journal, subject) = (&self.controller.settings().journal, format!("policy {name}"));
+        let (journal, subject) = (&self.settings.journal, format!("policy {name}"));
         journal.record((Severity::Info, Topic::Policy), Some(&network.name), &subject, &text);
-        self.controller.access_changes().send_replace(());
+        self.access_changes.send_replace(());
         Ok(stamp)
     }
 }

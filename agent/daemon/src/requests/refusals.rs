@@ -10,101 +10,100 @@ use weft_node::endpoints::{Endpoint, Refusal};
 use weft_node::services::ServiceName;
 use weft_node::{Node, holders};
 
-use super::{Controller, ipam_error, table_error};
+use super::proposal_error;
+use crate::core::CoreHandle;
+use crate::errors::{ipam_error, table_error};
 
-impl Controller {
-    /// Converts a refusal into an API error.
-    pub(super) async fn refused(&self, refusal: Refusal) -> ControlError {
-        match refusal {
-            Refusal::Driver(error) => error,
-            Refusal::Table(error) => table_error(error),
-            Refusal::Claim(error) => self.claim_error(error).await,
-            Refusal::Block(want, error) => refused_block(want, &error),
-            Refusal::Address { network, asked, error } => {
-                let cause = error.clone();
-                let hint = self.node(move |node, _| exhaustion_hint(node, &cause)).await;
-                let error = crate::ipam_driver::refused(&self.core, error).await;
-                let refused = self.no_such_address(network, asked, error).await;
-                ControlError { hint: hint.ok().flatten().or(refused.hint), ..refused }
-            }
-            refusal @ (Refusal::Leaving
-            | Refusal::NoNetwork(_)
-            | Refusal::Frozen(_)
-            | Refusal::NoSubnet(..)
-            | Refusal::NoEndpoint(_)
-            | Refusal::NameTaken(..)
-            | Refusal::Borrowed { .. }
-            | Refusal::Mac { .. }
-            | Refusal::Joined(..)
-            | Refusal::NotJoined(_)
-            | Refusal::Elsewhere(..)
-            | Refusal::Differs(_)
-            | Refusal::InUse(..)) => {
-                self.node(move |node, _| refusal_error(node, &refusal)).await.unwrap_or_else(|e| e)
-            }
+/// Converts a refusal into an API error.
+pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError {
+    match refusal {
+        Refusal::Driver(error) => error,
+        Refusal::Table(error) => table_error(error),
+        Refusal::Claim(error) => proposal_error(core, error).await,
+        Refusal::Block(want, error) => refused_block(want, &error),
+        Refusal::Address { network, asked, error } => {
+            let cause = error.clone();
+            let hint = core.with_node(move |node, _| exhaustion_hint(node, &cause)).await;
+            let error = crate::ipam_driver::refused(core, error).await;
+            let refused = allocation_error(core, network, asked, error).await;
+            ControlError { hint: hint.ok().flatten().or(refused.hint), ..refused }
+        }
+        refusal @ (Refusal::Leaving
+        | Refusal::NoNetwork(_)
+        | Refusal::Frozen(_)
+        | Refusal::NoSubnet(..)
+        | Refusal::NoEndpoint(_)
+        | Refusal::NameTaken(..)
+        | Refusal::Borrowed { .. }
+        | Refusal::Mac { .. }
+        | Refusal::Joined(..)
+        | Refusal::NotJoined(_)
+        | Refusal::Elsewhere(..)
+        | Refusal::Differs(_)
+        | Refusal::InUse(..)) => {
+            core.with_node(move |node, _| refusal_error(node, &refusal)).await.unwrap_or_else(|e| e)
         }
     }
+}
 
-    /// Explains why an IPAM driver, built-in or third-party, did not allocate an address.
-    pub(super) async fn no_such_address(
-        &self,
-        network: NetworkId,
-        asked: Option<IpAddr>,
-        error: IpamError,
-    ) -> ControlError {
-        match asked {
-            Some(address) => self.address_refused(network, address, error).await,
-            None => self.no_address(network, error).await,
-        }
+/// Explains why an IPAM driver, built-in or third-party, did not allocate an address.
+pub(crate) async fn allocation_error(
+    core: &CoreHandle,
+    network: NetworkId,
+    asked: Option<IpAddr>,
+    error: IpamError,
+) -> ControlError {
+    match asked {
+        Some(address) => address_refused(core, network, address, error).await,
+        None => no_address(core, network, error).await,
     }
+}
 
-    /// Explains why automatic allocation in a network failed.
-    async fn no_address(&self, network: NetworkId, error: IpamError) -> ControlError {
-        let is_full = matches!(error, IpamError::NoAvailableIps);
-        let is_transient = error.kind() == weft_api::Kind::Unavailable;
-        let refused = ipam_error(error);
-        let name = self.node(move |node, _| node.network_name(network)).await.unwrap_or_default();
-        let refused =
-            ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
-        match refused.hint {
-            Some(_) => refused,
-            None if is_full => {
-                refused.with_hint("detach endpoints, or use a network with a larger pool")
-            }
-            None if is_transient => {
-                refused.with_hint("try again in a moment; run `weft doctor` to find the cause")
-            }
-            None => refused,
+/// Explains why automatic allocation in a network failed.
+async fn no_address(core: &CoreHandle, network: NetworkId, error: IpamError) -> ControlError {
+    let is_full = matches!(error, IpamError::NoAvailableIps);
+    let is_transient = error.kind() == weft_api::Kind::Unavailable;
+    let refused = ipam_error(error);
+    let name = core.with_node(move |node, _| node.network_name(network)).await.unwrap_or_default();
+    let refused = ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
+    match refused.hint {
+        Some(_) => refused,
+        None if is_full => {
+            refused.with_hint("detach endpoints, or use a network with a larger pool")
         }
+        None if is_transient => {
+            refused.with_hint("try again in a moment; run `weft doctor` to find the cause")
+        }
+        None => refused,
     }
+}
 
-    /// Explains why a specific address was refused.
-    pub(super) async fn address_refused(
-        &self,
-        network: NetworkId,
-        address: IpAddr,
-        error: IpamError,
-    ) -> ControlError {
-        let is_taken = error == IpamError::IpAlreadyAllocated;
-        let found = self.node(move |node, _| {
-            let holder = is_taken.then(|| holder_of(node, network, address));
-            (node.network_name(network), holder)
-        });
-        let (name, holder) = found.await.unwrap_or_default();
-        let subject = format!("address `{address}` of network `{name}`");
-        if let Some(Holder { what, hint }) = holder {
-            return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
-        }
-        let is_unavailable = error.kind() == weft_api::Kind::Unavailable;
-        let refused = ipam_error(error);
-        let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
-        if is_unavailable && refused.hint.is_none() {
-            return refused.with_hint(
-                "`weft members` shows unreachable nodes; use another address until they return",
-            );
-        }
-        refused
+/// Explains why a specific address was refused.
+pub(crate) async fn address_refused(
+    core: &CoreHandle,
+    network: NetworkId,
+    address: IpAddr,
+    error: IpamError,
+) -> ControlError {
+    let is_taken = error == IpamError::IpAlreadyAllocated;
+    let found = core.with_node(move |node, _| {
+        let holder = is_taken.then(|| holder_of(node, network, address));
+        (node.network_name(network), holder)
+    });
+    let (name, holder) = found.await.unwrap_or_default();
+    let subject = format!("address `{address}` of network `{name}`");
+    if let Some(Holder { what, hint }) = holder {
+        return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
     }
+    let is_unavailable = error.kind() == weft_api::Kind::Unavailable;
+    let refused = ipam_error(error);
+    let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
+    if is_unavailable && refused.hint.is_none() {
+        return refused.with_hint(
+            "`weft members` shows unreachable nodes; use another address until they return",
+        );
+    }
+    refused
 }
 
 /// Returns the hint for an error that a pool has no free address. Returns `None` for other errors,

@@ -5,78 +5,78 @@ use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_networkdb::ClaimError;
 
-use super::Controller;
-use super::cluster::listed;
 use crate::control::ErrorKind;
+use crate::core::CoreHandle;
+use crate::errors::listed;
 
-impl Controller {
-    /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
-    async fn settings_summary(&self, id: NetworkId) -> String {
-        let definition = self.node(move |node, _| node.db().definition(id).cloned()).await;
-        let Ok(Some(Definition { subnets, internal, mtu, .. })) = definition else {
-            return String::new();
-        };
-        let subnets = subnets.iter().map(|subnet| subnet.pool.to_string());
-        let internal = internal.then(|| "--internal".to_owned());
-        let mtu = mtu.map(|mtu| format!("--mtu {mtu}"));
-        format!(": {}", subnets.chain(internal).chain(mtu).collect::<Vec<_>>().join(", "))
-    }
+/// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
+async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
+    let definition = core.with_node(move |node, _| node.db().definition(id).cloned()).await;
+    let Ok(Some(Definition { subnets, internal, mtu, .. })) = definition else {
+        return String::new();
+    };
+    let subnets = subnets.iter().map(|subnet| subnet.pool.to_string());
+    let internal = internal.then(|| "--internal".to_owned());
+    let mtu = mtu.map(|mtu| format!("--mtu {mtu}"));
+    format!(": {}", subnets.chain(internal).chain(mtu).collect::<Vec<_>>().join(", "))
+}
 
-    pub(super) async fn claim_error(&self, error: ClaimError) -> ControlError {
-        let names = self.node_names().await;
-        match error {
-            ClaimError::NameTaken { name, id } => ControlError::conflict(format!(
-                "network `{name}` already exists with different settings{} (id {})",
-                self.settings_summary(id).await,
-                id.short()
-            ))
-            .with_hint(format!(
-                "choose another name, or match the settings shown by `weft network inspect \
+pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> ControlError {
+    let names = core.node_names().await;
+    match error {
+        ClaimError::NameTaken { name, id } => ControlError::conflict(format!(
+            "network `{name}` already exists with different settings{} (id {})",
+            settings_summary(core, id).await,
+            id.short()
+        ))
+        .with_hint(format!(
+            "choose another name, or match the settings shown by `weft network inspect \
                  {name}`"
-            )),
-            ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(
-                format!("subnet `{pool}` overlaps `{other_pool}` of network `{other}`"),
-            )
-            .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
-            error @ ClaimError::VniTaken { .. } => ControlError::forbidden(error.to_string())
-                .with_hint("choose another VNI, or omit it"),
-            ClaimError::InUse { network, nodes } => {
-                let refused = ControlError::forbidden(format!(
-                    "the network is in use on {}",
-                    listed(&nodes, &names)
-                ));
-                refused.with_hint(if self.is_held(network).await.unwrap_or_default() {
-                    "the Docker Engine on this host uses it: run `docker network rm`, or `weft \
+        )),
+        ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(format!(
+            "subnet `{pool}` overlaps `{other_pool}` of network `{other}`"
+        ))
+        .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
+        error @ ClaimError::VniTaken { .. } => {
+            ControlError::forbidden(error.to_string()).with_hint("choose another VNI, or omit it")
+        }
+        ClaimError::InUse { network, nodes } => {
+            let refused = ControlError::forbidden(format!(
+                "the network is in use on {}",
+                listed(&nodes, &names)
+            ));
+            let is_held = core.with_endpoints(move |all| all.is_held(network));
+            refused.with_hint(if is_held.await.unwrap_or_default() {
+                "the Docker Engine on this host uses it: run `docker network rm`, or `weft \
                      network rm --force` if the engine no longer lists it"
-                } else {
-                    "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker \
+            } else {
+                "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker \
                      network rm` if Docker uses the network"
-                })
-            }
-            ClaimError::Unanswered { members } => ControlError::new(
-                ErrorKind::Timeout,
-                format!("no answer from {}", listed(&members, &names)),
-            )
-            .with_hint(
-                "try again when those nodes respond, or when `weft members` lists them as failed",
-            ),
-            ClaimError::NoSuchNetwork(id) => {
-                ControlError::not_found(format!("network `{id}` no longer exists"))
-            }
-            error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
-            error @ (ClaimError::Contended { .. }
-            | ClaimError::IdUsed(_)
-            | ClaimError::Answers { .. }
-            | ClaimError::Half { .. }
-            | ClaimError::NoSuchMember(_)
-            | ClaimError::AlreadyGone { .. }
-            | ClaimError::Named { .. }
-            | ClaimError::Rotated
-            | ClaimError::Rotating
-            | ClaimError::Full
-            | ClaimError::Leaving) => {
-                ControlError::unavailable(error.to_string()).with_hint("try again in a moment")
-            }
+            })
+        }
+        ClaimError::Unanswered { members } => ControlError::new(
+            ErrorKind::Timeout,
+            format!("no answer from {}", listed(&members, &names)),
+        )
+        .with_hint(
+            "try again when those nodes respond, or when `weft members` lists them as failed",
+        ),
+        ClaimError::NoSuchNetwork(id) => {
+            ControlError::not_found(format!("network `{id}` no longer exists"))
+        }
+        error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
+        error @ (ClaimError::Contended { .. }
+        | ClaimError::IdUsed(_)
+        | ClaimError::Answers { .. }
+        | ClaimError::Half { .. }
+        | ClaimError::NoSuchMember(_)
+        | ClaimError::AlreadyGone { .. }
+        | ClaimError::Named { .. }
+        | ClaimError::Rotated
+        | ClaimError::Rotating
+        | ClaimError::Full
+        | ClaimError::Leaving) => {
+            ControlError::unavailable(error.to_string()).with_hint("try again in a moment")
         }
     }
 }

@@ -30,11 +30,11 @@ impl Diagnostics {
             checks.sort_by_key(|finding| std::cmp::Reverse(finding.check.status));
             return Ok(Findings { checks });
         }
-        if !self.controller.is_member().await {
+        if !self.core.is_member().await {
             let checks = self.diagnose(DoctorDepth::Quick).await?;
-            return Ok(merge(vec![(self.controller.settings().name.clone(), checks)]));
+            return Ok(merge(vec![(self.settings.name.clone(), checks)]));
         }
-        let mut members = self.controller.list_members().await?;
+        let mut members = self.cluster.members().await?;
         members
             .retain(|member| !matches!(member.state, MemberState::Left | MemberState::Forgotten));
         let results = stream::iter(members).map(|member| async move {

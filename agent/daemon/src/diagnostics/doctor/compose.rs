@@ -8,6 +8,7 @@ use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{Check, ContainerQuery, MemberResource, MemberState, NetworkResource};
 
+use crate::containers::list_containers;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::diagnostics::peer_client::Timeouts;
@@ -21,7 +22,8 @@ impl Diagnostics {
         networks: &[NetworkResource],
     ) -> Answer<Vec<Check>> {
         let alive = || members.iter().filter(|member| member.state == MemberState::Alive);
-        let mut containers = self.controller.list_containers(ContainerQuery::default()).await?;
+        let mut containers =
+            list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
         let mut checks = compose::projects(&containers);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the
@@ -43,10 +45,10 @@ impl Diagnostics {
     /// Lists the Weft networks in which this host's engine runs containers.
     pub(in crate::diagnostics) async fn networks_by_name(&self) -> Answer<NetworksByName> {
         let names: BTreeMap<String, String> = {
-            let containers = self.controller.dns().containers();
+            let containers = self.dns.containers();
             containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()
         };
-        let networks = self.controller.endpoints(move |all| {
+        let networks = self.core.with_endpoints(move |all| {
             let named = names.into_iter().map(|(id, name)| Some((name, all.hold(&id)?.network)));
             named.flatten().collect()
         });

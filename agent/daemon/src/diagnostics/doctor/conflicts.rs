@@ -15,8 +15,8 @@ impl Diagnostics {
             return Vec::new();
         }
         let describe = self
-            .controller
-            .node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
+            .core
+            .with_node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
         // A node that has just left its cluster has no conflicts.
         describe.await.unwrap_or_default()
     }

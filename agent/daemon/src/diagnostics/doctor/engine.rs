@@ -21,7 +21,7 @@ pub(super) const ENGINE_TIMEOUT: std::time::Duration = std::time::Duration::from
 impl Diagnostics {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
         let networks = self.engine_networks().await?;
-        let plugin = match &self.controller.settings().docker {
+        let plugin = match &self.settings.docker {
             Some(docker) => {
                 let answers = socket_listener(&docker.socket).await;
                 engine::plugin(Some((&docker.socket, docker.scope, &answers)), &networks)
@@ -31,7 +31,7 @@ impl Diagnostics {
         let mut checks = vec![plugin];
         if self.docker.as_ref().is_some_and(|plugin| plugin.engine_is_stopped()) {
             checks.push(engine::stopped());
-        } else if let Some(docker) = &self.controller.settings().docker
+        } else if let Some(docker) = &self.settings.docker
             // Skip this check on a host without Docker. Weft's package enables the Docker plugin on
             // every host.
             && (docker.engine.exists() || !networks.is_empty())
@@ -48,10 +48,10 @@ impl Diagnostics {
     }
 
     async fn engine_networks(&self) -> Answer<EngineNetworks> {
-        let (mut networks, ids) = self.controller.endpoints(held_by_engines).await?;
+        let (mut networks, ids) = self.core.with_endpoints(held_by_engines).await?;
         let names = self
-            .controller
-            .core(move |core, _| {
+            .core
+            .with_core(move |core, _| {
                 let name = |id| {
                     let definition = core.node()?.db().definition(id)?;
                     Some(definition.name.clone())

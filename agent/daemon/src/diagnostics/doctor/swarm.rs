@@ -11,15 +11,12 @@ use weft_api::control::{Check, ServiceQuery};
 use super::engine::ENGINE_TIMEOUT;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-use crate::discovery::Services;
 
 impl Diagnostics {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
-        let services = Services::new(self.controller.clone());
-        let services = services.list_services(ServiceQuery { network: None }).await?;
+        let services = self.services.list_services(ServiceQuery { network: None }).await?;
         let mut checks = swarm::virtual_ips(&services);
-        let (Some(plugin), Some(docker)) = (&self.docker, &self.controller.settings().docker)
-        else {
+        let (Some(plugin), Some(docker)) = (&self.docker, &self.settings.docker) else {
             return Ok(checks);
         };
         if plugin.engine_is_stopped() {

@@ -14,7 +14,7 @@ use weft_ipam::Space;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
-use crate::controller::container_views;
+use crate::containers::container_views;
 use crate::diagnostics::{Diagnostics, locked};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ impl Diagnostics {
         let mut conditions = Vec::new();
         loop {
             tokio::time::sleep(pause).await;
-            let read = self.controller.node(move |node, now| {
+            let read = self.core.with_node(move |node, now| {
                 let (begun, current) = (Instant::now(), version_of(node));
                 let is_due = node.db().is_ready() && version != Some(current);
                 is_due
@@ -63,7 +63,7 @@ impl Diagnostics {
                 }
             }
             for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
-                let (journal, network) = (&self.controller.settings().journal, &subject.network);
+                let (journal, network) = (&self.settings.journal, &subject.network);
                 journal.record((severity, subject.topic), Some(network), &subject.name, &text);
             }
         }

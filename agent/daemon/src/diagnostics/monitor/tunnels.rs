@@ -27,7 +27,7 @@ const SMALL_BYTES: u32 = 128;
 const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 /// The interval between checks of the WireGuard sessions. It is longer than the interval at which
-/// the controller starts a handshake with each peer.
+/// the agent starts a handshake with each peer.
 const SESSION_INTERVAL: Duration = Duration::from_secs(25);
 
 /// The kinds of tunnel.
@@ -84,7 +84,7 @@ impl Diagnostics {
 
     /// Returns the live peers that answer probes, and the size of a container's largest packet.
     async fn probe_targets(&self) -> Answer<(Vec<Target>, u32)> {
-        let networks = self.controller.node(|node, _| {
+        let networks = self.core.with_node(|node, _| {
             let definitions = node.db().definitions();
             definitions.map(|one| (one.is_encrypted(), one.mtu)).collect::<Vec<_>>()
         });
@@ -94,7 +94,7 @@ impl Diagnostics {
         {
             return Ok(Default::default());
         }
-        let targets = self.controller.node(|node, _| {
+        let targets = self.core.with_node(|node, _| {
             let (asker, ports) = (node.id(), ends::ports(node));
             let alive = node.db().members().filter(|one| one.state == MemberState::Alive);
             let targets = alive.filter(|one| one.id != asker).filter_map(|one| {
@@ -169,7 +169,7 @@ impl Diagnostics {
         let mut suspects = BTreeSet::new();
         loop {
             sleep(SESSION_INTERVAL).await;
-            let sessions = self.controller.session_checks().await;
+            let sessions = self.wireguard.session_checks().await;
             self.keep_tunnels(Kind::Wireguard, &sessions.iter().map(|(id, ..)| *id).collect());
             let earlier = std::mem::take(&mut suspects);
             for (id, name, problem) in sessions {
@@ -206,7 +206,7 @@ impl Diagnostics {
             (None, None) | (Some(_), Some(_)) => return,
         };
         let kind = if key.1 == Kind::Wireguard { "encrypted tunnel" } else { "tunnel" };
-        let journal = &self.controller.settings().journal;
+        let journal = &self.settings.journal;
         journal.record((severity, Topic::Tunnel), None, &format!("{kind} to {peer}"), &text);
     }
 }

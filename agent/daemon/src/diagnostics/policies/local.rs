@@ -63,8 +63,8 @@ impl Container {
 
 impl Diagnostics {
     async fn local_containers(&self, network: NetworkId) -> Answer<Vec<Container>> {
-        let protected = self.controller.enforcer().networks();
-        let found = self.controller.endpoints(move |all| {
+        let protected = self.enforcer.networks();
+        let found = self.core.with_endpoints(move |all| {
             let is_filtered =
                 |one: &Endpoint| one.network == network || protected.contains_key(&one.network);
             let mut filtered = BTreeMap::<&str, BTreeSet<_>>::new();
@@ -92,13 +92,13 @@ impl Diagnostics {
         depth: SurveyDepth,
     ) -> Answer<Survey> {
         let mut topology = self.local_topology(network).await?;
-        let own = self.controller.node(|node, _| node.id()).await?;
+        let own = self.core.with_node(|node, _| node.id()).await?;
         topology.members.retain(|member| member.node == own);
         let mut survey = Survey { members: topology.members.clone(), ..Survey::default() };
         if depth == SurveyDepth::Members {
             return Ok(survey);
         }
-        survey.unavailable = self.controller.overlay().check_policies().await?.unavailable;
+        survey.unavailable = self.overlay.check_policies().await?.unavailable;
         if survey.unavailable.is_some() {
             survey.members.iter_mut().for_each(|member| member.identity = None);
         }
@@ -120,13 +120,13 @@ impl Diagnostics {
     /// Returns the `weft doctor` checks of the network policies.
     pub(in crate::diagnostics) async fn policy_checks(&self) -> Answer<Vec<Check>> {
         let mut observations = Vec::new();
-        for (id, network) in self.controller.enforcer().networks() {
+        for (id, network) in self.enforcer.networks() {
             let mut bypasses = Vec::new();
             for container in self.local_containers(id).await? {
                 bypasses.extend(container.bypasses().await);
             }
             let members = network.topology.members.clone();
-            let named = self.controller.node(move |node, _| {
+            let named = self.core.with_node(move |node, _| {
                 let own =
                     members.iter().filter(|it| it.node == node.id()).map(|it| it.name.clone());
                 let unidentified = members.iter().filter(|member| member.identity.is_none());
@@ -144,7 +144,7 @@ impl Diagnostics {
                 bypasses,
             });
         }
-        let conflicts = self.controller.node(|node, _| {
+        let conflicts = self.core.with_node(|node, _| {
             let all = policies::versions(node).into_iter();
             let all = all.flat_map(|(id, versions)| versions.into_iter().map(move |one| (id, one)));
             let conflicts = all.filter(|(_, (_, version))| !version.overruled.is_empty());
@@ -154,7 +154,7 @@ impl Diagnostics {
             };
             conflicts.map(describe).collect::<Vec<_>>()
         });
-        let status = self.controller.overlay().policy_status().await;
+        let status = self.overlay.policy_status().await;
         Ok(policy::checks(&status, &observations, &conflicts.await?))
     }
 }

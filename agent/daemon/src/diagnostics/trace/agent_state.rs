@@ -21,8 +21,8 @@ use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, HostContext, QUICK, SLOW, Walk};
+use crate::containers::containers;
 use crate::control::Answer;
-use crate::controller::containers;
 use crate::diagnostics::Diagnostics;
 
 /// Timeout for probing a tunnel.
@@ -129,7 +129,7 @@ impl Diagnostics {
             tracing::debug!(%error, "cannot read the kernel state for a trace");
         }
         let context = HostContext {
-            run_dir: &self.controller.settings().run_dir,
+            run_dir: &self.settings.run_dir,
             size: self.size_of(&plan.walk.definition),
             kernel: kernel.ok(),
             pace: if question.again { SLOW } else { QUICK },
@@ -148,7 +148,7 @@ impl Diagnostics {
             far
         };
         let mut side = plan.walk.take(context, far, lookup).await;
-        let own = self.controller.settings().local_address;
+        let own = self.settings.local_address;
         let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
         let lost = is_lost.then(|| lost_address(own));
         if let Some((detail, hint)) =
@@ -165,10 +165,7 @@ impl Diagnostics {
         }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
-        Ok(Side {
-            deaf_at: received_nothing.then_some(self.controller.settings().wireguard_port),
-            ..side
-        })
+        Ok(Side { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
     }
 
     /// Returns the bytes received from the other end's host over the encrypted tunnel, if any.
@@ -177,12 +174,12 @@ impl Diagnostics {
         if !plan.walk.definition.is_encrypted() {
             return None;
         }
-        self.controller.encrypted_tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
+        self.wireguard.tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
     }
 
     async fn plan(&self, question: PathRequest) -> Answer<(Plan, Result<Kernel, DriverError>)> {
-        let plan = self.controller.node(move |node, _| Plan::of(node, question)).await??;
-        let kernel = self.controller.overlay().look(plan.walk.endpoint.network).await;
+        let plan = self.core.with_node(move |node, _| Plan::of(node, question)).await??;
+        let kernel = self.overlay.look(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
     }
 
@@ -202,7 +199,7 @@ impl Diagnostics {
 
     /// Returns the MTU of a network's containers.
     fn size_of(&self, network: &Definition) -> u32 {
-        let largest = self.controller.largest_mtu(&network.driver);
+        let largest = self.uplink.largest_mtu(&network.driver);
         network.mtu.map_or(largest, |mtu| mtu.min(largest))
     }
 
@@ -222,8 +219,7 @@ impl Diagnostics {
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.walk.definition.is_encrypted() {
-            let (agreed, port) =
-                self.controller.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
+            let (agreed, port) = self.wireguard.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {

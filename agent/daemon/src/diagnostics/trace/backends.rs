@@ -35,7 +35,7 @@ impl Diagnostics {
             };
             let (network, ends) =
                 (view.service.network_id, (SocketAddr::new(from, source_port), *to));
-            let backend = self.controller.overlay().service_backend(network, protocol, ends).await;
+            let backend = self.overlay.service_backend(network, protocol, ends).await;
             to.set_ip(backend.unwrap_or(to.ip()));
         }
     }

@@ -180,7 +180,7 @@ impl Diagnostics {
     ) -> Answer<Trace> {
         let port = destination.port.ok_or_else(|| ControlError::invalid("a port is required"))?;
         let (namespace, _) = self.namespace_of(from).await?;
-        let known = self.controller.node(move |node, _| {
+        let known = self.core.with_node(move |node, _| {
             (Client::of(node, from), Directory::local(node), targets::hosts(node))
         });
         let (client, mut directory, hosts) = known.await?;
@@ -199,8 +199,7 @@ impl Diagnostics {
         let (paths, connected) =
             tokio::join!(join_all(paths), self.connect(&namespace, &client, &targets, port));
         let (attempts, observations) = connected?;
-        let (paths, policies) =
-            (paths.into_iter().collect(), self.controller.enforcer().networks());
+        let (paths, policies) = (paths.into_iter().collect(), self.enforcer.networks());
         let record = Record { client: &client, port, observations, paths, policies };
         let parts = Parts {
             from: client.end.clone(),

@@ -30,7 +30,7 @@ impl Diagnostics {
         expected: &Expected,
     ) -> Answer<Option<Resolution>> {
         let (namespace, sandbox) = self.namespace_of(endpoint).await?;
-        let (served, error) = self.controller.dns().state();
+        let (served, error) = self.dns.state();
         let has_dns =
             error.is_some() || sandbox.as_ref().is_some_and(|of| served.contains_key(&of.key));
         let read = tokio::task::spawn_blocking(move || (files(&namespace, sandbox), namespace));
@@ -56,7 +56,7 @@ impl Diagnostics {
         let (opened, sandbox) = match endpoint {
             None => (Namespace::current(), None),
             Some(id) => {
-                let sandbox = self.controller.endpoints(move |all| all.get(id)?.sandbox.clone());
+                let sandbox = self.core.with_endpoints(move |all| all.get(id)?.sandbox.clone());
                 let sandbox = sandbox.await?;
                 let sandbox = sandbox
                     .ok_or_else(|| ControlError::not_found("the endpoint has no container"))?;

@@ -10,8 +10,8 @@ use weft_api::definition::Subnet;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
+use crate::containers::is_called;
 use crate::control::{Answer, EndpointRef, ErrorKind};
-use crate::controller::is_called;
 use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 
@@ -93,7 +93,7 @@ impl Diagnostics {
             None => ControlError::not_found(error),
         };
         if let Ok(ip) = text.parse::<IpAddr>() {
-            let network = self.controller.node(move |node, _| unused_in(node, ip)).await?;
+            let network = self.core.with_node(move |node, _| unused_in(node, ip)).await?;
             return network.map_or(Ok(Resolved::Outside(ip)), |name| {
                 let error = format!("no known container has address {ip} in network `{name}`");
                 Err(unknown(error).with_hint(NOT_FOUND_HINT))
@@ -107,14 +107,14 @@ impl Diagnostics {
         if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
             let name = text.to_owned();
             let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
-            if !self.controller.endpoints(move |all| all.all().any(is_called)).await? {
+            if !self.core.with_endpoints(move |all| all.all().any(is_called)).await? {
                 return Err(unknown());
             }
         }
-        match self.controller.find_endpoint(None, &EndpointRef::new(text)).await {
+        match self.endpoints.find(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
-                self.controller
-                    .node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
+                self.core
+                    .with_node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
                     .await
             }
             Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),

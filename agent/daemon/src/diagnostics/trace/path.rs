@@ -211,7 +211,7 @@ impl Diagnostics {
 
     /// Requests the observations of one host, which may be the local one.
     async fn ask_host(&self, host: NodeId, request: PathRequest) -> HostResult {
-        let known = self.controller.node(move |node, _| {
+        let known = self.core.with_node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
             (node.id(), member.map(|one| one.addr), ports(node).contains_key(&host), is_alive)

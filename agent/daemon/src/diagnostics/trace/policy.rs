@@ -61,10 +61,10 @@ impl Diagnostics {
 
     async fn ping_denial(&self, trace: &Trace) -> Option<TraceHop> {
         let (from, to) = (&trace.report.from, &trace.report.to);
-        let networks = self.controller.enforcer().networks();
+        let networks = self.enforcer.networks();
         let (id, network) =
             networks.iter().find(|(_, it)| from.network.as_ref() == Some(&it.name))?;
-        let definition = self.controller.definition(&NetworkRef::new(id.to_string())).await.ok()?;
+        let definition = self.definitions.resolve(&NetworkRef::new(id.to_string())).await.ok()?;
         let topology = self.cluster_topology(&definition).await.ok()?;
         let client = (from.host.as_deref()?, *from.addresses.first()?);
         let denied = |to: &IpAddr| denial((network, &topology), client, (*to, port_of(None)));

@@ -10,7 +10,7 @@ use weft_names::InNetwork;
 use weft_node::Node;
 
 use super::ends::{dns_name, end};
-use crate::controller::is_called;
+use crate::containers::is_called;
 use crate::diagnostics::directory::Directory;
 
 /// The maximum number of addresses that one trace tests.

@@ -47,7 +47,7 @@ impl Diagnostics {
         if locked(&self.watches.0).len() >= WATCHES_MAX {
             return Err(ControlError::unavailable("too many traces are running"));
         }
-        let vxlan_port = self.controller.settings().vxlan_port;
+        let vxlan_port = self.settings.vxlan_port;
         let start = |(endpoint, role)| {
             let flows = flows.clone();
             async move {

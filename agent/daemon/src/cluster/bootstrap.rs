@@ -1,0 +1,138 @@
+//! Creates or joins the configured cluster when the agent starts.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use weft_agent_client::config::StartUp;
+use weft_api::control::{ControlError, InitRequest, JoinRequest, Secret};
+
+use super::Cluster;
+use crate::control::ErrorKind;
+
+/// Initial delay between join attempts at start-up. It doubles up to one minute.
+const JOIN_RETRY: Duration = Duration::from_secs(1);
+/// How often a node with unreachable peers connects to its seeds, the configured join addresses.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The settings and discovered addresses with which the agent creates or joins a cluster at
+/// start-up.
+#[derive(Clone)]
+pub(crate) struct Bootstrap {
+    pub(crate) configured: StartUp,
+    /// This node's gossip port, also assumed for the nodes that the engine reports.
+    pub(crate) port: u16,
+    /// The addresses of the other nodes in the Docker Engine's Swarm.
+    pub(crate) discovered: Option<watch::Receiver<BTreeSet<IpAddr>>>,
+}
+
+impl Bootstrap {
+    /// Returns the addresses of the seeds and of the Swarm's nodes, and the DNS errors.
+    async fn resolve(
+        &self,
+        seeds: &[weft_agent_client::seed::Seed],
+    ) -> (Vec<SocketAddr>, Vec<String>) {
+        let (mut addresses, mut errors) = (Vec::new(), Vec::new());
+        for seed in seeds {
+            match seed.resolve().await {
+                Ok(resolved) => addresses.extend(resolved),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        if let Some(discovered) = &self.discovered {
+            addresses.extend(discovered.borrow().iter().map(|ip| SocketAddr::new(*ip, self.port)));
+        }
+        (addresses, errors)
+    }
+}
+
+/// Connects to the configured join addresses (seeds) while any peer is unreachable. If all hosts
+/// have changed their addresses, none of the stored peer addresses works.
+pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
+    let StartUp::Join { seeds, .. } = &bootstrap.configured else { return };
+    loop {
+        if cluster.misses_peers().await {
+            let (addresses, errors) = bootstrap.resolve(seeds).await;
+            tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
+            cluster.dial_seeds(addresses).await;
+        }
+        tokio::time::sleep(REDIAL_INTERVAL).await;
+    }
+}
+
+/// Creates or joins a cluster as configured. Does nothing if the node is already in a cluster.
+pub(crate) async fn start_up(
+    cluster: Arc<Cluster>,
+    mut bootstrap: Bootstrap,
+    stop: CancellationToken,
+) {
+    let mut pause = JOIN_RETRY;
+    loop {
+        let result = match &bootstrap.configured {
+            StartUp::Wait => return,
+            StartUp::Init => cluster.init(InitRequest::default()).await,
+            StartUp::Join { seeds, token_file } => {
+                join_at_start(&cluster, seeds, &bootstrap, token_file).await
+            }
+        };
+        match result {
+            Ok(cluster) => {
+                tracing::info!(cluster = %cluster.id, "created or joined the configured cluster");
+                return;
+            }
+            Err(error) if error.kind == ErrorKind::Conflict => return,
+            Err(error) => {
+                let retry_s = pause.as_secs();
+                tracing::warn!(%error, hint = error.hint, retry_s, "start-up action failed");
+            }
+        }
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = discovery_changed(&mut bootstrap.discovered) => continue,
+            () = stop.cancelled() => return,
+        }
+        pause = (pause * 2).min(Duration::from_secs(60));
+    }
+}
+
+async fn discovery_changed(discovered: &mut Option<watch::Receiver<BTreeSet<IpAddr>>>) {
+    if let Some(receiver) = discovered
+        && receiver.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
+async fn join_at_start(
+    cluster: &Cluster,
+    seeds: &[weft_agent_client::seed::Seed],
+    bootstrap: &Bootstrap,
+    token_file: &Path,
+) -> crate::control::Answer<weft_api::control::ClusterResource> {
+    if cluster.core.is_member().await {
+        return Err(ControlError::conflict("this node is already in a cluster"));
+    }
+    let (addresses, errors) = bootstrap.resolve(seeds).await;
+    for error in errors {
+        tracing::warn!(%error, "cannot resolve seed");
+    }
+    if addresses.is_empty() && seeds.is_empty() {
+        return Err(ControlError::unavailable("cannot join a cluster: no other node is known yet")
+            .with_hint(
+                "name a member with --join, or wait for the Docker Engine to report its Swarm's \
+                 nodes",
+            ));
+    }
+    let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
+    let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {
+        let hint = failure.hint().unwrap_or_default().to_owned();
+        ControlError::invalid(failure.to_string()).with_hint(hint)
+    })?;
+    let token = Secret::new(token.to_text());
+    cluster.join(JoinRequest { token, seeds: addresses }).await
+}

@@ -1,0 +1,10 @@
+//! The host's side of the underlay: its uplink, routes, firewall guard and WireGuard device.
+
+pub(crate) mod bridge_guard;
+mod routing;
+mod uplink;
+mod wireguard;
+
+pub(crate) use routing::HostRouting;
+pub(crate) use uplink::Uplink;
+pub(crate) use wireguard::{WireGuard, kernel_release};

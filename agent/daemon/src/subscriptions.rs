@@ -1,0 +1,174 @@
+//! Delivers the entries of replicated tables to the drivers that subscribed to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use weft_api::NetworkId;
+use weft_api::driver::{Driver, EventType};
+use weft_networkdb::Entry;
+use weft_node::Node;
+use weft_overlay::PEER_TABLE;
+
+use crate::control::Answer;
+use crate::core::CoreHandle;
+
+/// The tables that drivers subscribe to, and the keys that each driver has received.
+pub(crate) struct Subscriptions {
+    core: CoreHandle,
+    all: Mutex<BTreeMap<(NetworkId, String), Subscription>>,
+    /// Held while a replay or a single event is delivered to a driver. Otherwise a replay could
+    /// overwrite a newer event with older data.
+    delivery: tokio::sync::Mutex<()>,
+}
+
+struct Subscription {
+    driver: Arc<dyn Driver>,
+    keys: BTreeSet<String>,
+}
+
+impl std::fmt::Debug for Subscriptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Subscriptions")
+    }
+}
+
+impl Subscriptions {
+    pub(crate) fn new(core: CoreHandle) -> Self {
+        Self { core, all: Mutex::default(), delivery: tokio::sync::Mutex::default() }
+    }
+
+    fn with<T>(
+        &self,
+        work: impl FnOnce(&mut BTreeMap<(NetworkId, String), Subscription>) -> T,
+    ) -> T {
+        work(&mut self.all.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Lists the tables of a network that a driver registered.
+    pub(crate) fn tables(&self, network: NetworkId) -> Vec<String> {
+        self.with(|all| {
+            all.keys().filter(|(id, _)| *id == network).map(|(_, table)| table.clone()).collect()
+        })
+    }
+
+    pub(crate) fn remove(&self, network: NetworkId) {
+        self.with(|all| all.retain(|(id, _), _| *id != network));
+    }
+
+    pub(crate) fn clear(&self) {
+        self.with(BTreeMap::clear);
+    }
+
+    fn all(&self) -> Vec<(NetworkId, String)> {
+        self.with(|all| all.keys().cloned().collect())
+    }
+
+    /// Records that a key was delivered to, or deleted from, the driver that subscribed to a table.
+    /// Returns that driver, or `None` if no driver has subscribed.
+    fn note(
+        &self,
+        network: NetworkId,
+        table: &str,
+        key: &str,
+        event: EventType,
+    ) -> Option<Arc<dyn Driver>> {
+        self.with(|all| {
+            let subscription = all.get_mut(&(network, table.to_owned()))?;
+            match event {
+                EventType::Create | EventType::Update => {
+                    subscription.keys.insert(key.to_owned());
+                }
+                EventType::Delete => {
+                    subscription.keys.remove(key);
+                }
+            }
+            Some(subscription.driver.clone())
+        })
+    }
+
+    /// Subscribes a driver to a table. The driver receives the existing entries, then each change.
+    pub(crate) async fn subscribe(
+        &self,
+        network: NetworkId,
+        table: &str,
+        driver: Arc<dyn Driver>,
+    ) -> Answer<()> {
+        self.with(|all| {
+            all.insert((network, table.to_owned()), Subscription { driver, keys: BTreeSet::new() })
+        });
+        self.replay(network, table).await
+    }
+
+    /// Resynchronises all drivers, after events were dropped.
+    pub(crate) async fn replay_all(&self) {
+        for (network, table) in self.all() {
+            if let Err(error) = self.replay(network, &table).await {
+                tracing::warn!(%network, table, %error, "cannot replay table");
+            }
+        }
+    }
+
+    /// Resynchronises the driver that subscribed to a table: sends the driver all current entries,
+    /// and a deletion for each entry that the driver received earlier but that no longer exists.
+    ///
+    /// Events that are still queued may deliver older values afterwards. Those events arrive in
+    /// order, so the driver ends up with the newest value.
+    async fn replay(&self, network: NetworkId, table: &str) -> Answer<()> {
+        let _delivery = self.delivery.lock().await;
+        let name = table.to_owned();
+        let entries = self.core.with_node(move |node, _| {
+            let mut entries = node.db().walk_counting(network, &name);
+            entries.retain(|entry| !is_local_peer_record(node, entry));
+            entries
+        });
+        let entries = entries.await?;
+        let current: BTreeSet<String> = entries.iter().map(|entry| entry.key.to_string()).collect();
+        let gone: Vec<String> = self.with(|all| {
+            all.get(&(network, table.to_owned()))
+                .map(|subscription| subscription.keys.difference(&current).cloned().collect())
+                .unwrap_or_default()
+        });
+        for key in gone {
+            self.deliver(EventType::Delete, network, table, &key, &[]).await;
+        }
+        for entry in entries {
+            self.deliver(EventType::Create, network, table, &entry.key, &entry.value).await;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn notify(
+        &self,
+        event: EventType,
+        network: NetworkId,
+        table: &str,
+        key: &str,
+        value: &[u8],
+    ) {
+        let _delivery = self.delivery.lock().await;
+        self.deliver(event, network, table, key, value).await;
+    }
+
+    /// Sends one table change to the driver that subscribed to the table. The caller holds the
+    /// `delivery` lock.
+    async fn deliver(
+        &self,
+        event: EventType,
+        network: NetworkId,
+        table: &str,
+        key: &str,
+        value: &[u8],
+    ) {
+        if let Some(driver) = self.note(network, table, key, event) {
+            driver.event_notify(event, network, table, key, value).await;
+        }
+    }
+}
+
+/// Returns whether a peer table entry describes a local endpoint. After this host's address
+/// changes, the entry has the old address until the endpoint is restored. The overlay driver would
+/// treat the endpoint as remote and send local traffic to the old address.
+fn is_local_peer_record(node: &Node, entry: &Entry) -> bool {
+    &*entry.table == PEER_TABLE
+        && entry.key.parse().is_ok_and(|id| node.endpoints().get(id).is_some())
+}
