@@ -5,7 +5,6 @@
 
 mod error;
 mod lines;
-mod options;
 mod transport;
 mod watch;
 
@@ -28,7 +27,6 @@ pub use transport::{ExchangeError, exchange, segment};
 pub(crate) use transport::{Target, connect};
 
 pub use error::ClientError;
-pub use options::{Detail, HeldByEngine};
 pub use watch::WatchStream;
 
 /// The default path of the control socket.
@@ -433,4 +431,23 @@ fn entry_target(network: &str, table: &str, key: &str) -> Target {
         segment(table),
         segment(key)
     ))
+}
+
+/// How much detail a network resource includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// The network and the endpoints of this node.
+    Plain,
+    /// Like `Plain`, plus the network's nodes and its endpoints on all hosts.
+    Verbose,
+}
+
+/// How to handle the deletion of a network that still exists in this host's Docker Engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeldByEngine {
+    /// Refuse the deletion. The network must first be removed from the Docker Engine.
+    Refuse,
+    /// Drop Weft's record that the engine uses the network, because the engine has lost track of
+    /// the network.
+    Forget,
 }

@@ -11,7 +11,6 @@ mod host;
 mod layer;
 mod log_filter;
 mod metrics;
-mod plugins;
 mod pools;
 mod raw_value;
 mod sources;
@@ -32,7 +31,6 @@ pub use error::ConfigError;
 pub use host::{Host, SystemHost};
 pub use layer::Layer;
 pub use metrics::{MetricsAt, NeitherError};
-pub use plugins::Directories;
 pub use pools::Pools;
 pub use sources::{Source, Sources};
 
@@ -307,6 +305,31 @@ fn checked_advertise(address: IpAddr) -> Result<IpAddr, ConfigError> {
         return Err(ConfigError::Advertise(address));
     }
     Ok(address)
+}
+
+/// The directories to search for plugins. The defaults are Docker's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Directories {
+    /// Directory of sockets: `NAME.sock` or `NAME/NAME.sock`.
+    pub sockets: PathBuf,
+    /// Directories of spec files: `NAME.spec`, which holds an address, or `NAME.json`.
+    pub files: Vec<PathBuf>,
+}
+
+impl Default for Directories {
+    fn default() -> Self {
+        Self {
+            sockets: "/run/docker/plugins".into(),
+            files: vec!["/etc/docker/plugins".into(), "/usr/lib/docker/plugins".into()],
+        }
+    }
+}
+
+impl std::fmt::Display for Directories {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "`{}`", self.sockets.display())?;
+        self.files.iter().try_for_each(|directory| write!(f, ", `{}`", directory.display()))
+    }
 }
 
 #[cfg(test)]

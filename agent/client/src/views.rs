@@ -6,19 +6,18 @@
 //! falls back to the older routes.
 
 mod event;
-mod finding;
 mod listing;
 mod trace;
 
 use hyper::Method;
-use weft_api::control::{ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
-
-pub use event::{Event, Severity, Topic};
-pub use finding::{DoctorQuery, Finding, Findings};
-pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
-pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
+use serde::{Deserialize, Serialize};
+use weft_api::control::{Check, ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
 
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
+
+pub use event::{Event, Severity, Topic};
+pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
+pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
 
 /// A wrapper of the client that requests cluster-wide data from one agent.
 #[derive(Debug, Clone, Copy)]
@@ -85,4 +84,29 @@ async fn or_released<T>(
         }
         response => response,
     }
+}
+
+/// The query of `GET /cluster/doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DoctorQuery {
+    /// A node's name, id or id prefix. The default is all nodes.
+    pub node: Option<String>,
+}
+
+/// One result of a check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The result.
+    #[serde(flatten)]
+    pub check: Check,
+    /// The names of the nodes on which the check gave this result.
+    pub nodes: Vec<String>,
+}
+
+/// The response of `GET /cluster/doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Findings {
+    /// The results, with the worst first.
+    pub checks: Vec<Finding>,
 }

@@ -6,6 +6,8 @@ use cni::invoke::blocking::{Exec, delegate_add, delegate_del};
 use cni::skel::{CmdArgs, Reply};
 use cni::types::{Code, Dns, PluginError, v100};
 use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 use weft_agent_client::ports::PortMapping;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentResource, NamedAttachmentAdd, NetworkCreate,
@@ -13,10 +15,10 @@ use weft_api::control::{
 };
 
 use super::configuration::Configuration;
-use super::field::{invalid, unsupported};
+use super::field::{self, invalid, unsupported};
 use super::requested::Requested;
 use super::result::{self, AddResult};
-use super::{delegated, errors, log, ports};
+use super::{delegated, errors, log};
 
 /// Attaches a container. Rolls back on failure.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError> {
@@ -34,7 +36,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
     }
     let previous = result::previous(&configuration.standard)?;
     let requested = Requested::read(&configuration, &args.args)?;
-    let ports = ports::read(&configuration)?;
+    let ports = read_ports(&configuration)?;
     let Some(plugin) = configuration.ipam() else {
         let (request, dns) = request(args, requested, Dns::default());
         let attached = attach(&configuration, args, &request, &ports)?;
@@ -143,4 +145,34 @@ fn add_subnet(network: &mut NetworkCreate, ip: &v100::IpConfig) -> Result<(), Pl
         .map_err(|error| invalid("ipam", error))?;
     network.subnets.push(SubnetRequest { gateway: ip.gateway, ..SubnetRequest::of(pool) });
     Ok(())
+}
+
+/// An entry of `portMappings`, spelled as in the CNI conventions or capitalised as by Nomad.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Entry {
+    #[serde(alias = "HostPort")]
+    host_port: u16,
+    #[serde(alias = "ContainerPort")]
+    container_port: u16,
+    #[serde(default, alias = "Protocol")]
+    protocol: String,
+    #[serde(default, rename = "hostIP", alias = "HostIP")]
+    host_ip: String,
+}
+
+/// Returns the ports that Weft must publish. Returns none unless the configuration sets
+/// `publishPorts`, because a chained `portmap` plugin publishes them otherwise.
+fn read_ports(conf: &Configuration) -> Result<Vec<PortMapping>, PluginError> {
+    if field::read(&conf.members, "publishPorts")? != Some(true) {
+        return Ok(Vec::new());
+    }
+    let runtime: Map<String, Value> =
+        field::read(&conf.members, "runtimeConfig")?.unwrap_or_default();
+    let entries: Vec<Entry> = field::read(&runtime, "portMappings")?.unwrap_or_default();
+    let parse = |Entry { host_port, container_port, protocol, host_ip }| {
+        PortMapping::parse(&protocol, &host_ip, host_port, container_port)
+            .map_err(|error| invalid("portMappings", error))
+    };
+    entries.into_iter().map(parse).collect()
 }

@@ -18,7 +18,6 @@ mod field;
 mod gc;
 pub mod netavark;
 mod nomad;
-mod ports;
 mod requested;
 mod result;
 mod socket;

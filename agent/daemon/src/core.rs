@@ -31,7 +31,6 @@ pub mod calls;
 pub mod cluster;
 mod effects;
 mod handle;
-mod member_log;
 mod operations;
 mod queries;
 mod rate_limit;

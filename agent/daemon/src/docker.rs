@@ -6,10 +6,11 @@
 //! - It retries calls, so every call is idempotent and is persisted before the response.
 //! - It holds locks during calls, so a separate task (`names`) reads from the engine's API. Only a
 //!   Swarm leader's calls read the Swarm's objects, with a timeout.
-//! - Its requests carry little context. An address's purpose is inferred (`purpose`), the network
-//!   is identified by an option or by its subnet (`networks`), and releases carry only a pool id
-//!   (`pool_id`).
+//! - Its requests carry little context. An address's purpose is inferred (`address_purpose`), the
+//!   network is identified by an option or by its subnet (`networks`), and releases carry only a
+//!   pool id (`pool_id`).
 
+mod address_purpose;
 mod endpoints;
 mod gc;
 mod ipam;
@@ -20,8 +21,6 @@ mod network_match;
 mod networks;
 mod pool_id;
 mod pool_retries;
-mod port_families;
-mod purpose;
 mod records;
 mod refusals;
 mod reservations;

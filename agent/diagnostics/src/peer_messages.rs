@@ -2,7 +2,6 @@
 //! protocol, section 11).
 
 mod call;
-mod survey;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,9 +11,11 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Event;
 use weft_api::control::EventQuery;
 use weft_api::{EndpointId, NodeId};
+use weft_policy::{Member, Port};
+
+use crate::doctor::policy::Bypass;
 
 pub use call::{Call, DoctorDepth, Observations, WatchRequest};
-pub use survey::{Connections, Survey, SurveyDepth};
 
 /// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;
@@ -279,6 +280,34 @@ impl PeerMessage {
             | Self::Event { .. } => Some(message),
         }
     }
+}
+
+/// Selects the parts of a [`Survey`]. Each depth includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SurveyDepth {
+    /// The containers.
+    Members,
+    /// Where policies cannot be enforced.
+    Enforcement,
+    /// The open TCP connections.
+    Connections,
+}
+
+/// A client, a server, the server's port, and the number of open connections between them.
+pub type Connections = (IpAddr, IpAddr, Port, u64);
+
+/// One node's part of a network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The node's containers.
+    pub members: Vec<Member>,
+    /// Why the node cannot enforce policies.
+    pub unavailable: Option<String>,
+    /// The containers' unfiltered interfaces.
+    pub bypasses: Vec<Bypass>,
+    /// The containers' open TCP connections.
+    pub connections: Vec<Connections>,
 }
 
 #[cfg(test)]

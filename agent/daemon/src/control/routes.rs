@@ -3,14 +3,12 @@
 mod access;
 mod attachment;
 mod cluster;
-mod container;
 mod endpoint;
 mod event;
 mod network;
 mod policy;
 mod service;
 mod table;
-mod traffic;
 mod view;
 
 use axum::Extension;
@@ -49,7 +47,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/members", get(cluster::members))
         .route("/members/{member}/ping", post(cluster::ping))
         .route("/trace", post(cluster::trace))
-        .route("/traffic", get(traffic::read))
+        .route("/traffic", get(cluster::traffic))
         .route("/status", get(cluster::status))
         .route("/doctor", get(cluster::doctor))
         .route("/ipam", get(cluster::ipam))
@@ -69,7 +67,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
             "/networks/{network}/endpoints/{endpoint}/sandboxes/{sandbox}",
             delete(endpoint::leave_one),
         )
-        .route("/containers", get(container::list))
+        .route("/containers", get(endpoint::containers))
         .route("/events", get(event::list))
         .route("/events/follow", get(event::follow))
         .route("/services", get(service::list).post(service::create))

@@ -306,7 +306,10 @@ impl Core {
 
     pub(super) fn handed_over(&mut self, unacknowledged: &[weft_api::NodeId]) {
         if !unacknowledged.is_empty() {
-            let members = self.names(unacknowledged);
+            let name = |id: &weft_api::NodeId| {
+                self.node.as_ref().map_or_else(|| id.short(), |node| node.member_name(*id))
+            };
+            let members = unacknowledged.iter().map(name).collect::<Vec<_>>().join(", ");
             tracing::warn!(
                 members,
                 "some peers did not confirm that they took over this node's address ranges"

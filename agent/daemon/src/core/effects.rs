@@ -2,10 +2,9 @@
 //! responses and events.
 
 use weft_api::control::ControlError;
-use weft_networkdb::TableEvent;
-use weft_node::Effect;
-use weft_node::dns_updates;
+use weft_networkdb::{MemberEvent, TableEvent};
 use weft_node::endpoints::{Operation, OperationId};
+use weft_node::{Effect, dns_updates};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent};
@@ -29,7 +28,7 @@ impl Core {
             }
             Effect::Watch { id, event } => self.notify_watcher(id, event),
             Effect::Member(event) => {
-                self.log_member(&event);
+                log_member(self.node.as_ref(), &event);
                 self.pending_events.push(CoreEvent::Member(event));
             }
             Effect::Claim { id, outcome, asked } => {
@@ -124,4 +123,17 @@ impl Core {
             }
         }
     }
+}
+
+/// Logs a membership change.
+fn log_member(node: Option<&weft_node::Node>, event: &MemberEvent) {
+    let (member, state) = match event {
+        MemberEvent::Up(member) => (member.id, "alive"),
+        MemberEvent::Renamed(member) => (member.id, "renamed"),
+        MemberEvent::Failed(id) => (*id, "failed"),
+        MemberEvent::Left(id) => (*id, "left"),
+        MemberEvent::Forgotten(id) => (*id, "forgotten"),
+    };
+    let name = node.map_or_else(|| member.short(), |n| n.member_name(member));
+    tracing::info!(member = name, id = member.short(), state, "member changed");
 }

@@ -1,10 +1,10 @@
 //! The network driver's endpoint calls.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
-use serde_json::Value;
+use serde_json::{Value, json};
 use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
@@ -14,10 +14,12 @@ use weft_api::plugin::network::{
 use weft_api::{Definition, Mac};
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
+use weft_overlay::netlink::{Connection, route};
 
-use super::{Plugin, checked_id, port_families};
+use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::engine::{EngineEndpointRequest, EngineInterface, PORT_MAP};
+use crate::overlay_driver::portmap;
 
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
@@ -136,7 +138,7 @@ impl Plugin {
         if hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
-        let ports = port_families::own_ports(&endpoint, &definition, ports).await;
+        let ports = own_ports(&endpoint, &definition, ports).await;
         self.engine_endpoints.publish_ports(endpoint.id, ports).await
     }
 
@@ -218,6 +220,47 @@ fn join_response(handed: EngineInterface) -> JoinResponse {
         gateway_ipv6: text(handed.gateway_ipv6),
         static_routes: routes.collect(),
         disable_gateway_service: false,
+    }
+}
+
+/// Returns the part of the engine's port bindings that this endpoint must publish.
+///
+/// If a container's IPv4 and IPv6 gateways are in different networks, the engine sends all ports to
+/// both drivers, and each must publish only its own address family. The request does not name that
+/// family, but the container's routes are already in place.
+async fn own_ports(endpoint: &Endpoint, definition: &Definition, ports: Value) -> Value {
+    let Some(any) = only_family(endpoint, definition).await else { return ports };
+    // The overlay driver reports malformed bindings.
+    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return ports };
+    bindings.retain_mut(|binding| {
+        if binding.host_ip.is_empty() {
+            binding.host_ip = any.to_string();
+        }
+        binding.host_ip.parse::<IpAddr>().ok().is_none_or(|host| host.is_ipv4() == any.is_ipv4())
+    });
+    json!(bindings)
+}
+
+/// If this network has the container's default route of one family and another network has the
+/// other, returns the unspecified address of this network's family.
+///
+/// Returns `None` if the namespace cannot be read. Engines before version 28 create the namespace
+/// later, and use one network for both families.
+async fn only_family(endpoint: &Endpoint, definition: &Definition) -> Option<IpAddr> {
+    let namespace = weft_agent_dns::namespace(&endpoint.sandbox.as_ref()?.key)?;
+    let mut connection = Connection::open(&namespace).await.ok()?;
+    let mut defaults = route::list(&mut connection).await.ok()?;
+    defaults.retain(|entry| entry.table == route::MAIN && entry.route.to.prefix() == 0);
+    let is_gateway = |via| definition.subnets.iter().any(|subnet| subnet.gateway == Some(via));
+    let families = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
+    let [has_v4, has_v6] = families.map(|any| {
+        let default = defaults.iter().find(|entry| entry.route.to.ip() == any)?;
+        Some(default.route.via.is_some_and(is_gateway))
+    });
+    match (has_v4?, has_v6?) {
+        (true, false) => Some(families[0]),
+        (false, true) => Some(families[1]),
+        (true, true) | (false, false) => None,
     }
 }
 

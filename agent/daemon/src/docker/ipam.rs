@@ -18,9 +18,9 @@ use weft_ipam::{Purpose as Held, Want};
 use weft_node::endpoints::AllocatedBy;
 use weft_node::first_host;
 
+use super::address_purpose::{Named, Purpose, infer, is_serial};
 use super::network_match::is_created_by_docker;
 use super::pool_id::{AddressSpace, PoolId};
-use super::purpose::{Named, Purpose, infer, is_serial};
 use super::records::Origin;
 use super::reservations::PoolSpec;
 use super::settings::{NETWORK, named_network};

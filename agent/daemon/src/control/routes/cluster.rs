@@ -1,4 +1,4 @@
-//! `/cluster`, `/members`, `/trace`, `/status`, `/doctor`, `/ipam`.
+//! `/cluster`, `/members`, `/trace`, `/traffic`, `/status`, `/doctor`, `/ipam`.
 
 use axum::extract::State;
 use weft_api::control::{
@@ -97,4 +97,8 @@ pub(crate) async fn doctor(State(context): State<Context>, _: QueryParams<NoPara
 
 pub(crate) async fn ipam(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.ipam()).await
+}
+
+pub(crate) async fn traffic(State(context): State<Context>) -> Reply {
+    found(&context, context.api.traffic()).await
 }

@@ -1,9 +1,11 @@
-//! `/networks/{id}/endpoints` and their sandboxes, `/endpoints`, `/attach`, `/detach`.
+//! `/networks/{id}/endpoints` and their sandboxes, `/endpoints`, `/attach`, `/detach`,
+//! `/containers`.
 
 use axum::extract::State;
 use serde::Deserialize;
 use weft_api::control::{
-    AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, ListFilter, SandboxId,
+    AttachRequest, ContainerQuery, DetachRequest, EndpointCreate, EndpointJoin, ListFilter,
+    SandboxId,
 };
 
 use crate::control::extract::{Body, NoParams, PathParams, QueryParams};
@@ -107,4 +109,11 @@ pub(crate) async fn detach(
     Body(request): Body<DetachRequest>,
 ) -> Reply {
     done(&context, context.api.detach(request)).await
+}
+
+pub(crate) async fn containers(
+    State(context): State<Context>,
+    QueryParams(query): QueryParams<ContainerQuery>,
+) -> Reply {
+    found(&context, context.api.containers(query)).await
 }
