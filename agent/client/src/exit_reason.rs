@@ -32,7 +32,7 @@ impl ExitReason {
 
     /// Stores the exit reason of the agent that owns the socket.
     pub fn record(socket: &Path, reason: &str) {
-        crate::runtime_info::expect_no_more(socket);
+        crate::runtime_info::clear_restart_marker(socket);
         // A failed write is ignored, because the agent's log also contains the reason.
         let _ = fs::write(beside(socket), reason);
     }

@@ -36,7 +36,7 @@ pub struct RuntimeInfo {
 
 impl RuntimeInfo {
     /// Writes the runtime info beside the control socket.
-    pub fn keep(&self, socket: &Path) {
+    pub fn save(&self, socket: &Path) {
         write_atomically(
             &beside(socket, INFO_SUFFIX),
             &serde_json::to_vec(self).unwrap_or_default(),
@@ -52,13 +52,13 @@ impl RuntimeInfo {
 
 /// Writes a marker file that makes clients wait for the agent, because the agent is stopping or
 /// starting, as in an upgrade.
-pub fn expect(socket: &Path) {
+pub fn set_restart_marker(socket: &Path) {
     write_atomically(&beside(socket, EXPECTED_SUFFIX), &[]);
 }
 
 /// Removes the file that makes callers wait for the agent. Called once the agent runs or has
 /// failed.
-pub fn expect_no_more(socket: &Path) {
+pub fn clear_restart_marker(socket: &Path) {
     // A failed removal is harmless: clients ignore a marker file older than `EXPECTED_FOR`.
     let _ = fs::remove_file(beside(socket, EXPECTED_SUFFIX));
 }
@@ -98,7 +98,7 @@ mod tests {
         let [socket, link] = ["weft.sock", "link"].map(|name| directory.path().join(name));
         std::os::unix::fs::symlink(&socket, &link).unwrap();
         assert!(!is_expected(&link));
-        expect(&socket);
+        set_restart_marker(&socket);
         assert!(is_expected(&link));
         let marker = File::open(beside(&socket, EXPECTED_SUFFIX)).unwrap();
         marker.set_modified(SystemTime::now() - EXPECTED_FOR).unwrap();

@@ -93,7 +93,7 @@ impl App {
         make_directory(&config.data_dir, 0o700)?;
         make_directory(&config.run_dir, 0o755)?;
         let server = Server::bind(&config.socket, ServerLimits::default())?;
-        runtime_info::expect(&config.socket);
+        runtime_info::set_restart_marker(&config.socket);
         let plugin_server =
             config.docker.as_ref().map(|docker| PluginServer::bind(&docker.socket)).transpose()?;
         let metrics = match &config.metrics {
@@ -101,7 +101,7 @@ impl App {
             None => None,
         };
         let runtime = describe(&config);
-        runtime.keep(&config.socket);
+        runtime.save(&config.socket);
         let store = state_guard::open(&runtime.state, &config.run_dir)?;
         let (udp, listener) = bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config).await?;
@@ -262,7 +262,7 @@ impl App {
         start_maintenance(&controller, &mut tasks.background).await;
         started.send_replace(true);
         ExitReason::forget(&config.socket);
-        runtime_info::expect_no_more(&config.socket);
+        runtime_info::clear_restart_marker(&config.socket);
         if let Some(metrics) = self.metrics {
             tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
         }
@@ -282,7 +282,7 @@ impl App {
         tracing::info!("agent stopping");
         note("is stopping");
         controller.enforcer.save_flows().await;
-        runtime_info::expect(&config.socket);
+        runtime_info::set_restart_marker(&config.socket);
         tasks.shut_down().await
     }
 }
@@ -367,7 +367,7 @@ async fn start_docker(
         );
     }
     let discovered = plugin.discovered();
-    tasks.background.spawn_on(&plugin, Plugin::run_chores);
+    tasks.background.spawn_on(&plugin, Plugin::collect_garbage);
     tasks.background.spawn_on(&plugin, Plugin::follow_names);
     tasks.background.spawn_on(&plugin, Plugin::publish_vips);
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);

@@ -48,6 +48,11 @@ impl Plugin {
     pub fn new(controller: Arc<Controller>, config: &config::Docker) -> Arc<Self> {
         controller.new_plugin(config)
     }
+
+    /// Collects garbage until `stop`. An unresponsive member does not delay local collection.
+    pub async fn run_chores(self: Arc<Self>, stop: CancellationToken) {
+        self.collect_garbage(stop).await;
+    }
 }
 
 /// Delivers events to the controller until the agent stops.

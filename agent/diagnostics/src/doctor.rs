@@ -148,7 +148,7 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
 /// objects, which are harmless leftovers from an earlier run.
 pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
     let counted: Vec<String> =
-        repairs.iter().map(|(kind, times)| format!("{} {times}", in_words(kind))).collect();
+        repairs.iter().map(|(kind, times)| format!("{} {times}", counter_label(kind))).collect();
     let Some(last) = last else {
         let detail = "no other program has changed Weft's kernel objects";
         return Check::ok("repairs", detail);
@@ -169,7 +169,7 @@ pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check
 }
 
 /// Converts a repair counter's name to words: `wayout_stray` becomes `egress orphaned`.
-fn in_words(counter: &str) -> String {
+fn counter_label(counter: &str) -> String {
     counter.replace("wayout", "egress").replace("stray", "orphaned").replace('_', " ")
 }
 

@@ -31,7 +31,7 @@ const NO_AGENT_HINT: &str = "\
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };
-    let trace = with_progress("tracing packets", follow(&client, &request)).await?;
+    let trace = with_progress("tracing packets", request_trace(&client, &request)).await?;
     if args.output.json {
         output::json(&trace)?;
     } else {
@@ -64,7 +64,7 @@ fn print(trace: &Trace) -> Result<(), Failure> {
 
 /// Requests the trace from the agent. If the agent is unavailable, runs the trace in this process,
 /// using the agent's state file.
-async fn follow(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
+async fn request_trace(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
     let asked = timeout(TRACE_TIMEOUT, Views(client).trace(request));
     // A stalled agent still accepts connections, so detect a stall with a status request. If that
     // request times out, also run the trace in this process. If the agent is only slow, its own

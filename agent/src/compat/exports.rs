@@ -78,7 +78,7 @@ pub mod doctor {
     /// Checks of encrypted networks.
     pub mod encryption {
         pub use weft_agent_diagnostics::doctor::encryption::{
-            ability, is_encrypted, misled, no_keys, remedy,
+            host_support as ability, ignored_encryption as misled, is_encrypted, no_keys, remedy,
         };
     }
 
@@ -104,7 +104,7 @@ pub mod doctor {
     /// Checks of tunnels.
     pub mod tunnels {
         pub use weft_agent_diagnostics::doctor::tunnels::{
-            Outcome, PeerProbe as Tried, Way, broken, explain, judge, unneeded,
+            Outcome, PeerProbe as Tried, ProbeSettings as Way, broken, explain, judge, unneeded,
         };
     }
 }
@@ -271,7 +271,9 @@ pub mod trace {
     /// Combines the hosts' observations.
     pub mod report {
         pub use weft_agent_diagnostics::compat::{Part, report};
-        pub use weft_agent_diagnostics::trace::report::{apart, is_hasty, unattended};
+        pub use weft_agent_diagnostics::trace::report::{
+            has_only_timeouts as is_hasty, no_common_network as apart, without_agent as unattended,
+        };
     }
 
     /// One host's observations.

@@ -164,7 +164,7 @@ impl Core {
     }
 
     /// Sends a message to a peer agent. Delivery is not guaranteed.
-    pub(crate) fn say(&mut self, to: NodeId, bytes: Vec<u8>, now: Instant) {
+    pub(crate) fn send_to_peer(&mut self, to: NodeId, bytes: Vec<u8>, now: Instant) {
         if let Some(node) = &mut self.node {
             node.with_db(now, |db| db.send(to, AGENTS_CHANNEL, bytes, now));
         }

@@ -92,7 +92,7 @@ impl Diagnostics {
 
     async fn subscribe_to_peers(&self) {
         for host in self.others().await {
-            self.say(host, PeerMessage::Subscribe {}).await;
+            self.send_to_peer(host, PeerMessage::Subscribe {}).await;
         }
     }
 

@@ -115,7 +115,7 @@ impl Diagnostics {
         while begun.elapsed() < if is_acked { timeouts.response } else { timeouts.ack } {
             let resend =
                 chunks.missing().map(|indexes| PeerMessage::Resend { request_id, indexes });
-            self.say(peer, resend.unwrap_or_else(|| message(request_id))).await;
+            self.send_to_peer(peer, resend.unwrap_or_else(|| message(request_id))).await;
             let (round_ends, mut received) = (Instant::now() + RETRANSMIT_INTERVAL, 0);
             while let Ok(Some(reply)) = timeout_at(round_ends, replies.recv()).await {
                 is_acked = true;
@@ -140,9 +140,9 @@ impl Diagnostics {
         Err(RequestError::Silent)
     }
 
-    pub(super) async fn say(&self, to: NodeId, message: PeerMessage) {
+    pub(super) async fn send_to_peer(&self, to: NodeId, message: PeerMessage) {
         let bytes = message.encode();
         // This fails only while the agent is stopping.
-        drop(self.core.with_core(move |core, now| core.say(to, bytes, now)).await);
+        drop(self.core.with_core(move |core, now| core.send_to_peer(to, bytes, now)).await);
     }
 }

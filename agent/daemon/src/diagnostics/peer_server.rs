@@ -174,7 +174,7 @@ impl Diagnostics {
         // Check `in_progress` before the response cache. A response is cached before its request
         // leaves `in_progress`, so this order cannot miss a request that is just finishing.
         if locked(&self.incoming.in_progress).contains(&key) {
-            self.say(key.0, PeerMessage::Ack { request_id: key.1 }).await;
+            self.send_to_peer(key.0, PeerMessage::Ack { request_id: key.1 }).await;
             return false;
         }
         if self.resend(key, &(0..WINDOW).collect::<Vec<_>>()).await {
@@ -220,7 +220,7 @@ impl Diagnostics {
     async fn resend(&self, key: RequestKey, indexes: &[usize]) -> bool {
         let Some(messages) = self.incoming.cached(key, indexes) else { return false };
         for message in messages {
-            self.say(key.0, message).await;
+            self.send_to_peer(key.0, message).await;
         }
         true
     }
@@ -245,7 +245,8 @@ impl Diagnostics {
                 Ok(event) if event.kind == Topic::Member => {}
                 Ok(event) => {
                     for subscriber in self.incoming.subscribers() {
-                        self.say(subscriber, PeerMessage::Event { event: event.clone() }).await;
+                        self.send_to_peer(subscriber, PeerMessage::Event { event: event.clone() })
+                            .await;
                     }
                 }
                 Err(RecvError::Lagged(_)) => {}

@@ -101,7 +101,7 @@ impl Diagnostics {
     }
 
     /// Requests a peer's receive rates.
-    async fn ask_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
+    async fn query_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
         let request = |request_id| PeerMessage::TrafficRequest { request_id };
         (host, self.request(host, TIMEOUTS, request).await.unwrap_or_default())
     }
@@ -112,7 +112,7 @@ impl Diagnostics {
         let others = self.others().await;
         let mut asked = others;
         let unasked = asked.split_off(asked.len().min(PEERS_QUERIED_MAX));
-        let asked = stream::iter(asked).map(|host| self.ask_traffic(host));
+        let asked = stream::iter(asked).map(|host| self.query_traffic(host));
         let asked = asked.buffer_unordered(PEERS_QUERIED_MAX).collect::<Vec<_>>();
         let (here, mut responses) = tokio::join!(self.measure_received(), asked);
         responses.push((own, here));

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
-use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, Way};
+use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{
@@ -58,9 +58,9 @@ impl Diagnostics {
         mtus.map(|mtu| mtu.unwrap_or(largest).min(largest)).max().unwrap_or(largest)
     }
 
-    pub(super) async fn way(&self, size: u32) -> Way {
+    pub(super) async fn probe_settings(&self, size: u32) -> ProbeSettings {
         let uplink = self.uplink.link().await;
-        Way { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
+        ProbeSettings { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
     }
 
     /// Sends a full-size probe to each live peer, and evaluates the results.
@@ -70,13 +70,14 @@ impl Diagnostics {
         networks: &[NetworkResource],
         depth: DoctorDepth,
     ) -> Answer<Vec<Check>> {
-        let way = self.way(self.full_size(networks.iter().map(|network| network.mtu))).await;
+        let settings =
+            self.probe_settings(self.full_size(networks.iter().map(|network| network.mtu))).await;
         if let Some(why) = self.tunnels.broken() {
             return Ok(vec![tunnels::broken(&why)]);
         }
         let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let size = way.size;
+        let size = settings.size;
         let mut alive = members.to_vec();
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
         let mut known = self.monitor.failing_tunnels();
@@ -112,14 +113,14 @@ impl Diagnostics {
             // port is blocked.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
             if tried.is_empty() {
-                return Ok(vec![tunnels::unneeded(way.port)]);
+                return Ok(vec![tunnels::unneeded(settings.port)]);
             }
         }
         tried.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut checks = tunnels::judge(&way, &tried);
+        let mut checks = tunnels::judge(&settings, &tried);
         let queue = [queue_before, self.uplink_queue().await];
         if let Some((detail, hint)) =
-            tried.iter().find_map(|of| tunnels::congestion(&way, of.outcome, queue))
+            tried.iter().find_map(|of| tunnels::congestion(&settings, of.outcome, queue))
         {
             checks.insert(1, Check::fail("tunnels", detail, hint));
         }
@@ -217,7 +218,7 @@ impl Diagnostics {
             let port = ports.get(&member.id).copied();
             let outcome = self.try_path(peer, port, size, deadline).await;
             let tried = PeerProbe { id: member.id, name: member.name, outcome };
-            (ping.problem, ping.hint) = tunnels::explain(&self.way(size).await, &tried);
+            (ping.problem, ping.hint) = tunnels::explain(&self.probe_settings(size).await, &tried);
             if let Outcome::Path(Path::Whole(time)) = tried.outcome { Some(time) } else { None }
         } else {
             self.tunnels.ask(peer, size as usize).await.ok()

@@ -126,7 +126,7 @@ impl Plugin {
     }
 
     /// Collects garbage until `stop`. An unresponsive member does not delay local collection.
-    pub async fn run_chores(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn collect_garbage(self: Arc<Self>, stop: CancellationToken) {
         tokio::join!(self.run_local_gc(&stop), self.run_cluster_gc(&stop));
     }
 

@@ -200,7 +200,7 @@ impl Plugin {
         let network = definition.id;
         match id.space {
             AddressSpace::Global => {
-                let write = self.granted().take_back(id.pool, address);
+                let write = self.granted().revoke(id.pool, address);
                 self.core.persist(write).await?;
                 self.addresses.release_held(network, id.pool, address, Held::Swarm).await
             }
@@ -314,11 +314,11 @@ impl Plugin {
             }
             return with_prefix(address, id.pool);
         };
-        self.set_aside(&definition, id.pool, Want::Exact(address)).await
+        self.reserve_auxiliary(&definition, id.pool, Want::Exact(address)).await
     }
 
     /// Reserves an auxiliary address, or returns the existing reservation.
-    pub(super) async fn set_aside(
+    pub(super) async fn reserve_auxiliary(
         &self,
         definition: &Definition,
         pool: IpNetwork,

@@ -80,14 +80,14 @@ impl LeaderAddresses {
 
     /// Marks an address as granted to the Swarm leader, in memory. Returns `false` if the address
     /// was already marked. [`address_write`] persists the mark.
-    pub(super) fn give(&mut self, pool: IpNetwork, address: IpAddr) -> bool {
+    pub(super) fn grant(&mut self, pool: IpNetwork, address: IpAddr) -> bool {
         self.0.entry(pool).or_default().addresses.insert(address)
     }
 
     /// Marks an address as no longer granted to the Swarm leader, after its release or a failed
     /// allocation.
     #[must_use]
-    pub(super) fn take_back(&mut self, pool: IpNetwork, address: IpAddr) -> Option<Write> {
+    pub(super) fn revoke(&mut self, pool: IpNetwork, address: IpAddr) -> Option<Write> {
         let given = self.0.get_mut(&pool)?;
         given.addresses.remove(&address).then(|| removal(address_key(pool, address)))
     }
@@ -185,11 +185,11 @@ mod tests {
     fn address_is_granted_once_until_released() {
         let mut granted = LeaderAddresses::default();
         let pools = pools();
-        assert!(granted.give(pools[0], address()) && !granted.give(pools[0], address()));
-        assert_eq!(granted.take_back(pools[1], address()), None);
-        assert!(!granted.give(pools[0], address()));
-        assert!(granted.take_back(pools[0], address()).is_some());
-        assert!(granted.give(pools[0], address()));
+        assert!(granted.grant(pools[0], address()) && !granted.grant(pools[0], address()));
+        assert_eq!(granted.revoke(pools[1], address()), None);
+        assert!(!granted.grant(pools[0], address()));
+        assert!(granted.revoke(pools[0], address()).is_some());
+        assert!(granted.grant(pools[0], address()));
     }
 
     #[test]
@@ -197,15 +197,15 @@ mod tests {
         let mut granted = LeaderAddresses::default();
         let pool = &pools()[..1];
         let _ = granted.register_network(pool, BLUE, Registration::First);
-        assert!(granted.give(pool[0], address()));
+        assert!(granted.grant(pool[0], address()));
         let _ = granted.register_network(pool, GREEN, Registration::First);
-        assert!(!granted.give(pool[0], address()), "one network more");
+        assert!(!granted.grant(pool[0], address()), "one network more");
         let _ = granted.register_network(pool, GREEN, Registration::First);
-        assert!(!granted.give(pool[0], address()), "a repeated call");
+        assert!(!granted.grant(pool[0], address()), "a repeated call");
         let _ = granted.register_network(pool, BLUE, Registration::Again);
-        assert!(granted.give(pool[0], address()), "a new leader");
+        assert!(granted.grant(pool[0], address()), "a new leader");
         let _ = granted.register_network(pool, GREEN, Registration::Again);
-        assert!(!granted.give(pool[0], address()), "the same new leader");
+        assert!(!granted.grant(pool[0], address()), "the same new leader");
     }
 
     #[test]
@@ -215,12 +215,12 @@ mod tests {
         for network in [BLUE, GREEN] {
             let _ = granted.register_network(pool, network, Registration::First);
         }
-        assert!(granted.give(pool[0], address()));
+        assert!(granted.grant(pool[0], address()));
         assert_eq!(granted.end(BLUE).len(), 1);
-        assert!(!granted.give(pool[0], address()));
+        assert!(!granted.grant(pool[0], address()));
         assert_eq!(granted.end(GREEN).len(), 2);
         assert!(granted.end(GREEN).is_empty());
-        assert!(granted.give(pool[0], address()));
+        assert!(granted.grant(pool[0], address()));
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
             writes.into_iter().map(|write| (write.key, write.value.unwrap())).collect();
         let mut again = LeaderAddresses::default();
         again.restore(&records).unwrap();
-        assert!(!again.give(pool, address()));
+        assert!(!again.grant(pool, address()));
         let ended: Vec<_> = again.end(BLUE).into_iter().map(|write| write.key).collect();
         assert!(records.iter().all(|(key, _)| ended.contains(key)));
     }

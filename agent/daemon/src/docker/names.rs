@@ -206,7 +206,7 @@ impl Plugin {
     ) -> Result<BTreeSet<String>, EngineError> {
         let running: BTreeSet<String> = engine.containers().await?.into_iter().collect();
         let names = &self.dns;
-        if names.containers_mut().keep(&running) {
+        if names.containers_mut().retain(&running) {
             names.moved.notify_one();
         }
         running.iter().for_each(|id| queue.add(id.clone(), Change::Other));

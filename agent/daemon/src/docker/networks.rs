@@ -138,7 +138,7 @@ impl Plugin {
         for data in &spec.data {
             let Some(pool) = data.pool else { continue };
             for address in data.aux_addresses.values() {
-                self.set_aside(definition, pool, Want::Replay(address.ip())).await?;
+                self.reserve_auxiliary(definition, pool, Want::Replay(address.ip())).await?;
             }
         }
         Ok(())

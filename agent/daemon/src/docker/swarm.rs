@@ -189,7 +189,7 @@ impl Plugin {
             Want::First | Want::Serial => None,
         };
         if let Some(address) = named
-            && !self.granted().give(id.pool, address)
+            && !self.granted().grant(id.pool, address)
         {
             return Err(ControlError::forbidden(format!(
                 "address `{address}` of network `{}`: Address already in use: allocated to the \
@@ -203,13 +203,13 @@ impl Plugin {
             self.addresses.allocate_held(network, id.pool, want, id.sub_pool, purpose).await;
         match (&allocated, named) {
             (Ok(allocated), _) => {
-                self.granted().give(id.pool, allocated.ip());
+                self.granted().grant(id.pool, allocated.ip());
                 self.core.persist([address_write(id.pool, allocated.ip())]).await?;
             }
             (Err(_), Some(address)) => {
                 // The allocation failed, so remove the address from the set of granted addresses.
                 // The address was only added in memory, so there is no record on disk to delete.
-                drop(self.granted().take_back(id.pool, address));
+                drop(self.granted().revoke(id.pool, address));
             }
             (Err(_), None) => {}
         }

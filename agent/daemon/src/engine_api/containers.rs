@@ -89,7 +89,7 @@ impl Containers {
     }
 
     /// Removes all containers except `ids`. Returns whether any were removed.
-    pub(crate) fn keep(&mut self, ids: &BTreeSet<String>) -> bool {
+    pub(crate) fn retain(&mut self, ids: &BTreeSet<String>) -> bool {
         let gone: Vec<String> =
             self.places.keys().filter(|id| !ids.contains(*id)).cloned().collect();
         for id in &gone {
@@ -176,7 +176,7 @@ mod tests {
         assert!(containers.is_own("weft1") && !containers.is_own("weft2"));
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect::<BTreeSet<_>>();
         assert_eq!(containers.names("own-id"), set(&["app", "db"]));
-        assert!(containers.keep(&["a".to_owned()].into()));
+        assert!(containers.retain(&["a".to_owned()].into()));
         assert_eq!(containers.names("own-id"), set(&["app"]));
         containers.put("a", Vec::new());
         assert_eq!(containers.report("weft1"), None);

@@ -250,10 +250,10 @@ impl WireGuard {
             DoctorDepth::Quick if networks.iter().any(rules::is_encrypted) => {
                 self.support_error().await.map_or(Ok(()), Err)
             }
-            DoctorDepth::Quick => return rules::misled(networks),
+            DoctorDepth::Quick => return rules::ignored_encryption(networks),
         };
-        let mut checks = vec![rules::ability(tried, &kernel_release(), networks)];
-        checks.extend(rules::misled(networks));
+        let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
+        checks.extend(rules::ignored_encryption(networks));
         let Ok(others) = self.core.with_node(|node, _| peers_in_encrypted_networks(node)).await
         else {
             return checks;

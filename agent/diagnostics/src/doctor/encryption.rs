@@ -29,7 +29,11 @@ pub fn remedy(error: &str, release: &str) -> String {
 
 /// Reports whether this host can join encrypted networks, given the test result `tried`. A failed
 /// test is a problem only if an encrypted network exists.
-pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkResource]) -> Check {
+pub fn host_support(
+    tried: Result<(), String>,
+    release: &str,
+    networks: &[NetworkResource],
+) -> Check {
     let name = "encryption";
     let encrypted = networks.iter().filter(|network| is_encrypted(network));
     let encrypted: Vec<&str> = encrypted.map(|network| network.name.as_str()).collect();
@@ -60,11 +64,11 @@ pub fn no_keys(member: &str, port: u16) -> Check {
 
 /// Reports networks that requested encryption but are unencrypted. Releases before 0.2 ignored the
 /// option.
-pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
+pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Check> {
     let asks = |network: &&NetworkResource| {
         !is_encrypted(network) && network_options::encryption_of(&network.options) == Ok(Some(true))
     };
-    let misled = networks.iter().filter(asks).map(|network| {
+    let checks = networks.iter().filter(asks).map(|network| {
         Check::warn(
             format!("network {}", network.name),
             "the network has the option `encrypted` but is not encrypted, because release 0.1.0 \
@@ -72,7 +76,7 @@ pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
             "create another network with `--encrypted`, and move the containers to it",
         )
     });
-    misled.collect()
+    checks.collect()
 }
 
 /// Returns whether the network's traffic between hosts is encrypted.

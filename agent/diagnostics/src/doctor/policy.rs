@@ -36,7 +36,7 @@ pub struct NetworkObservation {
     pub bypasses: Vec<Bypass>,
 }
 
-fn few(items: impl ExactSizeIterator<Item = String>) -> String {
+fn short_list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let rest = (more > 0).then(|| format!("and {more} more"));
     items.take(LISTED_MAX).chain(rest).collect::<Vec<_>>().join(", ")
@@ -49,7 +49,7 @@ pub fn describe_bypasses(all: &[Bypass]) -> Option<String> {
     (!all.is_empty()).then(|| {
         format!(
             "policies do not filter the interfaces of `docker_gwbridge` or of other networks: {}",
-            few(each)
+            short_list(each)
         )
     })
 }
@@ -70,7 +70,7 @@ pub fn checks(
     if checks.is_empty() && !networks.is_empty() {
         let mode = |one: &NetworkObservation| if one.is_enforced { "enforced" } else { "audited" };
         let modes = networks.iter().map(|one| format!("{} in `{}`", mode(one), one.name));
-        checks.push(Check::ok("policy", format!("policies are {}", few(modes))));
+        checks.push(Check::ok("policy", format!("policies are {}", short_list(modes))));
     }
     checks
 }
@@ -79,7 +79,7 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
     let NetworkObservation { name, containers, unidentified, .. } = network;
     if let Some(cause) = &status.unavailable {
         let hint = "run the containers on a host with eBPF; other hosts treat them as unidentified";
-        let listed = few(containers.iter().map(|name| format!("`{name}`")));
+        let listed = short_list(containers.iter().map(|name| format!("`{name}`")));
         return vec![if containers.is_empty() {
             Check::warn(
                 "policy",
@@ -102,7 +102,8 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
         Check::fail("policy", detail, hint)
     }));
     if !unidentified.is_empty() {
-        let listed = few(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
+        let listed =
+            short_list(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
         checks.push(Check::warn(
             "policy",
             format!(

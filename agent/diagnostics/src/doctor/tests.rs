@@ -272,7 +272,7 @@ fn services_that_are_not_reached_are_named_with_the_reason() {
 
 #[test]
 fn missing_wireguard_fails_only_with_encrypted_networks() {
-    use crate::doctor::encryption::{ability, misled, remedy};
+    use crate::doctor::encryption::{host_support, ignored_encryption, remedy};
     use weft_overlay::netlink::NetlinkError;
     let plain = network("plain", "10.1.0.0/24", None);
     let asked = BTreeMap::from([("encrypted".to_owned(), String::new())]);
@@ -283,14 +283,14 @@ fn missing_wireguard_fails_only_with_encrypted_networks() {
     };
     let release = "6.1.0-18-amd64";
     let lacks = || Err(NetlinkError::NoWireguard.to_string());
-    assert_eq!(ability(lacks(), release, slice::from_ref(&plain)).status, CheckStatus::Ok);
-    let check = ability(lacks(), release, &[plain.clone(), secret.clone()]);
+    assert_eq!(host_support(lacks(), release, slice::from_ref(&plain)).status, CheckStatus::Ok);
+    let check = host_support(lacks(), release, &[plain.clone(), secret.clone()]);
     assert!(check.status == CheckStatus::Fail && check.detail.contains("`secret`"), "{check:?}");
     assert!(check.hint.unwrap().contains("modprobe wireguard"));
-    assert_eq!(ability(Ok(()), release, slice::from_ref(&secret)).status, CheckStatus::Ok);
+    assert_eq!(host_support(Ok(()), release, slice::from_ref(&secret)).status, CheckStatus::Ok);
     let lacking = lacks().unwrap_err();
     assert!(remedy(&lacking, "5.4.0-150-generic").contains("boot a newer kernel"));
     assert!(remedy("UDP port 51820 is in use", release).contains("`wireguard_port`"));
-    let found = misled(&[plain, unencrypted, secret]);
+    let found = ignored_encryption(&[plain, unencrypted, secret]);
     assert!(found.len() == 1 && found[0].check == "network old", "{found:?}");
 }

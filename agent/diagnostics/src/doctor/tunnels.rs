@@ -10,7 +10,7 @@ use crate::tunnels::{Fault, Path};
 
 /// The parameters of a tunnel probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Way {
+pub struct ProbeSettings {
     /// The size of a container's largest packet, in bytes.
     pub size: u32,
     /// UDP port of this node's tunnels.
@@ -57,14 +57,15 @@ pub fn unneeded(port: u16) -> Check {
 
 /// Returns a summary check, and one check for each tunnel that was not probed or does not carry
 /// full-size packets.
-pub fn judge(way: &Way, tried: &[PeerProbe]) -> Vec<Check> {
+pub fn judge(settings: &ProbeSettings, tried: &[PeerProbe]) -> Vec<Check> {
     let whole = tried.iter().filter(|t| matches!(t.outcome, Outcome::Path(Path::Whole(_))));
-    let (whole, size) = (whole.count(), way.size);
+    let (whole, size) = (whole.count(), settings.size);
     let detail = match tried.len() {
         0 => "no peer is reachable, so no tunnel was probed".to_owned(),
         all => format!("{whole} of {all} tunnels carry packets of {size} bytes"),
     };
-    let mut checks: Vec<Check> = tried.iter().filter_map(|tried| peer_check(way, tried)).collect();
+    let mut checks: Vec<Check> =
+        tried.iter().filter_map(|tried| peer_check(settings, tried)).collect();
     let summary = if checks.iter().all(|check| check.status == CheckStatus::Ok) {
         Check::ok("tunnels", detail)
     } else {
@@ -79,13 +80,17 @@ const QUEUED_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns the problem and a hint if a full transmit queue explains a probe's outcome. `queue` has
 /// the uplink's state before and after the probe.
-pub fn congestion(way: &Way, outcome: Outcome, queue: [Queue; 2]) -> Option<(String, String)> {
+pub fn congestion(
+    settings: &ProbeSettings,
+    outcome: Outcome,
+    queue: [Queue; 2],
+) -> Option<(String, String)> {
     let is_bad = match outcome {
         Outcome::Path(Path::Whole(time)) => time > QUEUED_AFTER,
         Outcome::Path(Path::Narrow { .. } | Path::Blocked(Fault::Silence)) | Outcome::Late => true,
         Outcome::Path(Path::Blocked(_)) | Outcome::Older | Outcome::OtherPort(_) => false,
     };
-    let (uplink, [before, after]) = (way.uplink.as_deref()?, queue);
+    let (uplink, [before, after]) = (settings.uplink.as_deref()?, queue);
     let (backlog, drops) = (after.backlog_bytes, after.drops.wrapping_sub(before.drops));
     (is_bad && backlog > 0 && (drops > 0 || before.backlog_bytes > 0)).then(|| {
         (
@@ -98,20 +103,20 @@ pub fn congestion(way: &Way, outcome: Outcome, queue: [Queue; 2]) -> Option<(Str
 }
 
 /// Returns the problem and a hint if full-size packets do not reach a peer.
-pub fn explain(way: &Way, tried: &PeerProbe) -> (Option<String>, Option<String>) {
+pub fn explain(settings: &ProbeSettings, tried: &PeerProbe) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {
         let why = "the peer's release does not reply to probes".to_owned();
         return (Some(why), Some("upgrade the peer; container traffic is not affected".to_owned()));
     }
-    let check = peer_check(way, tried);
+    let check = peer_check(settings, tried);
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
 }
 
 /// Returns the `weft doctor` result for the tunnel to one peer, or `None` if the tunnel carries
 /// full-size packets and so has nothing to report.
-pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
+pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
-    let port = way.port;
+    let port = settings.port;
     let (status, detail, hint) = match tried.outcome {
         Outcome::Path(Path::Whole(_)) => return None,
         Outcome::Older => {
@@ -127,7 +132,7 @@ pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
             format!("the path is blocked: the peer uses VXLAN port {theirs}, and this node {port}"),
             format!("start all agents with the same port: `weft agent --vxlan-port {port}`"),
         ),
-        Outcome::Path(Path::Narrow { passes, in_pieces }) => narrow(way, passes, in_pieces),
+        Outcome::Path(Path::Narrow { passes, in_pieces }) => narrow(settings, passes, in_pieces),
         Outcome::Path(Path::Blocked(fault)) => {
             (CheckStatus::Fail, blocked(port, fault), open(port, fault))
         }
@@ -135,8 +140,12 @@ pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
     Some(Check { check, status, detail, hint: Some(hint) })
 }
 
-fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, String) {
-    let Way { size, uplink, .. } = way;
+fn narrow(
+    settings: &ProbeSettings,
+    passes: usize,
+    in_pieces: bool,
+) -> (CheckStatus, String, String) {
+    let ProbeSettings { size, uplink, .. } = settings;
     let passing = format!("packets of up to {passes} bytes pass, but containers send {size}");
     let (status, rest) = if in_pieces {
         (CheckStatus::Warn, "larger packets are fragmented, which is slow")
@@ -187,9 +196,9 @@ mod tests {
     use super::*;
 
     fn judged(outcome: Outcome) -> Vec<Check> {
-        let way = Way { size: 1450, port: 4789, uplink: Some("eth0".to_owned()) };
+        let settings = ProbeSettings { size: 1450, port: 4789, uplink: Some("eth0".to_owned()) };
         let tried = PeerProbe { id: NodeId::default(), name: "b".to_owned(), outcome };
-        judge(&way, &[tried])
+        judge(&settings, &[tried])
     }
 
     #[test]

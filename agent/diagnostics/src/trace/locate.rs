@@ -148,12 +148,12 @@ impl Evidence {
 
     fn after_reply(&self) -> Finding {
         let (outcome, hop) = self.judge_reply();
-        (outcome, self.doubt().filter(|_| hop.state == HopState::Ok).unwrap_or(hop))
+        (outcome, self.uncertain_server_hop().filter(|_| hop.state == HopState::Ok).unwrap_or(hop))
     }
 
     /// Returns a hop that explains why the reply may not be from the intended server, if there is
     /// such a reason.
-    fn doubt(&self) -> Option<TraceHop> {
+    fn uncertain_server_hop(&self) -> Option<TraceHop> {
         if let Some(hop) = self.redirected() {
             let state = if self.server.seen.is_some() { hop.state } else { HopState::Unknown };
             return Some(TraceHop { state, ..hop });

@@ -32,7 +32,7 @@ impl Expected {
     }
 }
 
-fn few(addresses: &[IpAddr]) -> String {
+fn short_list(addresses: &[IpAddr]) -> String {
     match addresses.len().saturating_sub(SHOWN_MAX) {
         0 => listed(addresses),
         more => format!("{} and {more} more", listed(&addresses[..SHOWN_MAX])),
@@ -84,9 +84,9 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
         };
         return hops.fault(NAME, detail, hint);
     }
-    let detail = format!("{source} resolves `{name}` to {}", few(&found.addresses));
+    let detail = format!("{source} resolves `{name}` to {}", short_list(&found.addresses));
     if !is_usable(expected, found) {
-        let detail = format!("{detail}, but `{name}` has {}", few(&expected.addresses));
+        let detail = format!("{detail}, but `{name}` has {}", short_list(&expected.addresses));
         let remove = "remove the entry from the container's /etc/hosts, or its `--add-host`";
         return hops.fault(NAME, detail, found.server.map_or(remove, |_| &use_weft));
     }
@@ -99,8 +99,10 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
         );
     }
     if expected.may_be_pending(found) {
-        let detail =
-            format!("{detail}, but in Weft's networks `{name}` has {}", few(&expected.addresses));
+        let detail = format!(
+            "{detail}, but in Weft's networks `{name}` has {}",
+            short_list(&expected.addresses)
+        );
         return hops.unknown(
             NAME,
             detail,

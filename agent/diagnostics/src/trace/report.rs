@@ -146,7 +146,7 @@ pub fn report(
 ///
 /// Hints say to start the agent instead of promising an automatic repair, and the path between the
 /// hosts is judged by pings instead of tunnel probes.
-pub fn unattended(host: &str, mut side: Side) -> Side {
+pub fn without_agent(host: &str, mut side: Side) -> Side {
     let hops = Hops { host };
     let start = "start the agent (`weft doctor` shows why it exited)";
     let passes = side.pings.iter().any(|ping| ping.time_us.is_some());
@@ -179,7 +179,7 @@ pub fn unattended(host: &str, mut side: Side) -> Side {
 }
 
 /// Builds the trace report for a source and a destination that have no network in common.
-pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
+pub fn no_common_network(from: TraceEnd, to: TraceEnd) -> TraceReport {
     let host = from.host.clone().unwrap_or_default();
     let network = |end: &TraceEnd| end.network.clone().unwrap_or_default();
     let detail = format!(
@@ -403,7 +403,7 @@ fn first(hops: &[TraceHop]) -> Option<&TraceHop> {
 }
 
 /// Returns whether the only faults are timeouts, which a busy host can also cause.
-pub fn is_hasty(report: &TraceReport) -> bool {
+pub fn has_only_timeouts(report: &TraceReport) -> bool {
     let by_time = [NAME, PACKETS, FIREWALL, OUTSIDE];
     report.fault.as_ref().is_some_and(|fault| by_time.contains(&fault.hop.as_str()))
 }

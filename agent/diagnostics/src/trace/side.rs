@@ -147,7 +147,7 @@ pub struct Elsewhere {
 #[derive(Debug, Clone)]
 pub enum Underlay {
     /// The result of probing an unencrypted tunnel.
-    Plain(tunnels::Way, PeerProbe),
+    Plain(tunnels::ProbeSettings, PeerProbe),
     /// An encrypted tunnel.
     Encrypted {
         /// The WireGuard handshake succeeded.
@@ -203,7 +203,7 @@ pub fn judge_with_macs(seen: &HostObservation, macs: &Macs) -> Vec<TraceHop> {
                 PeerLocation::Here(_) => {}
                 PeerLocation::Elsewhere(far) => judged.extend(seen.tunnel(hops, kernel, far)),
                 PeerLocation::Outside(outside) => {
-                    judged.extend(seen.way_out(hops, kernel, outside))
+                    judged.extend(seen.egress_hops(hops, kernel, outside))
                 }
             }
         }
@@ -454,7 +454,7 @@ impl HostObservation {
         hops.ok(hop, format!("{} has MAC {wanted}", listed(&self.to)))
     }
 
-    fn way_out(&self, hops: Hops<'_>, kernel: &Kernel, outside: &Outside) -> Vec<TraceHop> {
+    fn egress_hops(&self, hops: Hops<'_>, kernel: &Kernel, outside: &Outside) -> Vec<TraceHop> {
         let is_answered = self.to.iter().all(|ip| self.is_answered(*ip));
         let leaves_here = match &self.inside {
             ContainerState::Interface(interface) => {

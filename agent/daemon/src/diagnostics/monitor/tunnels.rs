@@ -72,7 +72,7 @@ impl Diagnostics {
             sleep_until(next_round).await;
             next_round = Instant::now() + ROUND_MIN;
             let (targets, size) = self.probe_targets().await.unwrap_or_default();
-            self.keep_tunnels(Kind::Vxlan, &targets.iter().map(|target| target.id).collect());
+            self.retain_tunnels(Kind::Vxlan, &targets.iter().map(|target| target.id).collect());
             let stride = size.div_ceil(SMALL_BYTES).max(1) as usize;
             for (index, target) in targets.iter().enumerate() {
                 let next = Instant::now() + PROBE_INTERVAL;
@@ -152,11 +152,12 @@ impl Diagnostics {
         if outcome == Outcome::Late || answers_since().await != before {
             return None;
         }
-        let (way, queue) = (self.way(size).await, [queue, self.uplink_queue().await]);
+        let (settings, queue) =
+            (self.probe_settings(size).await, [queue, self.uplink_queue().await]);
         let probe = PeerProbe { id: target.id, name: target.name.clone(), outcome };
-        let mut problem = tunnels::peer_check(&way, &probe);
+        let mut problem = tunnels::peer_check(&settings, &probe);
         if let Some((check, (detail, hint))) =
-            problem.as_mut().zip(tunnels::congestion(&way, outcome, queue))
+            problem.as_mut().zip(tunnels::congestion(&settings, outcome, queue))
         {
             (check.detail, check.hint) = (detail, Some(hint));
         }
@@ -170,7 +171,7 @@ impl Diagnostics {
         loop {
             sleep(SESSION_INTERVAL).await;
             let sessions = self.wireguard.session_checks().await;
-            self.keep_tunnels(Kind::Wireguard, &sessions.iter().map(|(id, ..)| *id).collect());
+            self.retain_tunnels(Kind::Wireguard, &sessions.iter().map(|(id, ..)| *id).collect());
             let earlier = std::mem::take(&mut suspects);
             for (id, name, problem) in sessions {
                 suspects.extend(problem.as_ref().map(|_| id));
@@ -187,7 +188,7 @@ impl Diagnostics {
 
     /// Drops the status of this kind of tunnel for all nodes except `peers`. No event is recorded,
     /// because a node's failure is already reported as a membership event.
-    fn keep_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
+    fn retain_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
         locked(&self.monitor.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
     }
 

@@ -41,11 +41,11 @@ struct Plan {
 /// The location of the traced path's other end, relative to the local container.
 enum Location {
     Here(Option<Mac>),
-    Elsewhere(Peering),
+    Elsewhere(RemoteEndpoint),
     Outside,
 }
 
-struct Peering {
+struct RemoteEndpoint {
     node: NodeId,
     host: String,
     address: IpAddr,
@@ -69,7 +69,7 @@ impl Plan {
             None => Location::Outside,
             Some(far) => match node.endpoints().get(far.endpoint) {
                 Some(far) => Location::Here(far.mac),
-                None => Location::Elsewhere(Peering::of(node, endpoint.network, far)?),
+                None => Location::Elsewhere(RemoteEndpoint::of(node, endpoint.network, far)?),
             },
         };
         let host = node.member_name(node.id());
@@ -97,7 +97,7 @@ fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
         .collect()
 }
 
-impl Peering {
+impl RemoteEndpoint {
     fn of(node: &Node, network: NetworkId, far: FarEnd) -> Answer<Self> {
         let key = far.endpoint.to_string();
         let entries = node.db().walk_counting(network, PEER_TABLE);
@@ -141,9 +141,10 @@ impl Diagnostics {
             let before = self.uplink_queue().await;
             let far = self.explore(&plan).await;
             if let PeerLocation::Elsewhere(far) = &far
-                && let Underlay::Plain(way, probe) = &far.underlay
+                && let Underlay::Plain(settings, probe) = &far.underlay
             {
-                congested = congestion(way, probe.outcome, [before, self.uplink_queue().await]);
+                congested =
+                    congestion(settings, probe.outcome, [before, self.uplink_queue().await]);
             }
             far
         };
@@ -217,7 +218,7 @@ impl Diagnostics {
         }
     }
 
-    async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
+    async fn underlay(&self, plan: &Plan, far: &RemoteEndpoint) -> Underlay {
         if plan.walk.definition.is_encrypted() {
             let (agreed, port) = self.wireguard.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
@@ -225,11 +226,11 @@ impl Diagnostics {
         if let Some(why) = self.tunnels.broken() {
             return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
-        let way = self.way(self.size_of(&plan.walk.definition)).await;
+        let settings = self.probe_settings(self.size_of(&plan.walk.definition)).await;
         let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let outcome = self.try_path(peer, far.port, way.size, deadline).await;
-        Underlay::Plain(way, PeerProbe { id: far.node, name: far.host.clone(), outcome })
+        let outcome = self.try_path(peer, far.port, settings.size, deadline).await;
+        Underlay::Plain(settings, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
 }
 

@@ -15,7 +15,7 @@ use weft_agent_diagnostics::probe::connection::{Connector, SocketResult, failure
 use weft_agent_diagnostics::probe::observer::{Observation, Role};
 use weft_agent_diagnostics::trace::locate::{Evidence, Party};
 use weft_agent_diagnostics::trace::name;
-use weft_agent_diagnostics::trace::report::apart;
+use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceHop, TraceReport};
 use weft_api::{EndpointId, NetworkId, NodeId};
@@ -218,7 +218,10 @@ impl Diagnostics {
         if trace.status == TraceStatus::Failed && is_foreign && from.is_some() {
             let all = self.directory(None).await?.containers;
             if let Some(to) = matching(all.iter().map(|one| &one.container), &text).first() {
-                return Ok(Trace { port: Some(port), ..apart(client.end, end(to, &[])).into() });
+                return Ok(Trace {
+                    port: Some(port),
+                    ..no_common_network(client.end, end(to, &[])).into()
+                });
             }
         }
         Ok(trace)

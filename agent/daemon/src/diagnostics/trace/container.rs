@@ -18,7 +18,7 @@ pub(super) struct InterfaceId {
 }
 
 /// Inspects a namespace without changing it. Also returns the interface's MAC.
-pub(super) async fn look(
+pub(super) async fn inspect(
     namespace: &Namespace,
     placed: &InterfaceId,
     to: &[IpAddr],

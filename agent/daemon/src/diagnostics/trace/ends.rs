@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_agent_diagnostics::trace::report::apart;
+use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_api::Definition;
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::definition::Subnet;
@@ -140,7 +140,10 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
             let pairs: Vec<_> = pair.filter(same).collect();
             let Some(pair) = pairs.first() else {
                 let (one, other) = (single(&request.from, &from)?, single(&request.to, &to)?);
-                return Ok(Paired::Isolated(Box::new(apart(end(&one, &[]), end(&other, &[])))));
+                return Ok(Paired::Isolated(Box::new(no_common_network(
+                    end(&one, &[]),
+                    end(&other, &[]),
+                ))));
             };
             single(&request.from, pairs.iter().map(|(one, _)| *one))?;
             single(&request.to, pairs.iter().map(|(_, other)| *other))?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_diagnostics::probe::resolver::{Files, FilesOrigin, LOCAL_TIMEOUT, resolve};
-use weft_agent_diagnostics::trace::report::{HostResult, report, unattended};
+use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
@@ -216,6 +216,9 @@ impl OfflineTracer {
             kernel: Some(Kernel { there, amiss: Vec::new(), is_unattended: true }),
             pace: SLOW,
         };
-        HostResult::Observed(unattended(&own.host, walk.take(context, far, async { None }).await))
+        HostResult::Observed(without_agent(
+            &own.host,
+            walk.take(context, far, async { None }).await,
+        ))
     }
 }

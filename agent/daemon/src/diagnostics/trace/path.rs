@@ -9,7 +9,7 @@ use weft_agent_diagnostics::doctor::unserved;
 use weft_agent_diagnostics::peer_messages::{Call, FarEnd, PathRequest, PeerMessage};
 use weft_agent_diagnostics::probe::resolver::Resolution;
 use weft_agent_diagnostics::trace::name;
-use weft_agent_diagnostics::trace::report::{HostResult, is_hasty, report};
+use weft_agent_diagnostics::trace::report::{HostResult, has_only_timeouts, report};
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_agent_diagnostics::tunnels::{Peer, ends::ports};
 use weft_api::NodeId;
@@ -109,7 +109,7 @@ impl Diagnostics {
             NameCheck::Unanswered(_) | NameCheck::Done(..) | NameCheck::Skipped => None,
         };
         let mut report = pair.report(results, name.hop());
-        if unresolved.is_some() || (is_hasty(&report) && report.passes != Some(true)) {
+        if unresolved.is_some() || (has_only_timeouts(&report) && report.passes != Some(true)) {
             report = pair.report(self.observe(pair, unresolved, true).await, name.hop());
         }
         let mut trace = Trace::from(report);
@@ -201,7 +201,7 @@ impl Diagnostics {
                 End::Outside(_) => None,
             };
             let (endpoint, to, name) = (own.endpoint, to.to_vec(), name.map(str::to_owned));
-            self.ask_host(own.node, PathRequest { endpoint, far, to, name, again }).await
+            self.query_host(own.node, PathRequest { endpoint, far, to, name, again }).await
         };
         tokio::join!(
             part(&pair.from, &pair.to, &pair.to_addresses, name),
@@ -210,7 +210,7 @@ impl Diagnostics {
     }
 
     /// Requests the observations of one host, which may be the local one.
-    async fn ask_host(&self, host: NodeId, request: PathRequest) -> HostResult {
+    async fn query_host(&self, host: NodeId, request: PathRequest) -> HostResult {
         let known = self.core.with_node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);

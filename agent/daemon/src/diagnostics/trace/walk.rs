@@ -88,7 +88,7 @@ impl Walk {
             None => Err(ContainerState::Nowhere),
         };
         let (before, mac) = match &opened {
-            Ok(namespace) => container::look(namespace, &placed, &self.to).await,
+            Ok(namespace) => container::inspect(namespace, &placed, &self.to).await,
             Err(inside) => (inside.clone(), None),
         };
         let sent = self.send(&context, opened.as_ref().ok(), &before);
@@ -108,7 +108,7 @@ impl Walk {
         };
         if let Ok(namespace) = &opened {
             // Inspect the container again, because the pings have filled its neighbour table.
-            seen.inside = container::look(namespace, &placed, &self.to).await.0;
+            seen.inside = container::inspect(namespace, &placed, &self.to).await.0;
         }
         if let PeerLocation::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay
