@@ -304,6 +304,28 @@ async fn vpn_routes_firewalls_and_ipsec_force_the_bridge_path() {
 }
 
 #[tokio::test]
+async fn dockers_rules_for_encrypted_overlays_keep_the_fast_path() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
+    let (a, b, host) = (&endpoints[0], &endpoints[1], &mut bed.hosts[0]);
+    // Engine 29's nftables backend has such a table on every Swarm node.
+    let table = "nft 'table ip docker-overlay {
+        set encrypted-vnis { typeof @th,96,24; }
+        chain enc-out {
+            type route hook output priority mangle
+            udp dport 4789 @th,96,24 @encrypted-vnis meta mark set 0xd0c4e3
+        }
+    }'";
+    sh(&host.namespace, table);
+    host.executor.observe().await.unwrap();
+    assert!(pings(&a.sandbox, b.v4));
+    let (packets, _) = counted(host, || {
+        udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
+    });
+    assert_eq!((packets.to_hosts, packets.from_hosts), (1, 1));
+    sh(&host.namespace, "nft list table inet weft-tunnels >/dev/null");
+}
+
+#[tokio::test]
 async fn non_member_does_not_bypass_the_host_firewall() {
     let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, c) = (&endpoints[0], &endpoints[1]);

@@ -24,6 +24,9 @@ use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::netlink::namespace::{Namespace, run_in};
 
 const TABLE: &str = "weft-tunnels";
+/// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
+/// VXLAN port, but match only the VNIs of Docker's own encrypted networks.
+const DOCKER_OVERLAY_TABLE: &str = "docker-overlay";
 /// The chain priority `raw`, which runs before conntrack.
 const RAW: i32 = -300;
 const UDP: u8 = 17;
@@ -132,7 +135,8 @@ impl Firewall {
     ) -> Result<bool, NetlinkError> {
         let of_ip = [Family::Ip, Family::Ip6, Family::Inet];
         let mut others = self.chains().await?;
-        others.retain(|chain| of_ip.contains(&chain.id.family) && !is_ours(&chain.id.table));
+        let is_ignored = |table: &str| is_ours(table) || table == DOCKER_OVERLAY_TABLE;
+        others.retain(|chain| of_ip.contains(&chain.id.family) && !is_ignored(&chain.id.table));
         let is_begun = |chain: &Chain| chain.hook.is_some_and(|hook| hooks.contains(&hook));
         let (mut met, mut called): (Vec<_>, Vec<_>) = others.into_iter().partition(is_begun);
         called.retain(|chain| chain.hook.is_none());
