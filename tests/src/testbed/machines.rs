@@ -83,6 +83,8 @@ impl Machines {
     /// Boots a machine that is off, and waits for its engine.
     pub async fn power_on(&mut self, machine: usize) {
         let host = &self.testbed.hosts[machine];
+        // A new namespace inherits this setting, but a stock host boots without forwarding.
+        host.run("sysctl", &["-qw", "net.ipv4.ip_forward=0"]);
         self.systems[machine] = Some(Systemd::boot_release(host, &self.release, &self.shared));
         let is_up = async || (self.sh(machine, "docker version").code == 0).then_some(());
         eventually(&format!("the engine of {} responds", host.name), is_up).await;
