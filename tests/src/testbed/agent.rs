@@ -400,8 +400,19 @@ impl Host {
         self.run_there(self.command(arguments))
     }
 
+    /// Runs the host's own `nft`. The machine's older one crashes on the rules of an engine with
+    /// the nftables backend.
+    ///
+    /// # Panics
+    /// The program cannot be started.
+    pub fn nft(&self, script: &str) -> Ran {
+        let mut command = Command::new("nft");
+        command.arg(script);
+        self.run_there(command)
+    }
+
     /// Runs a command in all of the host's namespaces, and so with the host's own programs.
-    pub(super) fn run_there(&self, mut command: Command) -> Ran {
+    fn run_there(&self, mut command: Command) -> Ran {
         if let Some(world) = &self.world {
             command = world.entrance().enter(&command);
         }

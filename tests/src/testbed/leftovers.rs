@@ -1,7 +1,5 @@
 //! Checks that deleted networks leave nothing on the hosts, and describes any leftovers.
 
-use std::process::Command;
-
 use tokio::time::{Instant, sleep};
 
 use weft_agent::control::HeldByEngine;
@@ -160,10 +158,7 @@ async fn part_of(host: &Host, network: &NetworkResource) -> Vec<String> {
 
 /// Returns the ruleset's lines that contain `word`, from Weft's table and the engine's chains.
 fn rules_with(host: &Host, word: &str) -> Vec<String> {
-    // The machine's older `nft` crashes on the rules of an engine with the nftables backend.
-    let mut list = Command::new("nft");
-    list.args(["list", "ruleset"]);
-    let listed = host.run_there(list);
+    let listed = host.nft("list ruleset");
     listed.done();
     let lines = listed.stdout.lines().filter(|line| line.contains(word));
     lines.map(|line| format!("firewall: {}", line.trim())).collect()

@@ -119,7 +119,7 @@ async fn published_ports_survive_an_agent_restart_and_close_with_their_container
     works(&docker).await;
     fetches(inside(&podman, "client"), "web", "web").await;
     podman.podman("rm --force client").done();
-    docker.testbed.hosts[0].run("nft", &["delete", "table", "inet", "weft"]);
+    docker.testbed.hosts[0].nft("delete table inet weft").done();
     docker.start_agent(0).await;
     attachments_become(&docker.testbed.hosts[0], 2).await;
     works(&docker).await;

@@ -23,6 +23,11 @@ async fn engines_run_side_by_side_and_containers_outlive_a_killed_one_with_live_
         pings.push((near.sandbox().stream_to(to), near.sandbox()));
         assert!(far.exec(&["ip", "addr"]).contains(&to.to_string()));
     }
+    // Engine 29 empties its iptables chains while it starts. With `br_netfilter`, the `FORWARD`
+    // policy would meanwhile drop the traffic within a bridge.
+    for host in &docker.testbed.hosts {
+        host.run("sysctl", &["--ignore", "-qw", "net.bridge.bridge-nf-call-iptables=0"]);
+    }
     docker.engines[0].kill();
     docker.engines[0].start(&["--live-restore"]);
     docker.engines[0].answers().await;

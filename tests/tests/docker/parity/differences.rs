@@ -96,6 +96,15 @@ fn published_on_internal_networks(one: &Mismatch<'_>) -> bool {
 
 fn default_route(one: &Mismatch<'_>) -> bool {
     let (Some(step), Check::Reuse(flow)) = (one.step, one.check) else { return false };
+    // After the default route moved to another bridge, an egress UDP flow depends on its conntrack
+    // entry. Docker deletes the entries for a port whenever any container publishes that port.
+    if let Flow { client: Client::Container(from), target: Target::Lan, protocol: "udp" } = *flow
+        && one.scenario.containers[step.container].published_port.is_some()
+        && one.gateways(from).len() > 1
+        && one.bridge == NO_REPLY
+    {
+        return true;
+    }
     let (Action::Connect(network, _) | Action::Disconnect(network)) = step.action else {
         return false;
     };
