@@ -55,7 +55,8 @@ async fn hosts_behind_nat_are_connected_over_nebula() {
         let directory = "/etc/nebula";
         let script = format!(
             "install -D -m 644 -t {directory} ca.crt {own}.*
-            echo '{{{role}, listen: {{host: 0.0.0.0, port: 4242}}, tun: {{dev: nebula1}},
+            echo '{{{role}, tun: {{dev: nebula1}},
+                listen: {{host: 0.0.0.0, port: 4242, send_recv_error: never}},
                 pki: {{ca: {directory}/ca.crt, cert: {directory}/{own}.crt,
                     key: {directory}/{own}.key}},
                 firewall: {{outbound: [{{proto: any, port: any, host: any}}],
