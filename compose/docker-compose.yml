@@ -17,9 +17,8 @@ x-node: &node
   # `weft attach --pid` takes PIDs of the host.
   pid: host
   cap_drop: [ALL]
-  # In order: configure devices, routes and rules; announce MAC addresses; enter and pin namespaces;
-  # access other containers' processes.
-  cap_add: [NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
+  # docs/guides/install.md explains each capability.
+  cap_add: [NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE, DAC_OVERRIDE, NET_BIND_SERVICE]
   # Pinning a namespace needs a mount, which the default AppArmor profile forbids.
   security_opt: ["apparmor:unconfined"]
   stop_grace_period: 10s

@@ -12,7 +12,9 @@ const NOT_IN_PLUGINS: [&str; 3] = ["DAC_OVERRIDE", "NET_BIND_SERVICE", "SYS_PTRA
 fn capabilities(file: &str, [start, end]: [&str; 2], prefix: &str) -> BTreeSet<String> {
     let text = read(file);
     let (list, _) = text.split_once(start).unwrap().1.split_once(end).unwrap();
-    let word = |rest: &str| rest.split([' ', '"', ',']).next().unwrap().to_uppercase();
+    let word = |rest: &str| {
+        rest.trim_start_matches('[').split([' ', '"', ',']).next().unwrap().to_uppercase()
+    };
     list.split(prefix).skip(1).map(word).collect()
 }
 
@@ -21,6 +23,7 @@ fn all_installation_methods_grant_the_same_capabilities() {
     let unit = capabilities("dist/weft.service", ["CapabilityBoundingSet=", "\n"], "CAP_");
     for (file, part, prefix, implied) in [
         ("docs/guides/install.md", ["docker run", "```"], "--cap-add ", &[][..]),
+        ("compose/docker-compose.yml", ["cap_add:", "]"], " ", &[]),
         ("scripts/guest-init", ["capabilities=", "\n"], "+", &[]),
         ("dist/plugin/config.json", ["\"capabilities\"", "]"], "CAP_", &NOT_IN_PLUGINS),
         ("agent/swarm/src/agent_plugin.rs", ["capabilities = ", "]"], "CAP_", &NOT_IN_PLUGINS),
