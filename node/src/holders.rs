@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, Mac, NetworkId, NodeId, Subnet};
-use weft_overlay::{PEER_TABLE, PeerRecord};
+use weft_planner::{PEER_TABLE, PeerRecord};
 
 use crate::{NAMES_TABLE, Node};
 

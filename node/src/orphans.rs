@@ -11,7 +11,7 @@ use std::time::Instant;
 use weft_api::{EndpointId, NetworkId};
 use weft_ipam::{Purpose, ReturnReason};
 use weft_networkdb::Entry;
-use weft_overlay::PEER_TABLE;
+use weft_planner::PEER_TABLE;
 
 use crate::endpoints::Reply;
 use crate::node::Node;

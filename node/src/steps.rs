@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{Definition, EndpointId, Stamp};
-use weft_overlay::PEER_TABLE;
+use weft_planner::PEER_TABLE;
 
 use crate::HOSTNAMES_TABLE;
 use crate::effect::Effect;

@@ -12,7 +12,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState};
-use weft_overlay::wireguard::{Peer, PublicKey, Secret};
+use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
 use crate::Node;
 use crate::codec;

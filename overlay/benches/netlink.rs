@@ -2,7 +2,6 @@
 //! sequential `rtnetlink` requests in the same run, in temporary namespaces. Needs root.
 #![expect(clippy::unwrap_used, reason = "a benchmark may panic on any error")]
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
-#![expect(clippy::disallowed_methods, reason = "the benchmark measures real time")]
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -58,37 +58,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-pub mod access;
-mod compat;
-mod endpoint;
-mod error;
-pub mod fake_kernel;
-mod holders;
-pub mod mtu;
-pub mod names;
 #[cfg(feature = "netlink")]
 pub mod netlink;
-mod network;
-mod notify;
-pub mod observed;
-pub mod op;
-mod peer_db;
-mod planner;
-pub mod publish;
-mod reconcile;
-mod record;
-mod released_addresses;
-mod segment;
-pub mod wireguard;
 
-pub use compat::FarEnd;
-pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
-pub use error::{PlanError, Refusal};
-pub use op::HandOver;
-pub use peer_db::{Claimant, Conflict, Subject};
-pub use planner::{Counters, Event, Host, Planner};
-pub use reconcile::{Drift, Kind, Knowledge, Repair};
-pub use record::{PEER_TABLE, PeerRecord, RECORD_BYTES_MAX, RecordError, decode_table_entry};
-
-/// The maximum number of remote endpoints per network.
-pub const PEERS_MAX: usize = 1 << 17;
+pub use weft_planner::{
+    Addresses, Claimant, Conflict, ContainerEnd, Counters, DefaultRoute, Drift, Event, FarEnd,
+    HandOver, Host, Kind, Knowledge, PEER_TABLE, PEERS_MAX, PeerRecord, PlanError, Planner,
+    RECORD_BYTES_MAX, RecordError, Refusal, Repair, Sandbox, Subject, access, decode_table_entry,
+    fake_kernel, mtu, names, observed, op, publish, wireguard,
+};

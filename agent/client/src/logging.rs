@@ -28,7 +28,16 @@ fn with_internal_crates(filter: &str) -> String {
     let more = modules.flat_map(|module| {
         ["client", "daemon", "diagnostics"].map(|name| format!(",weft_agent_{name}::{module}"))
     });
-    filter.to_owned() + &more.collect::<String>()
+    let data_path = filter.split(',').flat_map(data_path_directives);
+    filter.to_owned() + &more.chain(data_path).collect::<String>()
+}
+
+/// Copies a `weft_overlay` directive for the modules of the crate `weft_datapath`.
+fn data_path_directives(directive: &str) -> Vec<String> {
+    let Some(rest) = directive.strip_prefix("weft_overlay") else { return Vec::new() };
+    let rest = rest.trim_start_matches("::netlink").replace("::nft", "::firewall");
+    let folders = ["", "::kernel", "::routing", "::programs"];
+    folders.map(|folder| format!(",weft_datapath{folder}{rest}")).into()
 }
 
 /// Starts logging as configured.

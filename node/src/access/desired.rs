@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use weft_api::{Definition, NetworkId};
 use weft_names::TASKS;
-use weft_overlay::access::{Access, NetworkAccess, PublishedService};
+use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
 use super::{BackendMemory, PeerBackend, exposures, published};
 use crate::{HOSTNAMES_TABLE, Hostnames, Node, services};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{Definition, NodeId};
 use weft_networkdb::MemberState;
-use weft_overlay::access::HOST_LINK_ADDRESSES;
-use weft_overlay::{PEER_TABLE, PeerRecord};
+use weft_planner::access::HOST_LINK_ADDRESSES;
+use weft_planner::{PEER_TABLE, PeerRecord};
 use weft_policy::{Identity, Member, Topology};
 
 use crate::{HOSTNAMES_TABLE, Hostnames, Node, access, services};

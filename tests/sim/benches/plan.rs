@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId, Stamp, Subnet, Vni};
-use weft_overlay::fake_kernel::FakeKernel;
-use weft_overlay::observed::Observed;
-use weft_overlay::op::KernelOp;
-use weft_overlay::{
+use weft_planner::fake_kernel::FakeKernel;
+use weft_planner::observed::Observed;
+use weft_planner::op::KernelOp;
+use weft_planner::{
     Addresses, DefaultRoute, Event, Host, Knowledge, PEER_TABLE, PeerRecord, Planner, Sandbox,
 };
 

@@ -1,13 +1,14 @@
-//! Imports go one way: between crates, and between the top-level modules of the agent's crates.
+//! Imports go one way: between crates, and between the top-level modules of a crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{metadata, text, texts};
 
 /// A crate may depend only on crates in earlier rows. The names omit the prefix `weft-`.
-const LAYERS: [&[&str]; 8] = [
+const LAYERS: [&[&str]; 9] = [
     &["api", "cni"],
-    &["policy"],
+    &["policy", "planner"],
+    &["datapath"],
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
     &["agent-client", "agent-dns"],
@@ -41,6 +42,18 @@ fn arrows_between_crates_go_one_way() {
     }
 }
 
+#[test]
+fn the_simulator_needs_no_netlink_code() {
+    for package in metadata()["packages"].as_array().unwrap() {
+        if ["weft-sim", "weft-node", "weft-planner"].contains(&text(package, "name")) {
+            for dependency in package["dependencies"].as_array().unwrap() {
+                let name = text(dependency, "name");
+                assert!(!["overlay", "datapath", "netlink"].iter().any(|part| name.contains(part)));
+            }
+        }
+    }
+}
+
 /// Returns the first segment of each path that follows `prefix`, also within braces.
 fn first_segments(code: &str, prefix: &str) -> Vec<String> {
     let name = |path: &str| {
@@ -53,12 +66,16 @@ fn first_segments(code: &str, prefix: &str) -> Vec<String> {
     paths.map(name).collect()
 }
 
-/// Returns the imports between top-level modules, without tests, for each crate below `agent`.
+/// Returns the imports between top-level modules, without tests, for the data path and for each
+/// crate below `agent`.
 fn module_imports() -> BTreeMap<String, Imports> {
     let mut crates = BTreeMap::<String, Imports>::new();
     for (path, source) in texts(&[".rs"]) {
         let Some((directory, file)) = path.split_once("/src/") else { continue };
-        if !directory.starts_with("agent") || file.contains("tests") || file == "lib.rs" {
+        // The data path's `compat` only gives items a second name in their own module.
+        let is_data_path = directory == "overlay/datapath" && file != "compat.rs";
+        let is_checked = is_data_path || directory.starts_with("agent");
+        if !is_checked || file.contains("tests") || file == "lib.rs" {
             continue;
         }
         let production = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
@@ -89,9 +106,10 @@ fn cycles(mut imports: Imports) -> Imports {
 }
 
 #[test]
-fn the_agents_top_level_modules_form_no_cycle() {
+fn top_level_modules_form_no_cycle() {
     let crates = module_imports();
     assert!(crates["agent/daemon"]["app"].contains("controller"), "imports are found");
+    assert!(crates["overlay/datapath"]["programs"].contains("kernel"), "imports are found");
     for (directory, imports) in &crates {
         assert_eq!(cycles(imports.clone()), Imports::new(), "import cycle in {directory}");
     }

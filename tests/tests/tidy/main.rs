@@ -27,7 +27,7 @@ const PURE: [(&str, Option<&str>); 6] = [
     ("api", None),
     ("networkdb", None),
     ("ipam", None),
-    ("overlay", Some("overlay/src/netlink")),
+    ("overlay/planner", None),
     ("node", None),
     ("names", None),
 ];
@@ -197,7 +197,7 @@ fn bytes_are_made_in_one_file_of_a_crate() {
     let codecs = [
         "networkdb/src/wire/codec.rs",
         "ipam/src/codec.rs",
-        "overlay/src/record.rs",
+        "overlay/planner/src/record.rs",
         "node/src/codec.rs",
     ];
     let found: Vec<String> = texts(&[".rs"])

@@ -6,7 +6,7 @@ use rand::Rng;
 use weft_api::{Boot, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamInput};
 use weft_node::{Node, NodeConfig};
-use weft_overlay::{Host as OverlayHost, Planner};
+use weft_planner::{Host as OverlayHost, Planner};
 
 use super::host::{Identity, Process};
 use super::invariant::Invariant;

@@ -4,9 +4,9 @@ use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{Cause, Change, TableEvent};
 use weft_node::tunnel_ends;
-use weft_overlay::names;
-use weft_overlay::op::{KernelOp, Origin, Vxlan};
-use weft_overlay::wireguard::{Encryption, PublicKey, Secret};
+use weft_planner::names;
+use weft_planner::op::{KernelOp, Origin, Vxlan};
+use weft_planner::wireguard::{Encryption, PublicKey, Secret};
 
 use super::Nodes;
 use super::invariant::{Check, Invariant, ensure};

@@ -8,7 +8,7 @@ use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome, SetupMode};
-use weft_overlay::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
+use weft_planner::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;
 use super::ledger::AllocationReason;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use weft_node::endpoints::Endpoint;
-use weft_overlay::names;
-use weft_overlay::observed::Observed;
+use weft_planner::names;
+use weft_planner::observed::Observed;
 
 use super::Nodes;
 use super::invariant::{Check, Invariant, Violation, ensure};

@@ -10,8 +10,8 @@ use weft_networkdb::ClaimId;
 use weft_node::Node;
 use weft_node::dns_updates;
 use weft_node::endpoints::{Call, Endpoint};
-use weft_overlay::fake_kernel::FakeKernel;
-use weft_overlay::{Knowledge, Planner};
+use weft_planner::fake_kernel::FakeKernel;
+use weft_planner::{Knowledge, Planner};
 
 use super::calls::PendingCall;
 use super::clock::Clock;

@@ -11,8 +11,8 @@ use weft_names::InNetwork;
 use weft_networkdb::{FactKind, MemberState};
 use weft_node::endpoints::Endpoint;
 use weft_node::{HOSTNAMES_TABLE, Hostnames, NAMES_TABLE};
-use weft_overlay::op::{FdbEntry, Neighbour};
-use weft_overlay::{PEER_TABLE, names};
+use weft_planner::op::{FdbEntry, Neighbour};
+use weft_planner::{PEER_TABLE, names};
 
 use super::Nodes;
 

@@ -10,7 +10,7 @@ use weft_api::{Definition, NetworkId, NodeId, Space, Vni, Write};
 use weft_ipam::read_ranges;
 use weft_networkdb::FactKind;
 use weft_node::endpoints::Endpoint;
-use weft_overlay::op::{KernelOp, Origin};
+use weft_planner::op::{KernelOp, Origin};
 
 use super::Nodes;
 use super::invariant::Invariant;

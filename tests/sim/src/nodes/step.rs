@@ -8,7 +8,7 @@ use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy, T
 use weft_node::Effect;
 use weft_node::dns_updates;
 use weft_node::endpoints::Reservation;
-use weft_overlay::Knowledge;
+use weft_planner::Knowledge;
 
 use super::crash::{CrashPoint, RECONCILE, REUSE_DELAY};
 use super::host::Host;

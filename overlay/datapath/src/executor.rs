@@ -1,0 +1,589 @@
+//! Executes kernel operations in order, and continues after a failure.
+
+mod access;
+mod address_claims;
+mod announcements;
+mod bridge_guard;
+mod connections;
+mod entries;
+mod fast_path;
+mod filtering;
+mod flooding;
+mod multihoming;
+mod netfilter;
+mod peer_counters;
+mod policies;
+mod repair;
+mod services;
+mod tunnels;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+pub use access::AccessStatus;
+use connections::Connections;
+use entries::Entry;
+use nix::errno::Errno;
+pub use policies::PolicyStatus;
+pub use services::{BalancerStatus, DesiredServices};
+use weft_api::EndpointId;
+use weft_planner::observed::Observed;
+use weft_planner::op::{Egress, EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan};
+use weft_planner::publish::{PortRequest, PublishedPort};
+use weft_planner::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
+
+use crate::kernel::connection::{Connection, Side};
+use crate::kernel::error::NetlinkError;
+use crate::kernel::flood_lists::Floods;
+use crate::kernel::link::{self, Link};
+use crate::kernel::namespace::{self, Namespace};
+use crate::kernel::ports::Ports;
+use crate::kernel::wireguard::{self, PeerState};
+use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan};
+use crate::observe;
+use crate::programs::fast_path::{FastPath, LinkUsage};
+pub use crate::programs::policy::{Denials, FlowEnd, FlowRecord};
+use crate::routing::egress;
+
+/// Makes all changes to this host's network configuration.
+///
+/// ```no_run
+/// use weft_datapath::executor::Executor;
+/// use weft_planner::op::KernelOp;
+///
+/// # async fn example() -> Result<(), weft_datapath::kernel::error::NetlinkError> {
+/// let mut executor = Executor::new("/run/weft")?;
+/// let op = KernelOp::EnsureNamespace { name: "weft-0123456789".to_owned() };
+/// for (index, error) in executor.apply(vec![op]).await {
+///     eprintln!("operation {index}: {error}");
+/// }
+/// assert!(executor.observe().await?.namespaces.contains_key("weft-0123456789"));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Executor {
+    connections: Connections,
+    ports: Ports,
+    floods: Floods,
+    filtering: filtering::Filtering,
+    access: access::AccessState,
+    services: services::ServiceState,
+    policies: policies::PolicyState,
+    /// Network namespaces whose gateway is known to accept only the network's own source addresses.
+    /// Exceptions are needed only for containers that are attached to several networks.
+    single_homed: BTreeSet<String>,
+    /// The VXLAN address and port from which containers on the host's bridges are blocked even
+    /// while this host has no endpoint. `None` if the block is needed only while the host has
+    /// networks.
+    standing_guard: Option<bridge_guard::Target>,
+    counts: peer_counters::Counts,
+    precedence: egress::precedence::Precedence,
+    /// Set once the kernel is found to lack nftables support for bridges, so that the warning is
+    /// logged only once.
+    unguarded: bool,
+    /// The VXLAN port that is exempt from conntrack.
+    untracked: Option<u16>,
+    fast_path: Option<FastPath>,
+    fast_path_failure: Option<String>,
+    /// Whether the bridge port of the current endpoint operation existed beforehand, and so may
+    /// carry traffic. The fast path adds a qdisc only to new ports.
+    port: LinkUsage,
+}
+
+impl Executor {
+    /// Creates an executor for this thread's namespace. Network namespaces are pinned in the
+    /// `netns` folder of the run directory.
+    ///
+    /// # Errors
+    /// Without root.
+    pub fn new(run_dir: impl AsRef<Path>) -> Result<Self, NetlinkError> {
+        Self::new_in(Namespace::current()?, run_dir)
+    }
+
+    /// Creates an executor for another host namespace, so one process can run several hosts.
+    ///
+    /// # Errors
+    /// Without root.
+    pub fn new_in(host: Namespace, run_dir: impl AsRef<Path>) -> Result<Self, NetlinkError> {
+        let pins = run_dir.as_ref().join("netns");
+        namespace::prepare_directory(&pins)?;
+        Ok(Self {
+            connections: Connections::new(host, pins),
+            ports: Ports::default(),
+            floods: Floods::default(),
+            filtering: filtering::Filtering::default(),
+            access: access::AccessState::default(),
+            services: services::ServiceState::default(),
+            policies: policies::PolicyState::default(),
+            single_homed: BTreeSet::new(),
+            standing_guard: None,
+            counts: peer_counters::Counts::default(),
+            precedence: Default::default(),
+            unguarded: false,
+            untracked: None,
+            fast_path: None,
+            fast_path_failure: None,
+            port: LinkUsage::Nothing,
+        })
+    }
+
+    /// The host's namespace.
+    pub fn host(&self) -> &Namespace {
+        &self.connections.host
+    }
+
+    /// Where a network's namespace is pinned.
+    pub fn pin_path(&self, name: &str) -> PathBuf {
+        self.connections.pin_path(name)
+    }
+
+    /// Executes the operations in order. Consecutive FDB and neighbour operations are batched, and
+    /// so are announcements. Returns the failures by index; all other operations succeeded.
+    pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
+        let mut failures = Vec::new();
+        let mut position = 0;
+        self.services.note_operations(&ops);
+        while position < ops.len() {
+            let rest = &ops[position..];
+            let entries = rest.iter().take_while(|op| Entry::of(op).is_some()).count();
+            if entries > 0 {
+                let before = failures.len();
+                self.apply_entries(position, &rest[..entries], &mut failures).await;
+                let failed = failures[before..].iter().map(|(at, _)| at - position).collect();
+                self.flood_by_entries(&rest[..entries], &failed).await;
+                self.guard_by_entries(&rest[..entries], &failed).await;
+                self.filter_after_entries(&rest[..entries], &failed);
+                self.follow_entries(&rest[..entries], &failed).await;
+                self.answer_waiting(&rest[..entries], &failed).await;
+                position += entries;
+                continue;
+            }
+            let announced = rest.iter().take_while(|op| announcements::place(op).is_some()).count();
+            if announced > 0 {
+                self.announce(position, &rest[..announced], &mut failures).await;
+                position += announced;
+                continue;
+            }
+            self.precede(&ops[position]).await;
+            let mut done = self.apply_one(&ops[position]).await;
+            if done.is_ok() {
+                done = self.protect_after(&ops[position]).await;
+            }
+            if done.is_ok() {
+                done = self.flood(&ops[position]).await;
+            }
+            match done {
+                Ok(()) => {
+                    self.filter_after(&ops[position]).await;
+                    self.balance_after(&ops[position]).await;
+                    self.untrack(&ops[position]).await;
+                    self.follow(&ops[position]).await;
+                }
+                Err(error) => failures.push((position, error)),
+            }
+            position += 1;
+        }
+        if failures.iter().any(|(_, error)| error.lost_responses()) {
+            self.connections.reset();
+        }
+        if ops.iter().any(repair::changes_egress) {
+            self.adapt_to_host().await;
+        }
+        failures.sort_by_key(|(position, _)| *position);
+        failures
+    }
+
+    async fn announce(
+        &mut self,
+        first: usize,
+        ops: &[KernelOp],
+        failures: &mut Vec<(usize, NetlinkError)>,
+    ) {
+        for (namespace, ops) in by_namespace(first, ops, |op| Some((announcements::place(op)?, op)))
+        {
+            let outcome = match self.connections.network(namespace).await {
+                Ok(network) => announcements::apply(network, &ops, failures).await,
+                Err(error) => ignore_missing_namespace(error),
+            };
+            failures.extend(outcome.err().zip(ops.first()).map(|(error, (at, _))| (*at, error)));
+        }
+    }
+
+    async fn apply_entries(
+        &mut self,
+        first: usize,
+        ops: &[KernelOp],
+        failures: &mut Vec<(usize, NetlinkError)>,
+    ) {
+        let read = |op| Entry::of(op).map(|entry| (entry.namespace, entry));
+        for (namespace, ops) in by_namespace(first, ops, read) {
+            match self.connections.network(namespace).await {
+                Ok(network) => entries::apply(&mut network.connection, &ops, failures).await,
+                Err(error) => failures.extend(entries::unreachable(&ops, &error)),
+            }
+        }
+    }
+
+    async fn apply_one(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+        match op {
+            KernelOp::EnsureNamespace { name } => self.ensure_namespace(name).await,
+            KernelOp::RemoveNamespace { name } => self.remove_namespace(name).await,
+            KernelOp::EnsureWireguard { device, moved } => {
+                self.ensure_wireguard(device, moved).await
+            }
+            KernelOp::RemoveWireguard => self.remove_wireguard().await,
+            KernelOp::EnsureBridge { namespace, bridge } => {
+                let network = self.connections.network(namespace).await?;
+                bridge::ensure(&mut network.connection, bridge).await
+            }
+            KernelOp::EnsureVxlan { namespace, vxlan } => self.ensure_vxlan(namespace, vxlan).await,
+            KernelOp::EnsureEndpoint { namespace, link } => {
+                self.ensure_endpoint(namespace, link).await
+            }
+            KernelOp::EnsureHanded { namespace, link } => self.ensure_handed(namespace, link).await,
+            KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
+                let network = self.connections.network(namespace).await?;
+                qdisc::ensure_limits(&mut network.connection, port, shaper, limits).await
+            }
+            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way).await,
+            KernelOp::RemoveWayOut { way, .. } => {
+                let (host, firewall) = self.connections.outside().await?;
+                egress::remove(host, firewall, &way.host_link, &way.pools).await
+            }
+            KernelOp::EnsurePublished { endpoint, ports } => {
+                self.ports.hold(&self.connections.host, *endpoint, ports)?;
+                self.connections.outside().await?.1.publish(*endpoint, ports).await
+            }
+            KernelOp::RemovePublished { endpoint } => {
+                let removed = self.connections.outside().await?.1.unpublish(*endpoint).await;
+                self.ports.release(*endpoint);
+                removed
+            }
+            KernelOp::RemoveLink { place, name } => self.remove_link(place, name).await,
+            KernelOp::ReplaceFdb { .. }
+            | KernelOp::RemoveFdb { .. }
+            | KernelOp::ReplaceNeighbour { .. }
+            | KernelOp::RemoveNeighbour { .. } => {
+                unreachable!("`apply_entries` handles FDB and neighbour operations")
+            }
+            KernelOp::Announce { .. } => unreachable!("`announce` handles announcements"),
+        }
+    }
+
+    /// Chooses host ports for an endpoint, and reserves them until the endpoint's ports are
+    /// unpublished. Matching ports that the endpoint already holds are reused. If a request fails,
+    /// no reservation changes.
+    ///
+    /// # Errors
+    /// [`NetlinkError::PortTaken`] names the last port that was tried.
+    pub fn choose_ports(
+        &mut self,
+        endpoint: EndpointId,
+        requests: &[PortRequest],
+    ) -> Result<Vec<PublishedPort>, NetlinkError> {
+        self.ports.choose(&self.connections.host, endpoint, requests)
+    }
+
+    async fn ensure_namespace(&mut self, name: &str) -> Result<(), NetlinkError> {
+        let path = self.pin_path(name);
+        let made = tokio::task::spawn_blocking(move || {
+            let made = namespace::make_pinned(path)?;
+            sysctl::write_all(&made, &network_settings())
+        });
+        made.await
+            .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
+        let network = self.connections.network(name).await?;
+        link::set_up(&mut network.connection, "lo").await
+    }
+
+    /// Removes a network's namespace. Its links are deleted first, because the kernel destroys a
+    /// namespace asynchronously, and the VNIs would stay in use until then.
+    async fn remove_namespace(&mut self, name: &str) -> Result<(), NetlinkError> {
+        let path = self.pin_path(name);
+        let mut outcome = Ok(());
+        if namespace::is_pinned(&path) {
+            let network = self.connections.network(name).await?;
+            for link in link::list(&mut network.connection).await? {
+                if matches!(link.kind.as_str(), "vxlan" | "veth" | "bridge") {
+                    let removed = link::remove(&mut network.connection, &link.name).await;
+                    outcome = outcome.and(removed);
+                }
+            }
+        }
+        self.connections.forget(name);
+        outcome.and(self.forget_return_path(name)).and(namespace::unpin(path))
+    }
+
+    async fn ensure_wireguard(
+        &mut self,
+        device: &Wireguard,
+        moved: &BTreeSet<PublicKey>,
+    ) -> Result<(), NetlinkError> {
+        let path = self.pin_path(NAMESPACE);
+        let made = tokio::task::spawn_blocking(move || wireguard::make_place(&path));
+        made.await
+            .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
+        let (host, place) = self.connections.host_and_wireguard().await?;
+        let place = place.ok_or_else(|| NetlinkError::NamespaceGone(NAMESPACE.into()))?;
+        let ensured = wireguard::ensure(host, place, device, moved).await;
+        if matches!(ensured, Err(NetlinkError::NoWireguard)) {
+            drop(self.remove_wireguard().await);
+        }
+        ensured
+    }
+
+    /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP
+    /// port, because the kernel destroys a namespace asynchronously.
+    async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
+        let mut removed = Ok(());
+        if let Some(place) = self.connections.wireguard().await? {
+            removed = link::remove(&mut place.connection, DEVICE).await;
+        }
+        self.connections.forget_wireguard();
+        removed.and(namespace::unpin(self.pin_path(NAMESPACE)))
+    }
+
+    /// Reads the state of the WireGuard peers; empty if there is no device. Also triggers a
+    /// handshake with the peers in `greeted`.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    pub async fn wireguard_peers(
+        &mut self,
+        greeted: &BTreeSet<PublicKey>,
+    ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
+        match self.connections.wireguard().await? {
+            Some(place) => {
+                wireguard::start_handshakes(&place.namespace, greeted).await?;
+                wireguard::peers(&place.namespace).await
+            }
+            None => Ok(BTreeMap::new()),
+        }
+    }
+
+    async fn ensure_vxlan(&mut self, namespace: &str, wanted: &Vxlan) -> Result<(), NetlinkError> {
+        let both = self.connections.both(namespace).await?;
+        let network = both.network;
+        let origin = match (wanted.origin, both.wireguard) {
+            (Origin::Host, place) => (both.host, place.map(|place| &place.namespace)),
+            (Origin::Wireguard, Some(place)) => (&mut place.connection, Some(&place.namespace)),
+            // An earlier operation failed to create the WireGuard device.
+            (Origin::Wireguard, None) => return Err(NetlinkError::NoWireguard),
+        };
+        let made =
+            vxlan::ensure_from(origin, &mut network.connection, &network.namespace, wanted).await;
+        match made {
+            Err(error) if error.is(Errno::EEXIST) => Err(self.name_holder(wanted).await),
+            outcome => outcome,
+        }
+    }
+
+    /// Builds the error for a VNI that is in use. The error names the leftover device that has the
+    /// VNI, if the device is in the host's namespace or in one of Weft's.
+    async fn name_holder(&mut self, wanted: &Vxlan) -> NetlinkError {
+        let holder = self.find_holder(wanted).await.ok().flatten();
+        let unknown = || "a device in an unknown namespace".to_owned();
+        NetlinkError::VniInUse {
+            vni: wanted.vni.into(),
+            port: wanted.port,
+            holder: holder.unwrap_or_else(unknown),
+        }
+    }
+
+    async fn find_holder(&mut self, wanted: &Vxlan) -> Result<Option<String>, NetlinkError> {
+        let has = |link: &&Link| {
+            let shape = vxlan::Shape::of(link, None);
+            shape.is_some_and(|s| s.vni == u32::from(wanted.vni) && s.port == wanted.port)
+        };
+        let links = link::list(self.connections.host().await?).await?;
+        if let Some(link) = links.iter().find(has) {
+            return Ok(Some(format!("`{}` in the host's namespace", link.name)));
+        }
+        for name in namespace::list_pinned(self.connections.pins())? {
+            let network = self.connections.network(&name).await?;
+            let links = link::list(&mut network.connection).await?;
+            if let Some(link) = links.iter().find(has) {
+                let path = self.pin_path(&name);
+                return Ok(Some(format!("`{}` in `{}`", link.name, path.display())));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn ensure_endpoint(
+        &mut self,
+        namespace: &str,
+        wanted: &EndpointLink,
+    ) -> Result<(), NetlinkError> {
+        let sandbox = self.open_place(&wanted.sandbox)?;
+        let filter = self.policy_filter_for(namespace).await?;
+        let network = self.connections.network(namespace).await?;
+        endpoint::ensure_filtered(&mut network.connection, &sandbox, wanted, filter).await
+    }
+
+    async fn ensure_handed(
+        &mut self,
+        namespace: &str,
+        wanted: &HandedLink,
+    ) -> Result<(), NetlinkError> {
+        let both = self.connections.both(namespace).await?;
+        let host = (both.host, both.host_namespace);
+        endpoint::ensure_handed(&mut both.network.connection, host, wanted).await
+    }
+
+    /// Whether a network's namespace is pinned and contains this link.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    pub async fn has_link(&mut self, namespace: &str, name: &str) -> Result<bool, NetlinkError> {
+        if !namespace::is_pinned(self.pin_path(namespace)) {
+            return Ok(false);
+        }
+        let network = self.connections.network(namespace).await?;
+        let found = link::find(&mut network.connection, name).await;
+        if found.as_ref().is_err_and(NetlinkError::lost_responses) {
+            self.connections.reset();
+        }
+        Ok(found?.is_some())
+    }
+
+    async fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), NetlinkError> {
+        let filter = self.policy_filter_for(namespace).await?;
+        let both = self.connections.both(namespace).await?;
+        let host = Side { connection: both.host, namespace: both.host_namespace };
+        let network =
+            Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
+        egress::ensure(host, network, both.firewall, way, filter).await
+    }
+
+    /// Removes a link. A missing namespace counts as success, because its links were deleted with
+    /// it.
+    async fn remove_link(&mut self, place: &Place, name: &str) -> Result<(), NetlinkError> {
+        match place {
+            Place::Host => {
+                let (host, firewall) = self.connections.outside().await?;
+                match link::find(host, name).await? {
+                    Some(found) if found.group == egress::GROUP => {
+                        egress::remove(host, firewall, name, &[]).await
+                    }
+                    Some(_) => link::remove(host, name).await,
+                    None => Ok(()),
+                }
+            }
+            Place::Network(network) => match self.connections.network(network).await {
+                Ok(network) => {
+                    link::remove_soon(&mut network.connection, &network.namespace, name).await
+                }
+                Err(error) => ignore_missing_namespace(error),
+            },
+            Place::Sandbox(path) => match Namespace::open(path) {
+                Ok(sandbox) => link::remove(&mut Connection::open(&sandbox).await?, name).await,
+                Err(error) => ignore_missing_namespace(error),
+            },
+        }
+    }
+
+    fn open_place(&self, place: &Place) -> Result<Namespace, NetlinkError> {
+        match place {
+            Place::Host => self.connections.host.try_clone(),
+            Place::Network(name) => Namespace::open(self.pin_path(name)),
+            Place::Sandbox(path) => Namespace::open(path),
+        }
+    }
+
+    /// Reads all of Weft's kernel state. A device that is down or misconfigured is omitted, so that
+    /// the reconciler repairs it.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    pub async fn observe(&mut self) -> Result<Observed, NetlinkError> {
+        let observed = self.read_all().await;
+        match &observed {
+            Ok(observed) => {
+                self.adapt_to_host().await;
+                self.reconcile_floods(observed).await;
+                self.reconcile_notrack(observed).await;
+                self.reconcile_filter(observed).await;
+                self.reconcile_fast_path(observed).await;
+            }
+            Err(error) if error.lost_responses() => self.connections.reset(),
+            Err(_) => {}
+        }
+        observed
+    }
+
+    async fn read_all(&mut self) -> Result<Observed, NetlinkError> {
+        let namespace = self.connections.host.try_clone()?;
+        let (connection, firewall) = self.connections.outside().await?;
+        let host = observe::host(&namespace, connection, firewall).await?;
+        let mut observed = Observed {
+            host_links: host.names(),
+            handed: host.handed.clone(),
+            published: firewall.published().await?,
+            wireguard: None,
+            namespaces: BTreeMap::new(),
+        };
+        let mut encrypted = None;
+        if let Some(place) = self.connections.wireguard().await? {
+            observed.wireguard = wireguard::observe(place).await?;
+            encrypted = Some(place.namespace.try_clone()?);
+        }
+        let mut names = namespace::list_pinned(self.connections.pins())?;
+        names.retain(|name| name != NAMESPACE);
+        for name in names {
+            let network = self.connections.network(&name).await?;
+            let connection = &mut network.connection;
+            let read = observe::network(connection, &host, encrypted.as_ref()).await?;
+            observed.namespaces.insert(name, read);
+        }
+        Ok(observed)
+    }
+}
+
+/// Groups operations by namespace, in order, each with its index.
+fn by_namespace<'a, T>(
+    first: usize,
+    ops: &'a [KernelOp],
+    read: impl Fn(&'a KernelOp) -> Option<(&'a str, T)>,
+) -> BTreeMap<&'a str, Vec<(usize, T)>> {
+    let mut grouped: BTreeMap<&str, Vec<(usize, T)>> = BTreeMap::new();
+    for (offset, op) in ops.iter().enumerate() {
+        if let Some((namespace, op)) = read(op) {
+            grouped.entry(namespace).or_default().push((first + offset, op));
+        }
+    }
+    grouped
+}
+
+fn ignore_missing_namespace(error: NetlinkError) -> Result<(), NetlinkError> {
+    let gone = matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
+    if gone { Ok(()) } else { Err(error) }
+}
+
+/// The sysctls of a network's namespace, which routes for its endpoints and sends no traffic of its
+/// own.
+fn network_settings() -> Vec<(String, &'static str)> {
+    [
+        ("ipv4/ip_forward", "1"),
+        ("ipv6/conf/all/forwarding", "1"),
+        // Skip duplicate address detection. Allocated addresses are already unique, and detection
+        // takes a second, during which packets would be dropped.
+        ("ipv6/conf/all/accept_dad", "0"),
+        ("ipv6/conf/default/accept_dad", "0"),
+        ("ipv6/conf/all/disable_ipv6", "0"),
+        ("ipv6/conf/default/disable_ipv6", "0"),
+        // Answer ARP for a gateway only on its own bridge.
+        ("ipv4/conf/all/arp_ignore", "1"),
+        ("ipv4/conf/all/rp_filter", "0"),
+        ("ipv4/conf/default/rp_filter", "0"),
+        ("ipv4/conf/all/send_redirects", "0"),
+        ("ipv4/conf/default/send_redirects", "0"),
+        // Bridged frames need no iptables filtering here, and are faster without it.
+        ("bridge/bridge-nf-call-iptables", "0"),
+        ("bridge/bridge-nf-call-ip6tables", "0"),
+        ("bridge/bridge-nf-call-arptables", "0"),
+    ]
+    .map(|(key, value)| (key.to_owned(), value))
+    .to_vec()
+}

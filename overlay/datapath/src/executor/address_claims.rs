@@ -1,0 +1,121 @@
+//! Updates the rules that restrict ARP and neighbour advertisements, in networks where hosts learn
+//! addresses from containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use nix::errno::Errno;
+use weft_api::Mac;
+use weft_planner::op::KernelOp;
+
+use super::Executor;
+use super::connections::Network;
+use crate::firewall::claims::Claims;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::{address, link, neigh};
+
+/// The new owner's MAC for each changed IP address, by namespace. `None` means that the address was
+/// released.
+type Moved = BTreeMap<String, BTreeMap<IpAddr, Option<Mac>>>;
+
+impl Executor {
+    /// Installs the anti-spoofing rules of a network. Its containers can then announce, by ARP or
+    /// neighbour discovery, only their own addresses and unallocated addresses.
+    pub(super) async fn guard(&mut self, namespace: &str) {
+        let bridges = self.floods.bridges(namespace);
+        let guarded = match self.connections.network(namespace).await {
+            Ok(network) => guard(network, &bridges).await,
+            Err(error) => Err(error),
+        };
+        self.report_unguarded(namespace, guarded);
+    }
+
+    /// Updates the anti-spoofing rules with the address owners that these neighbour operations set
+    /// or removed. Operations whose index is in `failed` are ignored.
+    pub(super) async fn guard_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
+        for (namespace, holders) in self.moved_holders(ops, failed) {
+            let followed = match self.connections.network(&namespace).await {
+                Ok(network) => follow(network, holders).await,
+                Err(error) => Err(error),
+            };
+            self.report_unguarded(&namespace, followed);
+        }
+    }
+
+    fn moved_holders(&self, ops: &[KernelOp], failed: &BTreeSet<usize>) -> Moved {
+        let mut moved = Moved::new();
+        if self.floods.is_empty() {
+            return moved;
+        }
+        for (_, op) in ops.iter().enumerate().filter(|(at, _)| !failed.contains(at)) {
+            let (namespace, device, ip, mac) = match op {
+                KernelOp::ReplaceNeighbour { namespace, device, entry } => {
+                    (namespace, device, entry.ip, Some(entry.mac))
+                }
+                KernelOp::RemoveNeighbour { namespace, device, entry } => {
+                    (namespace, device, entry.ip, None)
+                }
+                _ => continue,
+            };
+            if self.floods.has_bridge(namespace, device) {
+                moved.entry(namespace.clone()).or_default().insert(ip, mac);
+            }
+        }
+        moved
+    }
+
+    /// Logs a failure to update the anti-spoofing rules. Every reconciliation retries the update,
+    /// so missing kernel support is logged only once.
+    fn report_unguarded(&mut self, namespace: &str, outcome: Result<(), NetlinkError>) {
+        let Err(error) = outcome else { return };
+        // The errors of a kernel without bridge filtering. Some kernels lack the chain type, and
+        // others the whole nftables `bridge` family.
+        let lacks = [Errno::EOPNOTSUPP, Errno::EAFNOSUPPORT, Errno::ENOENT];
+        let cannot = lacks.iter().any(|errno| error.is(*errno));
+        if !(cannot && std::mem::replace(&mut self.unguarded, cannot)) {
+            tracing::warn!(%error, namespace, "cannot filter ARP; address spoofing is possible");
+        }
+    }
+}
+
+async fn guard(network: &mut Network, bridges: &BTreeSet<String>) -> Result<(), NetlinkError> {
+    let mut holders = BTreeMap::new();
+    let connection = &mut network.connection;
+    for bridge in bridges {
+        let bridge = link::get(connection, bridge).await?;
+        let own = address::list(connection).await?;
+        let own = own.iter().filter(|(link, _)| *link == bridge.index);
+        holders.extend(own.filter_map(|(_, address)| Some((address.ip(), bridge.mac?))));
+        let given = neigh::list(connection, bridge.index).await?;
+        holders.extend(given.into_iter().map(|entry| (entry.ip, entry.mac)));
+    }
+    let guarded = claims(network).await?.ensure(holders).await;
+    reopen_after(network, guarded)
+}
+
+async fn follow(
+    network: &mut Network,
+    holders: BTreeMap<IpAddr, Option<Mac>>,
+) -> Result<(), NetlinkError> {
+    let followed = claims(network).await?.follow(holders).await;
+    reopen_after(network, followed)
+}
+
+/// Closes the nftables socket if `outcome` reports lost responses, so that the next use opens a new
+/// socket.
+fn reopen_after(
+    network: &mut Network,
+    outcome: Result<(), NetlinkError>,
+) -> Result<(), NetlinkError> {
+    if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
+        network.claims = None;
+    }
+    outcome
+}
+
+async fn claims(network: &mut Network) -> Result<&mut Claims, NetlinkError> {
+    if network.claims.is_none() {
+        network.claims = Some(Claims::open(&network.namespace).await?);
+    }
+    Ok(network.claims.as_mut().expect("it was opened above"))
+}

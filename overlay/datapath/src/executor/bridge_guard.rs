@@ -1,0 +1,73 @@
+//! Keeps containers on the host's bridges from sending to the VXLAN port.
+//!
+//! The host masquerades such containers' packets to its own address, from which other nodes accept
+//! VXLAN packets. So while the cluster has an unencrypted network, every node needs these firewall
+//! rules, even a node without an endpoint in that network.
+
+use std::net::IpAddr;
+
+use weft_planner::Planner;
+use weft_planner::observed::Observed;
+use weft_planner::op::{Origin, Vxlan};
+
+use super::Executor;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::{address, link};
+
+/// The local address and UDP port of unencrypted tunnels.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    local: IpAddr,
+    port: u16,
+}
+
+impl Target {
+    pub(super) fn of(vxlan: &Vxlan) -> Option<Self> {
+        (vxlan.origin == Origin::Host).then_some(Self { local: vxlan.local, port: vxlan.port })
+    }
+}
+
+impl Executor {
+    /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
+    /// tunnel.
+    pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
+        let port = planner.host().vxlan_port;
+        self.standing_guard = Some(Target { local: planner.local_address(), port });
+        self.restore_bridge_guard(&Observed::default()).await;
+    }
+
+    /// Undoes [`Self::keep_bridge_guard`]. The firewall rules stay while this host has networks.
+    pub async fn release_bridge_guard(&mut self) {
+        self.standing_guard = None;
+        if let Err(error) = self.remove_unused_bridge_guard().await {
+            tracing::warn!(%error, "could not remove the table `weft-guard`");
+        }
+    }
+
+    pub(super) async fn restore_bridge_guard(&mut self, observed: &Observed) {
+        let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+        let in_use = || devices.find_map(|device| Target::of(&device.shape));
+        if let Some(target) = self.standing_guard.or_else(in_use)
+            && let Err(error) = self.ensure_bridge_guard(target).await
+        {
+            tracing::warn!(%error, "cannot block bridged containers from the VXLAN port");
+        }
+    }
+
+    pub(super) async fn ensure_bridge_guard(&mut self, target: Target) -> Result<(), NetlinkError> {
+        let (host, firewall) = self.connections.outside().await?;
+        let (links, addresses) = (link::list(host).await?, address::list(host).await?);
+        let local = addresses.iter().find(|(_, address)| address.ip() == target.local);
+        let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
+        let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
+        let uplink = uplink.map(|link| link.name.as_str());
+        firewall.guard_engine_bridges(target.port, &names, uplink).await
+    }
+
+    pub(super) async fn remove_unused_bridge_guard(&mut self) -> Result<(), NetlinkError> {
+        if self.standing_guard.is_some() || self.has_networks()? {
+            return Ok(());
+        }
+        self.connections.outside().await?.1.remove_guard().await
+    }
+}

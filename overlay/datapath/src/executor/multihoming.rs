@@ -1,0 +1,70 @@
+//! Exceptions to the gateway's source check for containers on several networks.
+//!
+//! Such a container has one default route, so packets from all its addresses leave through one
+//! network's gateway. That gateway must accept the addresses from the other networks too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::{EndpointId, NetworkId};
+use weft_planner::Planner;
+
+use super::Executor;
+use crate::firewall::Firewall;
+use crate::kernel::error::NetlinkError;
+
+impl Executor {
+    /// Lets each network's gateway accept the source addresses that its containers have in other
+    /// networks, except in internal networks. `sandboxes` maps each joined endpoint to the key that
+    /// identifies its container's sandbox.
+    pub async fn allow_multihoming(
+        &mut self,
+        planner: &Planner,
+        sandboxes: &BTreeMap<EndpointId, &str>,
+    ) {
+        // With one network, no container has an address in another.
+        let is_possible = planner.egress_networks().count() > 1;
+        let mut foreign =
+            if is_possible { foreign_sources(planner, sandboxes) } else { BTreeMap::new() };
+        let known = std::mem::take(&mut self.single_homed);
+        for network in planner.egress_networks() {
+            let sources = foreign.remove(&network.id).unwrap_or_default();
+            let namespace = &network.namespace;
+            let unchanged = sources.is_empty() && known.contains(namespace);
+            if !unchanged && let Err(error) = self.allow_sources(namespace, &sources).await {
+                tracing::warn!(%error, namespace, "could not update the source addresses that the \
+                     gateway accepts");
+            } else if sources.is_empty() {
+                self.single_homed.insert(namespace.clone());
+            }
+        }
+    }
+
+    async fn allow_sources(
+        &mut self,
+        namespace: &str,
+        sources: &BTreeSet<IpAddr>,
+    ) -> Result<(), NetlinkError> {
+        let network = self.connections.network(namespace).await?;
+        Firewall::open(&network.namespace).await?.allow_sources(sources).await
+    }
+}
+
+/// Returns for each network the addresses that its containers have in other networks.
+fn foreign_sources(
+    planner: &Planner,
+    sandboxes: &BTreeMap<EndpointId, &str>,
+) -> BTreeMap<NetworkId, BTreeSet<IpAddr>> {
+    let mut addresses = BTreeMap::<&str, Vec<IpAddr>>::new();
+    for endpoint in planner.egress_networks().flat_map(|network| network.local_endpoints()) {
+        if let Some(sandbox) = sandboxes.get(&endpoint.id) {
+            addresses.entry(sandbox).or_default().extend(endpoint.addresses);
+        }
+    }
+    let sources = planner.egress_networks().map(|network| {
+        let all =
+            network.local_endpoints().filter_map(|one| addresses.get(sandboxes.get(&one.id)?));
+        (network.id, all.flatten().copied().filter(|ip| !network.contains(*ip)).collect())
+    });
+    sources.collect()
+}

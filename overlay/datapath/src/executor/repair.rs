@@ -1,0 +1,103 @@
+//! Repairs kernel state that other programs changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+
+use weft_api::EndpointId;
+use weft_planner::observed::Observed;
+use weft_planner::op::{Egress, KernelOp, Place};
+use weft_planner::publish::PublishedPort;
+
+use super::Executor;
+use crate::kernel::error::NetlinkError;
+use crate::routing::egress;
+use crate::watch::Notification;
+
+pub(super) fn changes_egress(op: &KernelOp) -> bool {
+    match op {
+        KernelOp::RemoveLink { place: Place::Host, name } => weft_planner::names::is_ours(name),
+        op => matches!(op, KernelOp::EnsureWayOut { .. } | KernelOp::RemoveWayOut { .. }),
+    }
+}
+
+impl Executor {
+    /// Subscribes to changes of our nftables rules, routing rules, routes and links.
+    ///
+    /// # Errors
+    /// When a socket cannot be opened.
+    pub fn subscribe(&mut self) -> Result<(), NetlinkError> {
+        self.connections.subscribe()
+    }
+
+    /// Waits for a kernel change that may need repair. Never returns unless [`Self::subscribe`] was
+    /// called. Links that this executor removes are reported too. Cancel safe.
+    pub async fn notification(&mut self) -> Notification {
+        poll_fn(move |cx| self.connections.poll_notification(cx)).await
+    }
+
+    /// Updates the firewall and routing rules whose place depends on other programs' rules. Call it
+    /// when those change. A failure is logged, and the next call or scan tries again.
+    #[doc(hidden)]
+    pub async fn adapt_to_host(&mut self) {
+        let adapted = async {
+            let (host, firewall) = self.connections.outside().await?;
+            firewall.reconcile_accept_rules().await.and(self.precedence.reconcile(host).await)
+        };
+        if let Err(error) = adapted.await {
+            tracing::warn!(%error, "cannot adapt to the host's firewall and routing rules");
+            if error.lost_responses() {
+                self.connections.reset();
+            }
+        }
+    }
+
+    /// Restores the host's rules and routes for all networks in one step, and returns the
+    /// operations that are left for [`Self::apply`]. This is faster than applying each network's
+    /// operation separately, because each of those operations reads all rules again.
+    pub async fn restore_rules(
+        &mut self,
+        observed: &Observed,
+        mut ops: Vec<KernelOp>,
+    ) -> Vec<KernelOp> {
+        self.restore_bridge_guard(observed).await;
+        let (mut ways, mut published) = (Vec::new(), BTreeMap::new());
+        for op in &ops {
+            match op {
+                KernelOp::EnsureWayOut { way, .. } => ways.push(way),
+                KernelOp::EnsurePublished { endpoint, ports } => {
+                    published.insert(*endpoint, ports);
+                }
+                _ => {}
+            }
+        }
+        match self.restore_together(&ways, &published).await {
+            Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
+            Err(error) if error.lost_responses() => self.connections.reset(),
+            Err(error) => tracing::debug!(%error, "falling back to restoring rules individually"),
+        }
+        ops
+    }
+
+    async fn restore_together(
+        &mut self,
+        ways: &[&Egress],
+        published: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+    ) -> Result<(), NetlinkError> {
+        if !ways.is_empty() {
+            let (host, firewall) = self.connections.outside().await?;
+            egress::restore(host, firewall, ways).await?;
+            self.adapt_to_host().await;
+        }
+        if published.is_empty() {
+            return Ok(());
+        }
+        for (endpoint, ports) in published {
+            self.ports.hold(&self.connections.host, *endpoint, ports)?;
+        }
+        let (host, firewall) = self.connections.outside().await?;
+        firewall.publish_all(published).await?;
+        let ports = published.values().copied().flatten().copied().collect();
+        firewall.redirect_flows(host, &ports).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,59 @@
+//! Tunnel traffic counters per network.
+
+use std::collections::BTreeMap;
+
+use weft_api::{NetworkId, Vni};
+use weft_planner::names;
+
+use super::Executor;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::namespace;
+use crate::kernel::traffic::{self, TunnelTraffic};
+use crate::programs::fast_path::{self, FastPath};
+
+impl Executor {
+    /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
+    /// path. Networks that are not built on this host are omitted.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    pub async fn tunnel_traffic(
+        &mut self,
+        networks: &[(NetworkId, Vec<Vni>)],
+    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, NetlinkError> {
+        let mut all = BTreeMap::new();
+        for (id, vnis) in networks {
+            let name = names::namespace(*id);
+            if !namespace::is_pinned(self.pin_path(&name)) {
+                continue;
+            }
+            let mut sum = TunnelTraffic::default();
+            for vni in vnis {
+                if let Err(error) = self.add_traffic(&name, *vni, &mut sum).await {
+                    if error.lost_responses() {
+                        self.connections.reset();
+                    }
+                    return Err(error);
+                }
+            }
+            all.insert(*id, sum);
+        }
+        Ok(all)
+    }
+
+    async fn add_traffic(
+        &mut self,
+        namespace: &str,
+        vni: Vni,
+        sum: &mut TunnelTraffic,
+    ) -> Result<(), NetlinkError> {
+        let both = self.connections.both(namespace).await?;
+        let network = &mut both.network.connection;
+        sum.device += traffic::of(network, &names::vxlan(vni)).await?;
+        if let Some(own) = self.fast_path.as_ref().map(FastPath::address) {
+            let by_fast_path = fast_path::traffic(both.host, network, (own, vni)).await?;
+            *sum.shortcut.get_or_insert_default() += by_fast_path;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,255 @@
+//! Deletes stale conntrack entries. The kernel decides NAT once, for a flow's first packet. So a
+//! client that keeps sending from one source port would keep an outdated translation, or stay
+//! untranslated, for ever.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use ipnetwork::IpNetwork;
+use nix::errno::Errno;
+use weft_planner::publish::{Protocol, PublishedPort};
+
+use super::access::{AccessRules, Destination, ValidFlows};
+use super::matches::TRANSLATED;
+use super::message::{Attributes, Family, NftMessage, Tracked, find};
+use super::{Firewall, NetlinkError};
+use crate::kernel::address;
+use crate::kernel::connection::Connection;
+use crate::kernel::error::Tolerate;
+
+/// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
+const ORIGINAL: u16 = 1;
+/// `CTA_TUPLE_REPLY`: the addresses and ports in the reply direction.
+const REPLY: u16 = 2;
+/// `CTA_STATUS`: the status bits.
+const STATUS: u16 = 3;
+/// `CTA_ZONE`: the conntrack zone.
+const ZONE: u16 = 18;
+/// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
+const COUNT: u16 = 1;
+/// `IPS_SEEN_REPLY`: the status bit of a flow that has received a reply.
+const SEEN_REPLY: u32 = 2;
+/// The attribute types of a conntrack tuple's source: IPv4 address, IPv6 address and port.
+const SOURCE: [u16; 3] = [1, 3, 2];
+/// The attribute types of a conntrack tuple's destination: IPv4 address, IPv6 address and port.
+const DESTINATION: [u16; 3] = [2, 4, 3];
+
+/// Access to the conntrack table of one network namespace, through its netfilter socket.
+pub(super) struct Connections<'f>(&'f mut Firewall);
+
+/// A conntrack entry. Ports are 0 in protocols that have none.
+struct Flow {
+    from: SocketAddr,
+    to: SocketAddr,
+    /// The destination after DNAT.
+    backend: SocketAddr,
+    is_udp: bool,
+    status: u32,
+}
+
+impl<'f> Connections<'f> {
+    pub(super) const fn of(firewall: &'f mut Firewall) -> Self {
+        Self(firewall)
+    }
+
+    /// Deletes the conntrack entries of UDP flows and unanswered flows to the virtual addresses
+    /// `to`, unless the flow's backend is still listed in `behind`.
+    pub(super) async fn end_waiting(
+        self,
+        family: Family,
+        to: &BTreeSet<IpAddr>,
+        behind: &BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    ) -> Result<(), NetlinkError> {
+        let is_stale = |flow: &Flow| {
+            let backends = behind.get(&flow.to.ip());
+            (flow.is_udp || flow.status & SEEN_REPLY == 0)
+                && to.contains(&flow.to.ip())
+                && !backends.is_some_and(|all| all.contains(&flow.backend.ip()))
+        };
+        self.0.delete_flows(family, is_stale).await
+    }
+}
+
+impl Firewall {
+    /// Deletes the conntrack entries of UDP flows to published ports, unless the flow is already
+    /// translated to the endpoint that publishes the port.
+    pub(crate) async fn redirect_flows(
+        &mut self,
+        host: &mut Connection,
+        ports: &BTreeSet<PublishedPort>,
+    ) {
+        let ports = UdpPorts::of(ports);
+        if ports.0.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                ports.backend(flow).is_some_and(|backend| backend != flow.backend)
+                    && (flow.to.ip().is_loopback() || local.contains(&flow.to.ip()))
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
+    /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
+    /// passes the NAT rules again. `before` holds the previous rules, or `None` if they are
+    /// unknown.
+    pub(crate) async fn forget_stale_backends(
+        &mut self,
+        host: &mut Connection,
+        before: Option<&AccessRules>,
+        now: &AccessRules,
+    ) {
+        let before = before.map(AccessRules::destinations).unwrap_or_default();
+        let mut changed = now.destinations();
+        for destination in before.keys() {
+            changed.entry(*destination).or_default();
+        }
+        changed.retain(|destination, now| {
+            !before.get(destination).is_some_and(|old| now.includes(old))
+        });
+        if changed.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
+                let is_invalid = |(destination, valid): (&Destination, &ValidFlows)| {
+                    let matches = match destination {
+                        Destination::VirtualIp(address) => flow.to.ip() == *address,
+                        Destination::Port(port) => {
+                            let is_address = |ip: IpAddr| ip.is_unspecified() || ip == flow.to.ip();
+                            (port.port, port.is_udp) == (flow.to.port(), flow.is_udp)
+                                && port.address.is_none_or(is_address)
+                                && is_local
+                        }
+                    };
+                    matches && !valid.contains(flow.from.ip(), flow.backend.ip())
+                };
+                (flow.is_udp || flow.status & SEEN_REPLY == 0) && changed.iter().any(is_invalid)
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    /// Deletes the UDP flows through ports that are no longer published.
+    pub(super) async fn forget_withdrawn(&mut self, ports: &BTreeSet<PublishedPort>) {
+        let ports = UdpPorts::of(ports);
+        if !ports.0.is_empty() {
+            let is_stale = |flow: &Flow| ports.backend(flow) == Some(flow.backend);
+            report(self.delete_flows(Family::Any, is_stale).await);
+        }
+    }
+
+    /// Deletes the conntrack entries of outbound flows that started from these address pools while
+    /// the pools' masquerade rules were missing. Such flows would otherwise never be masqueraded.
+    pub(crate) async fn forget_unmasqueraded(
+        &mut self,
+        host: &mut Connection,
+        pools: &[IpNetwork],
+    ) {
+        if pools.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                let (from, to) = (flow.from.ip(), flow.to.ip());
+                flow.status & TRANSLATED == 0
+                    && !local.contains(&from)
+                    && !local.contains(&to)
+                    && pools.iter().any(|pool| pool.contains(from) && !pool.contains(to))
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    async fn delete_flows(
+        &mut self,
+        family: Family,
+        is_stale: impl Fn(&Flow) -> bool,
+    ) -> Result<(), NetlinkError> {
+        // Skip the dump if this namespace has no entries. Counting is cheap, whereas a dump walks
+        // the entries of all namespaces.
+        let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
+        let counted = self.0.request(|| "count connections".to_owned(), (count, 0)).await?;
+        if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {
+            return Ok(());
+        }
+        let get = NftMessage::of_connections(Tracked::Get, family, Attributes::default());
+        let mut found = self.0.dump(|| "list connections".to_owned(), get).await?;
+        found.retain(|entry| Flow::decode(entry).is_some_and(|flow| is_stale(&flow)));
+        for delete in found.iter().filter_map(deletion) {
+            let deleted = self.0.change(|| "delete a conntrack entry".to_owned(), (delete, 0));
+            deleted.await.tolerate(&[Errno::ENOENT])?;
+        }
+        Ok(())
+    }
+}
+
+/// Endpoints of published UDP ports, by the host's address and port.
+struct UdpPorts(BTreeMap<(IpAddr, u16), SocketAddr>);
+
+impl UdpPorts {
+    fn of(ports: &BTreeSet<PublishedPort>) -> Self {
+        let udp = ports.iter().filter(|port| port.protocol == Protocol::Udp);
+        Self(udp.map(|port| ((port.host, port.host_port), (port.to, port.port).into())).collect())
+    }
+
+    fn backend(&self, flow: &Flow) -> Option<SocketAddr> {
+        let any = match flow.to {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let at = |ip| self.0.get(&(ip, flow.to.port())).copied();
+        at(flow.to.ip()).or_else(|| at(any)).filter(|_| flow.is_udp)
+    }
+}
+
+impl Flow {
+    fn decode(entry: &NftMessage) -> Option<Self> {
+        let (original, reply) = (entry.attribute(ORIGINAL)?, entry.attribute(REPLY)?);
+        Some(Self {
+            from: socket_address(original, SOURCE)?,
+            to: socket_address(original, DESTINATION)?,
+            backend: socket_address(reply, SOURCE)?,
+            is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
+            status: u32::from_be_bytes(*entry.attribute(STATUS)?.first_chunk()?),
+        })
+    }
+}
+
+fn socket_address(tuple: &[u8], [v4, v6, port]: [u16; 3]) -> Option<SocketAddr> {
+    let addresses = find(tuple, 1)?;
+    let ip = match find(addresses, v4) {
+        Some(octets) => IpAddr::from(*octets.first_chunk::<4>()?),
+        None => IpAddr::from(*find(addresses, v6)?.first_chunk::<16>()?),
+    };
+    let port = find(find(tuple, 2)?, port).and_then(<[u8]>::first_chunk);
+    Some(SocketAddr::new(ip, port.copied().map_or(0, u16::from_be_bytes)))
+}
+
+fn deletion(entry: &NftMessage) -> Option<NftMessage> {
+    let mut key = Attributes::default().nested(ORIGINAL, entry.attribute(ORIGINAL)?);
+    if let Some(zone) = entry.attribute(ZONE) {
+        key = key.bytes(ZONE, zone);
+    }
+    Some(NftMessage::of_connections(Tracked::Delete, entry.family()?, key))
+}
+
+async fn local_addresses(host: &mut Connection) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+    Ok(address::list(host).await?.into_iter().map(|(_, address)| address.ip()).collect())
+}
+
+/// Logs the error without failing, because stale entries do not affect new flows.
+fn report(outcome: Result<(), NetlinkError>) {
+    if let Err(error) = outcome {
+        tracing::warn!(%error, "stale conntrack entries were not deleted");
+    }
+}

@@ -1,0 +1,71 @@
+//! Detects firewalld by its nftables table.
+
+use std::fmt::{self, Debug, Formatter};
+
+use futures_util::FutureExt;
+use netlink_proto::sys::protocols::NETLINK_NETFILTER;
+use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
+
+use super::{FORWARD_HOOK, Firewall, table_of};
+use crate::kernel::error::NetlinkError;
+use crate::kernel::message::{DRAIN_MAX, NFTABLES_GROUP};
+use crate::kernel::message::{messages, subscribe};
+use crate::kernel::namespace::Namespace;
+
+const TABLE: &str = "firewalld";
+/// The name prefix of the per-zone inbound chains that firewalld creates before version 1.0. Later
+/// versions use one chain for both directions.
+const INTO_ZONE: &str = "filter_FWDI_";
+/// A chain that exists only while firewalld's `trusted` zone, which accepts everything, has a
+/// source or an interface.
+const TRUSTED: &str = "filter_FWDI_trusted";
+
+/// A subscription to changes of firewalld's table.
+#[doc(hidden)]
+pub struct Watcher {
+    host: Namespace,
+    socket: TokioSocket,
+}
+
+impl Watcher {
+    /// Subscribes in a namespace. Needs a tokio runtime.
+    pub fn open(host: Namespace) -> Result<Self, NetlinkError> {
+        Ok(Self { socket: subscribe(&host, NETLINK_NETFILTER, NFTABLES_GROUP)?, host })
+    }
+
+    /// Whether firewalld has rules now. Discards the changes up to now.
+    pub async fn is_active(&self) -> Result<bool, NetlinkError> {
+        let receive = || tokio::task::unconstrained(self.socket.recv_from_full()).now_or_never();
+        std::iter::from_fn(receive).take(DRAIN_MAX).for_each(drop);
+        let chains = Firewall::open(&self.host).await?.chains().await?;
+        Ok(chains.iter().any(|chain| chain.id.table == TABLE))
+    }
+
+    /// Waits for a change. Lost notifications count as a change.
+    pub async fn changed(&self) {
+        while let Ok((datagram, _)) = self.socket.recv_from_full().await {
+            if messages(&datagram).any(|(.., body)| table_of(body) == Some(TABLE)) {
+                return;
+            }
+        }
+    }
+}
+
+impl Debug for Watcher {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").finish_non_exhaustive()
+    }
+}
+
+/// Whether a firewalld before version 1.0 rejects the networks' egress traffic.
+///
+/// # Errors
+/// When the kernel has no nftables.
+#[deprecated(note = "it misses current versions of firewalld; `weft doctor` probes any firewall")]
+pub async fn rejects(host: &Namespace) -> Result<bool, NetlinkError> {
+    let chains = Firewall::open(host).await?.chains().await?;
+    let mut own = chains.iter().filter(|chain| chain.id.table == TABLE);
+    let forwards = own.clone().any(|chain| chain.hook == Some(FORWARD_HOOK));
+    let is_old = own.clone().any(|chain| chain.id.chain.starts_with(INTO_ZONE));
+    Ok(forwards && is_old && !own.any(|chain| chain.id.chain == TRUSTED))
+}

@@ -1,0 +1,232 @@
+//! The rules for published ports. They exist while at least one port is published:
+//!
+//! ```text
+//! table inet weft {
+//!   chain prerouting {                    # from elsewhere
+//!     type nat hook prerouting priority dstnat; policy accept;
+//!     ip daddr 127.0.0.0/8 accept         # a neighbour can route it here
+//!     fib daddr type local jump published
+//!   }
+//!   chain output {                        # from this host
+//!     type nat hook output priority dstnat; policy accept;
+//!     ip6 daddr ::1 accept                # the kernel cannot route packets from ::1 elsewhere
+//!     fib daddr type local jump published
+//!   }
+//!   chain published {                     # one rule per port
+//!     meta l4proto tcp th dport 8080 MARK dnat ip to 10.1.0.2:80 comment "weft port ENDPOINT .."
+//!   }
+//!   chain turning {
+//!     type nat hook postrouting priority srcnat - 1; policy accept;
+//!     iifgroup OURS oifgroup OURS ct status dnat masquerade
+//!     ip saddr 127.0.0.0/8 oifgroup OURS masquerade
+//!   }
+//! }
+//! ```
+//! MARK sets our bits in the conntrack mark and the packet mark, see `nft`.
+//!
+//! Connections from an endpoint to a published port (hairpin connections) are masqueraded.
+//! Otherwise the server would reply directly to the client endpoint, from an address that the
+//! client did not connect to. Connections from the host's loopback address are masqueraded too,
+//! because endpoints cannot reply to that address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::EndpointId;
+use weft_planner::publish::PublishedPort;
+
+use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::message::Family;
+use super::rule::{self, ChainId, Hook, Place, Rule};
+use super::{Base, Firewall, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours, out_of_window};
+use crate::kernel::error::NetlinkError;
+use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
+
+const POSTROUTING_HOOK: u32 = 4;
+/// The priority that iptables uses for DNAT.
+const DSTNAT: i32 = -100;
+/// A chain priority that runs just before egress masquerading (priority 100).
+const BEFORE_SRCNAT: i32 = 99;
+const PREFIX: &str = "weft port ";
+
+fn published() -> ChainId {
+    ours("published")
+}
+
+fn base() -> [Base; 3] {
+    let nat = |chain, number, priority, rules| {
+        let hook = Hook { kind: "nat", number, priority };
+        Base { chain: ours(chain), hook, rules }
+    };
+    let new = Expressions::default;
+    let to_group = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, EGRESS_GROUP);
+    let address = |rule: Expressions, side, network: &str| {
+        rule.address(side, Is::Equal, network.parse().expect("a network"))
+    };
+    let to_host = || ("weft local destination", new().local_destination().jump("published"));
+    let v6_loopback = address(new(), Side::Destination, "::1/128").verdict(Verdict::Accept);
+    let loopback = address(new(), Side::Destination, "127.0.0.0/8").verdict(Verdict::Accept);
+    let from_group = new().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+    let from_loopback = address(new(), Side::Source, "127.0.0.0/8");
+    let turning = vec![
+        ("weft hairpin", to_group(from_group).redirected().masquerade()),
+        ("weft loopback", to_group(from_loopback).masquerade()),
+    ];
+    [
+        nat(
+            "prerouting",
+            PREROUTING_HOOK,
+            DSTNAT,
+            vec![("weft loopback destination", loopback), to_host()],
+        ),
+        nat("output", OUTPUT_HOOK, DSTNAT, vec![("weft v6 loopback", v6_loopback), to_host()]),
+        nat("turning", POSTROUTING_HOOK, BEFORE_SRCNAT, turning),
+    ]
+}
+
+fn comment(endpoint: EndpointId, port: &PublishedPort) -> String {
+    format!("{PREFIX}{endpoint} {port}")
+}
+
+/// Parses the endpoint and port from a rule's comment.
+fn parse(rule: &Rule) -> Option<(EndpointId, PublishedPort)> {
+    let (endpoint, port) = rule.comment.as_ref()?.strip_prefix(PREFIX)?.split_once(' ')?;
+    Some((endpoint.parse().ok()?, port.parse().ok()?))
+}
+
+fn redirect(port: &PublishedPort) -> Expressions {
+    let rule = match (port.host.is_unspecified(), port.host) {
+        (true, IpAddr::V4(_)) => Expressions::default().version(Family::Ip),
+        (true, IpAddr::V6(_)) => Expressions::default().version(Family::Ip6),
+        (false, host) => Expressions::default().address(Side::Destination, Is::Equal, host.into()),
+    };
+    rule.destination_port(port.protocol as u8, port.host_port)
+        .mark_connection(CONNECTION_MARK)
+        .mark_packet(MARK)
+        .dnat(port.to, port.port)
+}
+
+impl Firewall {
+    /// Adds the DNAT rules for these ports of an endpoint, and removes the endpoint's rules for any
+    /// other ports.
+    pub(crate) async fn publish(
+        &mut self,
+        endpoint: EndpointId,
+        ports: &BTreeSet<PublishedPort>,
+    ) -> Result<(), NetlinkError> {
+        self.publish_all(&BTreeMap::from([(endpoint, ports)])).await
+    }
+
+    /// Like `publish`, for several endpoints.
+    pub(crate) async fn publish_all(
+        &mut self,
+        wanted: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+    ) -> Result<(), NetlinkError> {
+        self.ensure_published().await?;
+        let mut changes = Vec::new();
+        for base in base() {
+            changes.extend(self.completed(base).await?);
+        }
+        let mut missing: BTreeSet<_> =
+            wanted.iter().flat_map(|(id, ports)| ports.iter().map(|port| (*id, *port))).collect();
+        let mut withdrawn = BTreeSet::new();
+        let rules = self.rules(&published()).await?;
+        for rule in &rules {
+            if let Some((id, port)) = parse(rule)
+                && wanted.contains_key(&id)
+                && !missing.remove(&(id, port))
+            {
+                changes.push(rule::delete_rule(rule));
+                withdrawn.insert(port);
+            }
+        }
+        changes.extend(missing.iter().map(|(id, port)| {
+            rule::add_rule(&published(), Place::Tail, &comment(*id, port), redirect(port))
+        }));
+        if !changes.is_empty() {
+            let others = rules.iter().filter_map(parse).filter(|(id, _)| !wanted.contains_key(id));
+            let all =
+                others.map(|(_, port)| port).chain(wanted.values().copied().flatten().copied());
+            changes.extend(out_of_window::protect(all));
+        }
+        self.transact_all("publish ports", changes).await?;
+        self.forget_withdrawn(&withdrawn).await;
+        Ok(())
+    }
+
+    /// Creates the `published` chain, which holds the DNAT rule of each published port. If the base
+    /// chains are incomplete, the existing DNAT rules may be from an earlier release that set a
+    /// different mark or none, so those rules are recreated.
+    async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
+        let mut changes =
+            vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
+        if !self.has_base_chains().await? {
+            for rule in self.rules(&published()).await? {
+                if let Some((endpoint, port)) = parse(&rule) {
+                    let comment = comment(endpoint, &port);
+                    let port = redirect(&port);
+                    changes.push(rule::delete_rule(&rule));
+                    changes.push(rule::add_rule(&published(), Place::Tail, &comment, port));
+                }
+            }
+        }
+        self.transact_all("publish ports", changes).await
+    }
+
+    /// Whether the base chains for published ports are complete.
+    async fn has_base_chains(&mut self) -> Result<bool, NetlinkError> {
+        for base in base() {
+            if !base.is_complete(&self.rules(&base.chain).await?) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Removes the rules of an endpoint's ports. If no published port remains, removes the chains
+    /// too.
+    pub(crate) async fn unpublish(&mut self, endpoint: EndpointId) -> Result<(), NetlinkError> {
+        let chains = self.chains().await?;
+        let there = |id: &ChainId| chains.iter().any(|chain| chain.id == *id);
+        if !there(&published()) {
+            return Ok(());
+        }
+        let rules = self.rules(&published()).await?;
+        let of_endpoint = |rule: &Rule| parse(rule).is_some_and(|(id, _)| id == endpoint);
+        let (gone, kept): (Vec<Rule>, Vec<Rule>) = rules.into_iter().partition(of_endpoint);
+        let mut changes =
+            out_of_window::protect(kept.iter().filter_map(parse).map(|(_, port)| port));
+        if kept.is_empty() {
+            // Delete the base chains before the chain that they jump to.
+            let base = base().map(|base| base.chain);
+            for chain in base.iter().filter(|chain| there(chain)).chain([&published()]) {
+                changes.push(rule::flush_chain(chain));
+                changes.push(rule::delete_chain(chain));
+            }
+        } else {
+            changes.extend(gone.iter().map(rule::delete_rule));
+        }
+        self.transact_all("remove published ports", changes).await?;
+        let withdrawn = gone.iter().filter_map(parse).map(|(_, port)| port).collect();
+        self.forget_withdrawn(&withdrawn).await;
+        Ok(())
+    }
+
+    /// Reads the published ports of each endpoint from the nftables rules. If the base chains are
+    /// incomplete, no port works, so every endpoint is reported with no ports.
+    pub(crate) async fn published(
+        &mut self,
+    ) -> Result<BTreeMap<EndpointId, BTreeSet<PublishedPort>>, NetlinkError> {
+        let mut found: BTreeMap<EndpointId, BTreeSet<PublishedPort>> = BTreeMap::new();
+        for (endpoint, port) in self.rules(&published()).await?.iter().filter_map(parse) {
+            found.entry(endpoint).or_default().insert(port);
+        }
+        if found.is_empty() {
+            return Ok(found);
+        }
+        if !self.has_base_chains().await? {
+            found.values_mut().for_each(BTreeSet::clear);
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,241 @@
+//! Follows probe packets through the host's nftables chains: `nft monitor trace`.
+//!
+//! A temporary table enables tracing for the probes. It drops them, and any rejections that they
+//! cause, before they reach a socket or leave the host.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use netlink_packet_core::NLM_F_CREATE;
+use netlink_proto::sys::protocols::NETLINK_NETFILTER;
+use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
+use nix::errno::Errno;
+use tokio::time::{Instant, timeout_at};
+use weft_planner::publish::Protocol;
+
+use super::expression::{Expressions, Field, Is, Side, Verdict};
+use super::message::{
+    Attributes, Family, HEADER_LEN, NftMessage, Tracked, find, find_number, find_text,
+};
+use super::rule::{self, ChainId, Hook, Place};
+use super::untracked::{has_legacy_rules, is_ours};
+use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::identifiers::CONNECTION_MARK;
+use crate::kernel::message::{messages, subscribe};
+use crate::kernel::namespace::Namespace;
+
+const TABLE: &str = "weft-probe";
+/// The source port of all probes. It is above Linux's range of ephemeral ports.
+pub(crate) const SOURCE_PORT: u16 = 65_432;
+/// NFNLGRP_NFTRACE, as a bit.
+const TRACE_GROUP: u32 = 1 << 8;
+/// A chain priority that runs before all usual chains.
+const FIRST: i32 = -500;
+/// A chain priority that runs after the filter chains, while the source address is unchanged.
+const BEFORE_SNAT: i32 = 80;
+/// How long to wait for the next event. The kernel usually queues all of them during the send.
+const EVENT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The maximum time for one probe, even if another program traces other packets.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the host's firewall did with a probe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// The host forwarded the probe.
+    Forwarded,
+    /// A chain dropped or rejected the probe.
+    Dropped {
+        /// The chain in `nft` notation: `ip filter FORWARD`.
+        chain: String,
+        /// The rule's handle, or `None` for the chain's policy.
+        handle: Option<u64>,
+    },
+    /// The probe was routed and then dropped outside nftables, on a host with `iptables-legacy`.
+    DroppedByLegacyRules,
+    /// The probe was not routed, or was for a program on the host.
+    Unknown,
+}
+
+/// One step of a traced packet.
+struct Event {
+    packet: u32,
+    chain: ChainId,
+    handle: Option<u64>,
+    /// The verdict's type, without the queue number or drop reason.
+    verdict: u32,
+}
+
+impl Event {
+    /// Decodes `enum nft_trace_attributes`.
+    fn decode(body: &[u8]) -> Option<Self> {
+        let attributes = body.get(HEADER_LEN..)?;
+        let text = |kind| find_text(attributes, kind).map(str::to_owned);
+        let family = Family::from_octet(*body.first()?)?;
+        let of_rule = find(attributes, 5).and_then(|verdict| find_number(verdict, 1));
+        Some(Self {
+            packet: find_number(attributes, 6)?,
+            chain: ChainId { family, table: text(1)?, chain: text(2)? },
+            handle: of_rule.and(find(attributes, 3)).and_then(rule::handle),
+            verdict: of_rule.or(find_number(attributes, 16))? & 0xff,
+        })
+    }
+}
+
+fn chain(name: &str) -> ChainId {
+    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+}
+
+fn family(ip: IpAddr) -> Family {
+    if ip.is_ipv4() { Family::Ip } else { Family::Ip6 }
+}
+
+/// Appends an address as an attribute of the IPv4 type or the IPv6 type.
+fn with_address(attributes: Attributes, [v4, v6]: [u16; 2], ip: IpAddr) -> Attributes {
+    match ip {
+        IpAddr::V4(ip) => attributes.bytes(v4, &ip.octets()),
+        IpAddr::V6(ip) => attributes.bytes(v6, &ip.octets()),
+    }
+}
+
+/// The conntrack tuple of a UDP flow with [`SOURCE_PORT`] at both ends (enum ctattr_tuple).
+fn tuple(from: IpAddr, to: IpAddr) -> Attributes {
+    let (new, port) = (Attributes::default, SOURCE_PORT.to_be_bytes());
+    let ports = new().bytes(1, &[Protocol::Udp as u8]).bytes(2, &port).bytes(3, &port);
+    new().nest(1, with_address(with_address(new(), [1, 3], from), [2, 4], to)).nest(2, ports)
+}
+
+/// The temporary table, and the subscription to its events.
+pub(crate) struct Tracer {
+    firewall: Firewall,
+    events: TokioSocket,
+    has_legacy_rules: bool,
+}
+
+impl Tracer {
+    /// Traces the packets from [`SOURCE_PORT`] that have one of these addresses. Returns `None` if
+    /// the host has no firewall.
+    pub(crate) async fn start(
+        host: &Namespace,
+        addresses: &[IpAddr],
+    ) -> Result<Option<Self>, NetlinkError> {
+        let (mut firewall, has_legacy_rules) =
+            (Firewall::open(host).await?, has_legacy_rules(host)?);
+        if !has_legacy_rules && firewall.chains().await?.iter().all(|one| is_ours(&one.id.table)) {
+            return Ok(None);
+        }
+        let events = subscribe(host, NETLINK_NETFILTER, TRACE_GROUP)?;
+        let mut rules = Vec::new();
+        for (name, number, priority) in [
+            ("prerouting", PREROUTING_HOOK, FIRST),
+            ("input", INPUT_HOOK, FIRST),
+            ("forward", FORWARD_HOOK, FIRST),
+            ("postrouting", POSTROUTING_HOOK, BEFORE_SNAT),
+        ] {
+            rules.push(rule::add_chain(&chain(name), Hook { kind: "filter", number, priority }));
+        }
+        let ends = addresses.iter().flat_map(|ip| [(Side::Source, *ip), (Side::Destination, *ip)]);
+        for (side, address) in ends {
+            let has_address = || Expressions::default().address(side, Is::Equal, address.into());
+            let probe = || has_address().field(Field::transport(0, 2), &SOURCE_PORT.to_be_bytes());
+            let rejection = has_address().original_source_port(SOURCE_PORT);
+            for (name, expressions) in [
+                ("prerouting", probe().trace()),
+                ("input", probe().verdict(Verdict::Drop)),
+                ("postrouting", probe().verdict(Verdict::Drop)),
+                ("postrouting", rejection.verdict(Verdict::Drop)),
+            ] {
+                rules.push(rule::add_rule(&chain(name), Place::Tail, "weft probe", expressions));
+            }
+        }
+        let mut tracer = Self { firewall, events, has_legacy_rules };
+        tracer.stop().await?;
+        let doing = || format!("create table `{TABLE}`");
+        let changes = |table| [vec![table], rules.clone()].concat();
+        let owned = changes(rule::add_owned_table(Family::Inet, TABLE));
+        // Before Linux 5.12 a table has no owner, so a killed agent leaves it to the next probe.
+        if tracer.firewall.transact(doing, owned).await.is_err() {
+            tracer.firewall.transact(doing, changes(rule::add_table(Family::Inet, TABLE))).await?;
+        }
+        Ok(Some(tracer))
+    }
+
+    /// Reads the events of the probe that was just sent. `None` if the probe has not arrived yet,
+    /// in which case its events would be mistaken for those of the next probe.
+    pub(crate) async fn outcome(&mut self) -> Option<Outcome> {
+        const STOLEN: u32 = 2;
+        const QUEUE: u32 = 3;
+        let (mut probe, mut outcome) = (None, None);
+        let end = Instant::now() + PROBE_TIMEOUT;
+        while Instant::now() < end {
+            let deadline = probe.map_or(end, |_| Instant::now() + EVENT_TIMEOUT);
+            let Ok(received) = timeout_at(deadline, self.events.recv_from_full()).await else {
+                break;
+            };
+            let (datagram, _) = received.ok()?;
+            for event in messages(&datagram).filter_map(|(.., body)| Event::decode(body)) {
+                let own = (event.chain.table == TABLE).then_some(event.chain.chain.as_str());
+                let is_drop = event.verdict == Verdict::Drop as u32;
+                match own {
+                    Some("prerouting") if event.handle.is_some() => {
+                        (probe, outcome) = (Some(event.packet), Some(Outcome::Unknown));
+                    }
+                    _ if probe != Some(event.packet) => {}
+                    Some("forward") if self.has_legacy_rules => {
+                        outcome = Some(Outcome::DroppedByLegacyRules);
+                    }
+                    Some("postrouting") => return Some(Outcome::Forwarded),
+                    Some("input") => return Some(Outcome::Unknown),
+                    None if is_drop => {
+                        let chain = event.chain.to_string();
+                        return Some(Outcome::Dropped { chain, handle: event.handle });
+                    }
+                    None if matches!(event.verdict, STOLEN | QUEUE) => {
+                        outcome = Some(Outcome::Unknown)
+                    }
+                    _ => {}
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Adds the conntrack entry of a masqueraded UDP flow, so that a probe can be its reply.
+    pub(crate) async fn add_flow(
+        &mut self,
+        container: IpAddr,
+        outside: IpAddr,
+        host: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        const LIFETIME_SECONDS: u32 = 5;
+        // Both tuples, the source NAT, the timeout and the mark (enum ctattr_type).
+        let entry = Attributes::default()
+            .nest(1, tuple(container, outside))
+            .nest(2, tuple(outside, container))
+            .nest(6, with_address(Attributes::default(), [1, 4], host))
+            .number(7, LIFETIME_SECONDS)
+            .number(8, CONNECTION_MARK);
+        self.remove_flow(outside, host).await?;
+        let request = (NftMessage::of_connections(Tracked::New, family(host), entry), NLM_F_CREATE);
+        self.firewall.0.change(|| "add a probe's conntrack entry".to_owned(), request).await
+    }
+
+    /// Removes the entry of [`Self::add_flow`], if it exists.
+    pub(crate) async fn remove_flow(
+        &mut self,
+        outside: IpAddr,
+        host: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let reply = Attributes::default().nest(2, tuple(outside, host));
+        let request = (NftMessage::of_connections(Tracked::Delete, family(host), reply), 0);
+        let doing = || "remove a probe's conntrack entry".to_owned();
+        self.firewall.0.change(doing, request).await.tolerate(&[Errno::ENOENT])
+    }
+
+    /// Removes the table.
+    pub(crate) async fn stop(&mut self) -> Result<(), NetlinkError> {
+        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
+        let removed = self.firewall.transact(|| format!("remove table `{TABLE}`"), changes).await;
+        removed.tolerate(&[Errno::ENOENT])
+    }
+}

@@ -1,0 +1,209 @@
+//! Exempts VXLAN packets from conntrack. Each container connection would otherwise get its own
+//! entry, which costs CPU time and fills the host's conntrack table.
+//!
+//! ```text
+//! table inet weft-tunnels {
+//!   chain incoming {
+//!     type filter hook prerouting priority raw; fib daddr type local udp dport PORT notrack
+//!   }
+//!   chain outgoing { type filter hook output priority raw; udp dport PORT notrack }
+//! }
+//! ```
+//! A stateful firewall might drop untracked packets. So tracking stays on if the host has such a
+//! firewall, has rules that may apply NAT to VXLAN packets, or has rules that cannot be read.
+
+use std::fs;
+
+use nix::errno::Errno;
+
+use super::expression::Expressions;
+use super::message::Family;
+use super::rule::{self, Chain, ChainId, Firewall, Hook, Place};
+use super::{INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::namespace::{Namespace, run_in};
+
+const TABLE: &str = "weft-tunnels";
+/// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
+/// VXLAN port, but match only the VNIs of Docker's own encrypted networks.
+const DOCKER_OVERLAY_TABLE: &str = "docker-overlay";
+/// The chain priority `raw`, which runs before conntrack.
+const RAW: i32 = -300;
+const UDP: u8 = 17;
+/// NFTA_RULE_EXPRESSIONS (linux/netfilter/nf_tables.h).
+const EXPRESSIONS: u16 = 4;
+/// Kernel names of the expressions and matches that use conntrack state.
+const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
+/// Byte patterns in an encoded rule that indicate an expression that may apply DNAT.
+const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
+/// Byte patterns in an encoded rule that indicate that it may drop a packet: the verdict `drop` as
+/// a nested attribute, rejections, and map lookups, which can yield a verdict.
+const DROPS: [&[u8]; 4] =
+    [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
+
+fn comment(port: u16) -> String {
+    format!("weft tunnels {port}")
+}
+
+fn chain(name: &str) -> ChainId {
+    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+}
+
+impl Firewall {
+    /// Exempts the VXLAN port from conntrack if that is safe, and otherwise removes the exemption.
+    pub(crate) async fn ensure_notrack(
+        &mut self,
+        host: &Namespace,
+        port: u16,
+    ) -> Result<(), NetlinkError> {
+        if has_legacy_rules(host)?
+            || self.is_stateful().await?
+            || self.watches_tunnels(port).await?
+        {
+            return self.track().await;
+        }
+        if self.has_notrack(port).await? {
+            return Ok(());
+        }
+        let mut changes = vec![rule::add_table(Family::Inet, TABLE)];
+        for (name, number) in [("incoming", PREROUTING_HOOK), ("outgoing", OUTPUT_HOOK)] {
+            let chain = chain(name);
+            let all = Expressions::default();
+            // On input, exempt only packets for this host, because forwarded packets may need NAT.
+            let own = if number == PREROUTING_HOOK { all.local_destination() } else { all };
+            let untracked = own.destination_port(UDP, port).untracked();
+            changes.push(rule::add_chain(&chain, Hook { kind: "filter", number, priority: RAW }));
+            changes.push(rule::flush_chain(&chain));
+            changes.push(rule::add_rule(&chain, Place::Tail, &comment(port), untracked));
+        }
+        self.transact(|| "exempt VXLAN from conntrack".to_owned(), changes).await
+    }
+
+    /// Whether the exemption rules are installed.
+    pub(crate) async fn has_notrack(&mut self, port: u16) -> Result<bool, NetlinkError> {
+        let mut whole = true;
+        for name in ["incoming", "outgoing"] {
+            let rules = self.rules(&chain(name)).await?;
+            whole &= rules.iter().any(|rule| rule.comment.as_ref() == Some(&comment(port)));
+        }
+        Ok(whole)
+    }
+
+    /// Removes the exemption.
+    pub(crate) async fn track(&mut self) -> Result<(), NetlinkError> {
+        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
+        let removed =
+            self.transact(|| "remove the conntrack exemption for VXLAN".to_owned(), changes).await;
+        removed.tolerate(&[Errno::ENOENT])
+    }
+
+    /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
+    pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
+        // A rule matches if it mentions the port, or if it may redirect tunnel packets with DNAT.
+        // Only DNAT rules directly in an output base chain count. This excludes the DNAT rules of
+        // container engines, which are in regular chains.
+        let predicate = |chain: &Chain, rule: &[u8]| {
+            mentions_port(rule, port)
+                || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))
+        };
+        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], predicate).await
+    }
+
+    /// Whether the host's firewall may drop any packet that the host sends.
+    pub(crate) async fn filters_output(&mut self, host: &Namespace) -> Result<bool, NetlinkError> {
+        let hooks = [OUTPUT_HOOK, POSTROUTING_HOOK];
+        let by_policy = |chain: &Chain| chain.drops && hooks.map(Some).contains(&chain.hook);
+        let by_rule = |_: &Chain, rule: &[u8]| DROPS.iter().any(|drop| has(rule, drop));
+        if has_legacy_rules(host)? || self.chains().await?.iter().any(by_policy) {
+            return Ok(true);
+        }
+        self.any_rule(&hooks, by_rule).await
+    }
+
+    /// Whether the host's input or output rules use conntrack state.
+    async fn is_stateful(&mut self) -> Result<bool, NetlinkError> {
+        let uses_state = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
+        self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await
+    }
+
+    /// Whether `predicate` matches any third-party IP rule that is reachable from these hooks. The
+    /// predicate receives the rule's chain and its encoded expressions.
+    async fn any_rule(
+        &mut self,
+        hooks: &[u32],
+        predicate: impl Fn(&Chain, &[u8]) -> bool,
+    ) -> Result<bool, NetlinkError> {
+        let of_ip = [Family::Ip, Family::Ip6, Family::Inet];
+        let mut others = self.chains().await?;
+        let is_ignored = |table: &str| is_ours(table) || table == DOCKER_OVERLAY_TABLE;
+        others.retain(|chain| of_ip.contains(&chain.id.family) && !is_ignored(&chain.id.table));
+        let is_begun = |chain: &Chain| chain.hook.is_some_and(|hook| hooks.contains(&hook));
+        let (mut met, mut called): (Vec<_>, Vec<_>) = others.into_iter().partition(is_begun);
+        called.retain(|chain| chain.hook.is_none());
+        while let Some(chain) = met.pop() {
+            for rule in self.expressions(&chain.id).await? {
+                if predicate(&chain, &rule) {
+                    return Ok(true);
+                }
+                let (table, family) = (&chain.id.table, chain.id.family);
+                let is_jump_target = |other: &Chain| {
+                    let name = format!("{}\0", other.id.chain);
+                    (&other.id.table, other.id.family) == (table, family)
+                        && has(&rule, name.as_bytes())
+                };
+                let (next, rest) = called.into_iter().partition(is_jump_target);
+                called = rest;
+                met.extend::<Vec<Chain>>(next);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn expressions(&mut self, chain: &ChainId) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let request = rule::list_rules(chain);
+        match self.0.dump(|| "list nftables rules".to_owned(), request).await {
+            Err(error) if error.is(Errno::ENOENT) => Ok(Vec::new()),
+            found => {
+                let found = found?;
+                let found = found.iter().filter_map(|rule| rule.attribute(EXPRESSIONS));
+                Ok(found.map(<[u8]>::to_vec).collect())
+            }
+        }
+    }
+}
+
+pub(super) fn is_ours(table: &str) -> bool {
+    table == super::TABLE || table.starts_with("weft-")
+}
+
+fn has(expressions: &[u8], octets: &[u8]) -> bool {
+    expressions.windows(octets.len()).any(|window| window == octets)
+}
+
+/// Whether the expressions mention a port. This is a byte search, so false positives occur.
+fn mentions_port(expressions: &[u8], port: u16) -> bool {
+    has(expressions, &port.to_be_bytes()) || has(expressions, &port.to_le_bytes())
+}
+
+/// Whether the host has `iptables-legacy` rules, which nftables cannot read.
+pub(super) fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
+    run_in(host, || {
+        let tables = ["ip_tables_names", "ip6_tables_names"];
+        tables.iter().any(|name| {
+            let found = fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+            found.is_ok_and(|found| !found.trim().is_empty())
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_with_port_is_detected() {
+        let rule = b"\0\x0cct\0\0\0cmp\0\x12\xb5";
+        assert!(mentions_port(rule, 4789) && !mentions_port(rule, 8472));
+        assert!(STATES.iter().any(|state| has(rule, state)));
+    }
+}

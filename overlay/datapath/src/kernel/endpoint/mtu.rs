@@ -1,0 +1,87 @@
+//! Changes the MTU of an interface that a container engine has moved into a container.
+//!
+//! Netlink can read a link in another namespace by that namespace's id, but cannot change the link
+//! that way: in `RTM_SETLINK` the id means "move the link there". So the container's namespace must
+//! be found and entered.
+
+use std::fs;
+
+use crate::kernel::connection::Connection;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::link::{self, Link};
+use crate::kernel::namespace::Namespace;
+
+/// How many times the MTU change is tried. An attempt can fail while a container starts, because
+/// the container engine moves the interface and then renames it.
+const ATTEMPTS: usize = 3;
+
+/// Returns the MTU for a container's interface, normally the network's MTU. If the interface and
+/// its bridge port have different MTUs, the container chose its own MTU, which is kept unless it
+/// exceeds the network's.
+pub(super) fn for_interface(port: &Link, interface: &Link, network_mtu: u32) -> u32 {
+    if interface.mtu == port.mtu { network_mtu } else { network_mtu.min(interface.mtu) }
+}
+
+/// Applies the network's MTU to the veth peer of `port`. Returns whether that succeeded.
+pub(super) async fn update_peer(
+    network: &mut Connection,
+    host: &Namespace,
+    port: &str,
+    mtu: u32,
+) -> bool {
+    for attempt in 1..=ATTEMPTS {
+        match try_update_peer(network, host, port, mtu).await {
+            Ok(()) => return true,
+            Err(error) if attempt == ATTEMPTS => {
+                tracing::warn!(%error, port, mtu, "cannot change a container's MTU; restart it");
+            }
+            Err(_) => {}
+        }
+    }
+    false
+}
+
+async fn try_update_peer(
+    network: &mut Connection,
+    host: &Namespace,
+    port: &str,
+    mtu: u32,
+) -> Result<(), NetlinkError> {
+    let port = link::get(network, port).await?;
+    let peer = link::peer_of(network, &port).await?;
+    let mtu = for_interface(&port, &peer, mtu);
+    if peer.mtu == mtu {
+        return Ok(());
+    }
+    let namespace = peer_namespace(network, host, &port).await?;
+    link::set_mtu(&mut Connection::open(&namespace).await?, &peer.name, mtu).await
+}
+
+/// Finds the namespace that holds the veth peer of `port`. Searches the host's namespace and all
+/// bind-mounted namespaces, because container engines mount every container's namespace.
+async fn peer_namespace(
+    network: &mut Connection,
+    host: &Namespace,
+    port: &Link,
+) -> Result<Namespace, NetlinkError> {
+    let failed = |error| NetlinkError::io("find the container's network namespace", error);
+    if link::number_of(network, host).await? == port.peer_namespace {
+        return host.try_clone();
+    }
+    let mounts = fs::read("/proc/thread-self/mountinfo").map_err(failed)?;
+    for line in String::from_utf8_lossy(&mounts).lines() {
+        if let Some(namespace) = open_mounted(line)
+            && link::number_of(network, &namespace).await? == port.peer_namespace
+        {
+            return Ok(namespace);
+        }
+    }
+    Err(failed(std::io::Error::other("the agent sees no matching mount in /run/docker/netns")))
+}
+
+/// Opens the network namespace that a line of `mountinfo` describes, if any.
+fn open_mounted(line: &str) -> Option<Namespace> {
+    let mut fields = line.split(' ');
+    fields.nth(3).filter(|root| root.starts_with("net:["))?;
+    Namespace::open(fields.next()?.replace("\\040", " ")).ok()
+}

@@ -1,0 +1,295 @@
+//! Attaches and removes `tc` filters, and defines the order in which they run. The filters stay
+//! attached when the agent exits.
+//!
+//! The kernel pauses a link for a few milliseconds when `clsact` is added or removed, and drops its
+//! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
+//! change.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, AsRawFd};
+
+use netlink_packet_core::{
+    DefaultNla, Emitable, NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REPLACE,
+};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage, TcStats};
+use nix::errno::Errno;
+
+use super::connection::Connection;
+use super::error::{NetlinkError, Tolerate};
+use super::message::find_attribute;
+
+/// TCA_OPTIONS (linux/rtnetlink.h).
+const OPTIONS: u16 = 2;
+/// `TCA_BPF_CLASSID` (linux/pkt_cls.h).
+const CLASS: u16 = 3;
+/// `TCA_BPF_FD`: the program's file descriptor.
+const PROGRAM: u16 = 6;
+/// `TCA_BPF_NAME`.
+const NAME: u16 = 7;
+/// `TCA_BPF_FLAGS`.
+const FLAGS: u16 = 8;
+/// TCA_BPF_ID.
+const PROGRAM_ID: u16 = 11;
+/// TCA_BPF_FLAG_ACT_DIRECT: the program returns the verdict.
+const DIRECT: u32 = 1;
+/// The parent handle of ingress filters. It is the same for the `ingress` and `clsact` qdiscs.
+const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+/// The parent of egress filters, which need `clsact`.
+const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
+
+/// The position of a filter. Lower priorities run first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Slot {
+    pub(crate) priority: u16,
+    /// The filter's handle. Handle 0 selects all filters with this priority.
+    handle: u16,
+    parent: TcHandle,
+}
+
+const fn ingress(priority: u16, handle: u16) -> Slot {
+    Slot { priority, handle, parent: FILTERS }
+}
+
+/// The slot that release 0.2.0 used for the [`LIMIT`] filter.
+pub(crate) const OLD_LIMIT: Slot = ingress(1, 0);
+pub(crate) const PORT_FILTER: Slot = ingress(7900, 1);
+pub(crate) const POLICY: Slot = ingress(7905, 1);
+pub(crate) const RETURN_PATH: Slot = ingress(7910, 1);
+pub(crate) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
+pub(crate) const BALANCER: Slot = ingress(7920, 1);
+pub(crate) const POLICY_AFTER_BALANCER: Slot = ingress(7930, 1);
+/// The slot of the filter that redirects an endpoint's packets to its bandwidth-limiting `ifb`
+/// device. Redirected packets skip all later filters.
+pub(crate) const LIMIT: Slot = ingress(7940, 0);
+/// The slot of the fast path's program on Weft's own links. On the uplink, this slot holds a helper
+/// program that marks packets, and the program in [`UPLINK`] handles only marked packets.
+pub(crate) const FAST_PATH: Slot = ingress(7950, 1);
+/// The slot of the fast path's receiving program on the uplink. It runs last, so that the host's
+/// own mirroring and policing filters still see tunnel packets.
+pub(crate) const UPLINK: Slot = ingress(65_500, 7950);
+
+/// A qdisc that holds ingress filters. A link has at most one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Qdisc {
+    Clsact,
+    Ingress,
+}
+
+impl Qdisc {
+    const fn kind(self) -> &'static str {
+        match self {
+            Self::Clsact => "clsact",
+            Self::Ingress => "ingress",
+        }
+    }
+}
+
+/// A program to attach, and its class id.
+pub(crate) struct Program<'a, F> {
+    pub(crate) name: &'a str,
+    pub(crate) program: &'a F,
+    /// The tc class id, from which the program reads the number of its segment or network. 0 sets
+    /// no class id.
+    pub(crate) class: u16,
+}
+
+/// `tc qdisc add dev LINK KIND`, unless the link already has an `ingress` or `clsact` qdisc.
+/// Returns the link's qdisc.
+pub(crate) async fn ensure_qdisc(
+    connection: &mut Connection,
+    link: u32,
+    wanted: Qdisc,
+) -> Result<Qdisc, NetlinkError> {
+    if let Some(present) = qdisc(connection, link).await? {
+        return Ok(present);
+    }
+    let handle = TcHandle { major: u16::MAX, minor: 0 };
+    let header = TcHeader { handle, ..header(link, TcHandle::INGRESS) };
+    let message = TcMessage::from_parts(header, vec![TcAttribute::Kind(wanted.kind().to_owned())]);
+    let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_EXCL);
+    connection.change(|| format!("add qdisc `{}` to link {link}", wanted.kind()), request).await?;
+    Ok(wanted)
+}
+
+/// `tc filter replace dev LINK ingress prio PRIORITY handle HANDLE bpf da pinned PROGRAM classid
+/// NUMBER`, which is atomic.
+pub(crate) async fn attach<F: AsFd>(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+    wanted: &Program<'_, F>,
+) -> Result<(), NetlinkError> {
+    let mut options = vec![
+        DefaultNla::new(PROGRAM, wanted.program.as_fd().as_raw_fd().to_ne_bytes().to_vec()),
+        DefaultNla::new(NAME, format!("weft_{}\0", wanted.name).into_bytes()),
+        DefaultNla::new(FLAGS, DIRECT.to_ne_bytes().to_vec()),
+    ];
+    if wanted.class != 0 {
+        options.push(DefaultNla::new(CLASS, u32::from(wanted.class).to_ne_bytes().to_vec()));
+    }
+    let options = options.as_slice();
+    let mut bytes = vec![0; options.buffer_len()];
+    options.emit(&mut bytes);
+    let attributes = vec![
+        TcAttribute::Kind("bpf".to_owned()),
+        TcAttribute::Other(DefaultNla::new(OPTIONS, bytes)),
+    ];
+    let message = TcMessage::from_parts(filter(link, slot), attributes);
+    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE);
+    connection.change(|| format!("attach `{}` to link {link}", wanted.name), request).await
+}
+
+/// `tc filter show dev LINK ingress`.
+pub(crate) async fn filters(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Vec<TcMessage>, NetlinkError> {
+    filters_below(connection, link, FILTERS).await
+}
+
+async fn filters_below(
+    connection: &mut Connection,
+    link: u32,
+    parent: TcHandle,
+) -> Result<Vec<TcMessage>, NetlinkError> {
+    let message = TcMessage::from_parts(header(link, parent), Vec::new());
+    let request = RouteNetlinkMessage::GetTrafficFilter(message);
+    let found = match connection.dump(|| "list traffic filters".to_owned(), request).await {
+        Err(error) if error.is(Errno::EINVAL) || error.is(Errno::ENODEV) => Vec::new(),
+        found => found?,
+    };
+    let filters = found.into_iter().filter_map(|answer| match answer {
+        RouteNetlinkMessage::NewTrafficFilter(filter) => Some(filter),
+        _ => None,
+    });
+    Ok(filters.collect())
+}
+
+pub(crate) fn is_in(filter: &TcMessage, slot: Slot) -> bool {
+    filter.header.info >> 16 == u32::from(slot.priority)
+}
+
+pub(crate) async fn is_attached(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<bool, NetlinkError> {
+    let parent = u32::from(slot.parent);
+    let cache = connection.cache.as_mut();
+    if let Some(known) = cache.and_then(|cache| cache.current().filters.get(&link)?.get(&parent)) {
+        return Ok(known.contains(&slot.priority));
+    }
+    let filters = filters_below(connection, link, slot.parent).await?;
+    if let Some(cache) = connection.cache.as_mut().filter(|_| !filters.is_empty()) {
+        let priorities = filters.iter().map(|one| (one.header.info >> 16) as u16).collect();
+        cache.entries_mut().filters.entry(link).or_default().insert(parent, priorities);
+    }
+    Ok(filters.iter().any(|one| is_in(one, slot)))
+}
+
+/// A program that is attached to a link.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attached {
+    /// The kernel's id of the program.
+    pub(crate) id: u32,
+    pub(crate) class: u16,
+}
+
+pub(crate) async fn program_in(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<Option<Attached>, NetlinkError> {
+    let filters = filters_below(connection, link, slot.parent).await?;
+    Ok(filters.iter().filter(|filter| is_in(filter, slot)).find_map(|filter| {
+        let attributes = filter.attributes.as_slice();
+        let mut bytes = vec![0; attributes.buffer_len()];
+        attributes.emit(&mut bytes);
+        let options = find_attribute(&bytes, OPTIONS)?;
+        let number =
+            |kind| Some(u32::from_ne_bytes(*find_attribute(options, kind)?.first_chunk()?));
+        let class = number(CLASS).and_then(|class| class.try_into().ok()).unwrap_or(0);
+        Some(Attached { id: number(PROGRAM_ID)?, class })
+    }))
+}
+
+/// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`, if the filter exists.
+pub(crate) async fn detach(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<(), NetlinkError> {
+    let message = TcMessage::from_parts(filter(link, slot), Vec::new());
+    let request = (RouteNetlinkMessage::DelTrafficFilter(message), 0);
+    let removed = connection.change(|| format!("remove a filter of link {link}"), request).await;
+    removed.tolerate(&[Errno::ENOENT, Errno::EINVAL, Errno::ENODEV])
+}
+
+/// The links that have a `clsact` qdisc: `tc qdisc show | grep clsact`.
+pub(crate) async fn hooked(connection: &mut Connection) -> Result<BTreeSet<u32>, NetlinkError> {
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let found = connection.dump(|| "list qdiscs".to_owned(), request).await?;
+    let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));
+    Ok(found.filter_map(index).collect())
+}
+
+/// `tc -s qdisc show dev LINK root`.
+pub(crate) async fn root_stats(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Option<TcStats>, NetlinkError> {
+    let message = TcMessage::from_parts(header(link, TcHandle::ROOT), vec![]);
+    let request = (RouteNetlinkMessage::GetQueueDiscipline(message), NLM_F_ECHO);
+    let found = connection.request(|| format!("read the qdisc of link {link}"), request).await?;
+    let attributes = found.into_iter().flat_map(|answer| {
+        let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return Vec::new() };
+        message.attributes
+    });
+    let mut stats = attributes.filter_map(|attribute| {
+        let TcAttribute::Stats(stats) = attribute else { return None };
+        Some(stats)
+    });
+    Ok(stats.next())
+}
+
+/// `tc qdisc show dev LINK ingress`.
+pub(crate) async fn qdisc(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Option<Qdisc>, NetlinkError> {
+    let header = header(link, TcHandle::INGRESS);
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::from_parts(header, vec![]));
+    let doing = || format!("read the ingress qdisc of link {link}");
+    // The kernel responds with a notification, which the requester receives only with NLM_F_ECHO.
+    match connection.request(doing, (request, NLM_F_ECHO)).await {
+        Err(error) if error.is(Errno::ENOENT) => Ok(None),
+        found => Ok(found?.iter().find_map(kind)),
+    }
+}
+
+fn kind(answer: &RouteNetlinkMessage) -> Option<Qdisc> {
+    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    message.attributes.iter().find_map(|attribute| match attribute {
+        TcAttribute::Kind(kind) => {
+            [Qdisc::Clsact, Qdisc::Ingress].into_iter().find(|q| q.kind() == kind.as_str())
+        }
+        _ => None,
+    })
+}
+
+fn index(answer: &RouteNetlinkMessage) -> Option<u32> {
+    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    Some(message.header.index.cast_unsigned())
+}
+
+/// The header of a filter for all protocols.
+pub(crate) fn filter(link: u32, slot: Slot) -> TcHeader {
+    let info = u32::from(slot.priority) << 16 | u32::from(3_u16.to_be());
+    let handle = TcHandle { major: 0, minor: slot.handle };
+    TcHeader { handle, info, ..header(link, slot.parent) }
+}
+
+pub(crate) fn header(link: u32, parent: TcHandle) -> TcHeader {
+    TcHeader { index: link.cast_signed(), parent, ..TcHeader::default() }
+}

@@ -1,0 +1,21 @@
+//! The data path: executes the planner's operations, runs the eBPF programs, and reads the kernel
+//! state.
+//!
+//! This crate is internal. `weft-overlay` re-exports its public items.
+
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the packet libraries' enums are non-exhaustive, and most variants are irrelevant"
+)]
+
+mod bpf;
+mod compat;
+pub mod executor;
+pub mod firewall;
+pub mod kernel;
+mod observe;
+pub mod programs;
+pub mod routing;
+pub mod watch;
+
+pub use observe::observe_network;

@@ -1,0 +1,97 @@
+//! Writes one virtual IP's backends to the load balancer's maps, while packets use them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::Mac;
+use weft_planner::Network;
+
+use super::program::{Backend, Header, Program, ServiceKey};
+use crate::firewall::services::BEHIND_MAX;
+use crate::kernel::error::NetlinkError;
+
+/// The map entries of one virtual IP.
+#[derive(Debug, Default)]
+pub(super) struct Service {
+    /// `None` until this agent has written the header.
+    header: Option<Header>,
+    slots: Vec<Backend>,
+    /// The last sweep found no backend and no open connection, and no backend was added since.
+    pub(super) is_unused: bool,
+}
+
+impl Service {
+    pub(super) fn inherited(slots: Vec<Backend>) -> Self {
+        Self { slots, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    /// Sets the backends. One whose MAC is not known yet is left out. A current backend that is
+    /// not in `wanted` stays if it `is_unconfirmed`.
+    pub(super) fn update(
+        &mut self,
+        program: &mut Program,
+        (key, network): (ServiceKey, &Network),
+        wanted: Option<&BTreeSet<IpAddr>>,
+        is_unconfirmed: impl Fn(IpAddr) -> bool,
+    ) -> Result<(), NetlinkError> {
+        let (_, address) = key;
+        let is_wanted =
+            |ip| is_unconfirmed(ip) || wanted.is_some_and(|wanted| wanted.contains(&ip));
+        let kept = self.slots.iter().filter(|one| is_wanted(one.address));
+        let mut next_hops: BTreeMap<IpAddr, Mac> =
+            kept.map(|one| (one.address, one.next_hop)).collect();
+        let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());
+        let located = of_family.filter_map(|ip| Some((*ip, network.next_hop(address, *ip)?)));
+        next_hops.extend(located.take(BEHIND_MAX));
+        let owner = network.next_hop(address, address).filter(|_| next_hops.is_empty());
+        self.write(program, key, next_hops, (network.mac, owner))
+    }
+
+    /// Every slot below the header's count holds a backend at all times.
+    fn write(
+        &mut self,
+        program: &mut Program,
+        key: ServiceKey,
+        mut next_hops: BTreeMap<IpAddr, Mac>,
+        (gateway, owner): (Mac, Option<Mac>),
+    ) -> Result<(), NetlinkError> {
+        let (mut slots, mut removed) = (self.slots.clone(), Vec::new());
+        for at in (0..slots.len()).rev() {
+            match next_hops.remove(&slots[at].address) {
+                Some(next_hop) => slots[at].next_hop = next_hop,
+                None => removed.push(slots.swap_remove(at).address),
+            }
+        }
+        slots
+            .extend(next_hops.into_iter().map(|(address, next_hop)| Backend { address, next_hop }));
+        for (at, backend) in slots.iter().enumerate() {
+            if self.slots.get(at) != Some(backend) {
+                program.set_backend(key, at, *backend)?;
+            }
+        }
+        let header = Header { backends: slots.len(), gateway, owner };
+        if self.header != Some(header) {
+            program.set_header(key, header)?;
+            self.header = Some(header);
+        }
+        let before = std::mem::replace(&mut self.slots, slots).len();
+        self.is_unused &= self.slots.is_empty();
+        (self.slots.len()..before).try_for_each(|at| program.remove_slot(key, at))?;
+        // An inherited list can contain a backend twice.
+        removed.retain(|address| self.slots.iter().all(|one| one.address != *address));
+        removed.into_iter().try_for_each(|address| program.remove_backend(key, address))
+    }
+
+    pub(super) fn remove(self, program: &mut Program, key: ServiceKey) -> Result<(), NetlinkError> {
+        program.remove_header(key)?;
+        for (at, backend) in self.slots.iter().enumerate() {
+            program.remove_slot(key, at)?;
+            program.remove_backend(key, backend.address)?;
+        }
+        Ok(())
+    }
+}

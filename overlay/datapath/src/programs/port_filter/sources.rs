@@ -1,0 +1,97 @@
+//! The allocated addresses of one network, mirrored into the port filter's map.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Source;
+use super::program::{ALLOCATED, Program};
+use crate::kernel::error::NetlinkError;
+
+/// The source from which the port filter knows that an address is allocated. An address can have
+/// several such owners at once, for example while its endpoint moves between hosts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Owner {
+    /// A local endpoint, by the index of its port.
+    Port(u32),
+    /// The gateway, by bridge.
+    Gateway(String),
+    /// The address is in the FDB of the VXLAN device with this name.
+    Fdb(String),
+    /// The address is in a permanent neighbour entry of the device with this name.
+    Neighbours(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    pub(super) network: u16,
+    by_owner: BTreeMap<Owner, BTreeSet<Source>>,
+    owner_counts: BTreeMap<Source, usize>,
+}
+
+impl Sources {
+    pub(super) fn new(network: u16) -> Self {
+        Self { network, ..Self::default() }
+    }
+
+    pub(super) fn add(
+        &mut self,
+        program: &mut Program,
+        owner: &Owner,
+        source: Source,
+    ) -> Result<(), NetlinkError> {
+        // Allow the owner's port before marking the address as allocated, so that the filter never
+        // drops the owner's packets.
+        if let Owner::Port(port) = owner {
+            program.insert((self.network, *port, source))?;
+        }
+        if self.by_owner.entry(owner.clone()).or_default().insert(source) {
+            *self.owner_counts.entry(source).or_default() += 1;
+        }
+        let inserted = program.insert((self.network, ALLOCATED, source));
+        if inserted.is_err() {
+            self.remove(program, owner, source)?;
+        }
+        inserted
+    }
+
+    pub(super) fn remove(
+        &mut self,
+        program: &mut Program,
+        owner: &Owner,
+        source: Source,
+    ) -> Result<(), NetlinkError> {
+        let Some(owned) = self.by_owner.get_mut(owner) else { return Ok(()) };
+        if !owned.remove(&source) {
+            return Ok(());
+        }
+        if owned.is_empty() {
+            self.by_owner.remove(owner);
+        }
+        match self.owner_counts.remove(&source) {
+            Some(count @ 2..) => _ = self.owner_counts.insert(source, count - 1),
+            _ => program.remove((self.network, ALLOCATED, source))?,
+        }
+        if let Owner::Port(port) = owner {
+            program.remove((self.network, *port, source))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the addresses that are marked as allocated for one owner: a local port, the
+    /// gateway, or a device's FDB or neighbour entries.
+    pub(super) fn set(
+        &mut self,
+        program: &mut Program,
+        owner: &Owner,
+        sources: impl IntoIterator<Item = Source>,
+    ) -> Result<(), NetlinkError> {
+        let new: BTreeSet<_> = sources.into_iter().collect();
+        let old = self.by_owner.get(owner).cloned().unwrap_or_default();
+        old.difference(&new).try_for_each(|source| self.remove(program, owner, *source))?;
+        new.difference(&old).try_for_each(|source| self.add(program, owner, *source))
+    }
+
+    pub(super) fn clear(mut self, program: &mut Program) -> Result<(), NetlinkError> {
+        let owners: Vec<_> = self.by_owner.keys().cloned().collect();
+        owners.iter().try_for_each(|owner| self.set(program, owner, []))
+    }
+}

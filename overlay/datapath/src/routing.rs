@@ -1,0 +1,8 @@
+//! Routing between the host and its networks.
+
+pub mod blocking_routes;
+pub mod egress;
+pub mod exempt_addresses;
+pub mod host_paths;
+pub mod reply_routes;
+pub mod uplink;

@@ -1,0 +1,134 @@
+//! The host's policy routing rules for pools.
+//!
+//! ```text
+//! 7948: from all fwmark 0x1000/0x1000 lookup 7950     # admitted by our nftables rules
+//! 7949: from all to POOL lookup main suppress_prefixlength 1 suppress_ifgroup OURS
+//! 7950: from all iif lo lookup 7950                   # the host's own programs
+//! 7951: from all lookup 7951                          # everything else is discarded
+//! ```
+//! Rule 7949 lets the host's own routes, default routes aside, win over a pool. A forwarded packet
+//! reaches an endpoint only with the mark, so a flushed ruleset leaves the networks closed.
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+
+use super::{GROUP, default_prefix_max, precedence};
+use crate::kernel::connection::Connection;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::identifiers::{
+    DISCARD_PRIORITY, DISCARD_TABLE, MARK, MARK_PRIORITY, RULE_PRIORITY, TABLE,
+};
+use crate::kernel::route::{MAIN, everything};
+use crate::kernel::rule::{self, Lookup, Policy};
+
+const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
+
+/// The rule `from all lookup TABLE` in a pool's address family.
+pub(super) fn lookup(pool: IpNetwork, table: u32, priority: u32) -> Policy {
+    Policy::new(Lookup { to: everything(pool), table, priority, mark: None, suppress: None })
+}
+
+/// The rule for the packets that Weft's nftables rules admitted, in a pool's address family.
+pub(super) fn marked(pool: IpNetwork, priority: u32) -> Policy {
+    let mut rule = lookup(pool, TABLE, priority);
+    rule.lookup.mark = Some(MARK);
+    rule
+}
+
+/// The pools that have rules.
+pub(super) fn pools(present: &[Policy]) -> impl Iterator<Item = IpNetwork> {
+    let is_of_pool =
+        |rule: &&Policy| **rule == own_routes_first(rule.lookup.to, OWN_ROUTES_PRIORITY);
+    present.iter().filter(is_of_pool).map(|rule| rule.lookup.to)
+}
+
+/// The rule that makes the host's own routes take precedence over a pool's route. The rule ignores
+/// default routes, and Weft's routes in the main table (see `blocking_routes`).
+pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
+    let suppress = Some(default_prefix_max(pool));
+    let rule = Policy::new(Lookup { to: pool, table: MAIN, priority, mark: None, suppress });
+    Policy { suppress_group: Some(GROUP), ..rule }
+}
+
+/// The four rules that a pool needs. Only `own_routes_first` is specific to the pool. The others
+/// are shared by all pools of its address family.
+fn rules(pool: IpNetwork) -> [Policy; 4] {
+    let local = Policy { input: Some("lo".to_owned()), ..lookup(pool, TABLE, RULE_PRIORITY) };
+    let discard = lookup(pool, DISCARD_TABLE, DISCARD_PRIORITY);
+    [marked(pool, MARK_PRIORITY), own_routes_first(pool, OWN_ROUTES_PRIORITY), local, discard]
+}
+
+/// Whether this or an earlier release created the rule.
+fn is_ours(rule: &Policy) -> bool {
+    let Lookup { table, priority, suppress, .. } = rule.lookup;
+    match priority {
+        MARK_PRIORITY | RULE_PRIORITY => table == TABLE,
+        OWN_ROUTES_PRIORITY => table == MAIN && suppress.is_some(),
+        DISCARD_PRIORITY => table == DISCARD_TABLE,
+        _ => false,
+    }
+}
+
+/// Whether the rule is one that an earlier release created for this pool and that this release does
+/// not use.
+fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
+    let applies = rule.lookup.to == pool || rule.lookup.to == everything(pool);
+    applies && is_ours(rule) && !rules(pool).contains(rule) && !precedence::is_ours(rule)
+}
+
+/// Whether all routing rules that an address pool needs are `present`, and none that an earlier
+/// release created for the pool is left.
+pub(crate) fn is_complete(present: &BTreeSet<Policy>, pool: IpNetwork) -> bool {
+    rules(pool).iter().all(|rule| present.contains(rule))
+        && !present.iter().any(|rule| is_outdated(rule, pool))
+}
+
+/// Adds the missing rules of these pools.
+pub(super) async fn add(host: &mut Connection, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
+    for rule in pools.iter().copied().flat_map(rules) {
+        rule::ensure_policy(host, &rule).await?;
+    }
+    Ok(())
+}
+
+/// Removes the rules that earlier releases created for these pools.
+pub(super) async fn remove_outdated(
+    host: &mut Connection,
+    pools: &[IpNetwork],
+) -> Result<(), NetlinkError> {
+    // Two passes may be needed, because the kernel deletes the first rule that has at least the
+    // requested attributes. After a downgrade and upgrade, that can be the current rule instead of
+    // the outdated one. The first pass then adds the current rule again, behind the outdated rule,
+    // so the second pass deletes the right one.
+    for _ in 0..2 {
+        let mut outdated = rule::policies(host).await?;
+        outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));
+        if outdated.is_empty() {
+            break;
+        }
+        for rule in outdated.iter().rev() {
+            rule::remove_policy(host, rule).await?;
+        }
+        add(host, pools).await?;
+    }
+    Ok(())
+}
+
+/// Removes the routing rules of `pools`, except for pools in `kept`. If `kept` has no pool of an
+/// address family, all of Weft's pool rules for that family are removed.
+pub(super) async fn remove(
+    host: &mut Connection,
+    pools: &BTreeSet<IpNetwork>,
+    kept: &BTreeSet<IpNetwork>,
+) -> Result<(), NetlinkError> {
+    let mut outcome = Ok(());
+    for rule in rule::policies(host).await?.iter().filter(|rule| is_ours(rule)) {
+        let to = rule.lookup.to;
+        let is_family_unused = kept.iter().all(|pool| pool.is_ipv4() != to.is_ipv4());
+        if is_family_unused || pools.contains(&to) && !kept.contains(&to) {
+            outcome = outcome.and(rule::remove_policy(host, rule).await);
+        }
+    }
+    outcome
+}

@@ -1,0 +1,140 @@
+//! Policy routing in a container whose default route uses another interface, such as
+//! `docker_gwbridge`. Replies to clients outside the network must leave through the network.
+//!
+//! ```text
+//! 32760: from all lookup main suppress_prefixlength 0   # only the default route is overridden
+//! 32761: from ADDRESS lookup TABLE                      # default via the network's gateway
+//! 32761: ipproto udp sport PORT lookup TABLE
+//! 32761: ipproto udp to HOST lookup TABLE
+//! ```
+//! The UDP rules are needed because a UDP server that is bound to all addresses has no source
+//! address yet when its reply is routed, so the rule `from ADDRESS` does not match.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use netlink_packet_route::{IpProtocol, RouteNetlinkMessage};
+use nix::errno::Errno;
+use weft_api::Mac;
+use weft_planner::op::Route;
+
+use crate::kernel::address::family;
+use crate::kernel::connection::Connection;
+use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::link;
+use crate::kernel::namespace::Namespace;
+use crate::kernel::route::{self, Entry, MAIN, Onlink, everything};
+use crate::kernel::rule::{self, Lookup};
+
+const MAIN_FIRST_PRIORITY: u32 = 32760;
+const PRIORITY: u32 = 32761;
+/// The base of the routing table numbers. An interface's table is this number plus its link index.
+const TABLES: u32 = 7_950_000;
+
+/// Selects the replies that must leave through one interface of a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplyRoutes {
+    /// The interface's addresses, each with its gateway. If the list is empty, the routing rules
+    /// are removed.
+    pub addresses: Vec<(IpAddr, IpAddr)>,
+    /// The container's published UDP ports.
+    pub udp_ports: BTreeSet<u16>,
+    /// The addresses of the hosts whose own programs can connect to the network's containers.
+    pub hosts: BTreeSet<IpAddr>,
+}
+
+/// Sets the rules and routes of the interface with this MAC address. Returns `false` if the
+/// container engine has not set up the interface yet.
+///
+/// # Errors
+/// When the kernel refuses.
+pub async fn ensure(
+    sandbox: &Namespace,
+    mac: Mac,
+    wanted: &ReplyRoutes,
+) -> Result<bool, NetlinkError> {
+    let connection = &mut Connection::open(sandbox).await?;
+    let links = link::list(connection).await?;
+    let is_interface = |link: &&link::Link| link.mac == Some(mac) && link.kind == "veth" && link.up;
+    let Some(link) = links.iter().find(is_interface).map(|link| link.index) else {
+        return Ok(false);
+    };
+    let table = TABLES.saturating_add(link);
+    let mut rules = Vec::new();
+    for (address, gateway) in wanted.addresses.iter().copied() {
+        let to = everything(address.into());
+        let route = Route { to, via: Some(gateway) };
+        route::replace(connection, &Entry { route, link, table, onlink: Onlink::Yes }).await?;
+        let (priority, suppress) = (MAIN_FIRST_PRIORITY, Some(0));
+        rule::ensure_lookup(
+            connection,
+            &Lookup { to, table: MAIN, priority, mark: None, suppress },
+        )
+        .await?;
+        rules.extend(selectors(address, wanted).map(|selector| message(address, table, selector)));
+    }
+    let present = present(connection, table).await?;
+    for rule in present.iter().filter(|rule| !rules.iter().any(|other| is_same(rule, other))) {
+        let request = (RouteNetlinkMessage::DelRule(rule.clone()), 0);
+        let removed = connection
+            .change(|| "remove a routing rule for reply packets".to_owned(), request)
+            .await;
+        removed.tolerate(&[Errno::ENOENT])?;
+    }
+    for rule in rules.into_iter().filter(|rule| !present.iter().any(|other| is_same(other, rule))) {
+        let request = (RouteNetlinkMessage::NewRule(rule), NLM_F_CREATE | NLM_F_EXCL);
+        let added =
+            connection.change(|| "add a routing rule for reply packets".to_owned(), request).await;
+        added.tolerate(&[Errno::EEXIST])?;
+    }
+    Ok(true)
+}
+
+fn selectors(address: IpAddr, wanted: &ReplyRoutes) -> impl Iterator<Item = Vec<RuleAttribute>> {
+    let udp = |selector| vec![RuleAttribute::IpProtocol(IpProtocol::Udp), selector];
+    let ports = wanted.udp_ports.iter().map(|port| RulePortRange { start: *port, end: *port });
+    let hosts = wanted.hosts.iter().filter(move |host| host.is_ipv4() == address.is_ipv4());
+    let hosts = hosts.copied().map(RuleAttribute::Destination);
+    let of_udp = ports.map(RuleAttribute::SourcePortRange).chain(hosts).map(udp);
+    of_udp.chain([vec![RuleAttribute::Source(address)]])
+}
+
+fn message(address: IpAddr, table: u32, selector: Vec<RuleAttribute>) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = family(address);
+    message.header.action = RuleAction::ToTable;
+    let length = if address.is_ipv4() { 32 } else { 128 };
+    for attribute in &selector {
+        match attribute {
+            RuleAttribute::Source(_) => message.header.src_len = length,
+            RuleAttribute::Destination(_) => message.header.dst_len = length,
+            _ => {}
+        }
+    }
+    message.attributes = selector;
+    message.attributes.extend([RuleAttribute::Table(table), RuleAttribute::Priority(PRIORITY)]);
+    message
+}
+
+/// Whether two rules are equivalent. The kernel reports more attributes than were set, so `==`
+/// would not work.
+fn is_same(present: &RuleMessage, wanted: &RuleMessage) -> bool {
+    present.header.family == wanted.header.family
+        && wanted.attributes.iter().all(|attribute| present.attributes.contains(attribute))
+}
+
+async fn present(
+    connection: &mut Connection,
+    table: u32,
+) -> Result<Vec<RuleMessage>, NetlinkError> {
+    let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
+    let found = connection.dump(|| "list routing rules".to_owned(), request).await?;
+    let rules = found.into_iter().filter_map(|answer| match answer {
+        RouteNetlinkMessage::NewRule(rule) => Some(rule),
+        _ => None,
+    });
+    Ok(rules.filter(|rule| rule.attributes.contains(&RuleAttribute::Table(table))).collect())
+}

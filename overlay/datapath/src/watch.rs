@@ -1,0 +1,51 @@
+//! Notifications of changes to a host's addresses and routes, by any program.
+
+mod drift;
+
+use std::fmt::{self, Debug, Formatter};
+
+pub use drift::Notification;
+pub(crate) use drift::{Monitor, Scope};
+use futures_util::FutureExt;
+use netlink_proto::sys::protocols::NETLINK_ROUTE;
+use netlink_proto::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+
+use crate::kernel::error::NetlinkError;
+use crate::kernel::message::DRAIN_MAX;
+
+/// Groups of changes (linux/rtnetlink.h): RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_ROUTE,
+/// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, and the routing rules of both families.
+const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400 | 0x80 | 0x4_0000;
+
+/// Changes of the addresses, routes and rules of one namespace: `ip monitor address route rule`.
+pub struct Changes(TokioSocket);
+
+impl Changes {
+    /// Listens in the namespace of this thread, from now on. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// When the socket cannot be opened.
+    pub fn listen() -> Result<Self, NetlinkError> {
+        let failed = |error| NetlinkError::io("subscribe to route changes", error);
+        let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(failed)?;
+        socket.socket_mut().bind(&SocketAddr::new(0, GROUPS)).map_err(failed)?;
+        Ok(Self(socket))
+    }
+
+    /// Waits for a change, and drains the queued notifications. Lost notifications (ENOBUFS) count
+    /// as a change.
+    pub async fn next(&mut self) {
+        drop(self.0.recv_from_full().await);
+        for _ in 0..DRAIN_MAX {
+            if self.0.recv_from_full().now_or_never().is_none() {
+                return;
+            }
+        }
+    }
+}
+
+impl Debug for Changes {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}

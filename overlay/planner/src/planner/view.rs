@@ -1,0 +1,109 @@
+//! What the data path reads from the planner besides its operations.
+
+use std::net::IpAddr;
+
+use weft_api::{EndpointId, Mac};
+
+use super::Planner;
+use crate::access::NetworkAccess;
+use crate::names;
+use crate::network::Network;
+use crate::op::{Bridge, Limits, Vxlan};
+
+/// An endpoint on this host that has joined a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalEndpoint<'a> {
+    /// The endpoint's id.
+    pub id: EndpointId,
+    /// The name of the endpoint's bridge.
+    pub bridge: &'a str,
+    /// The MAC address of the container's interface.
+    pub mac: Mac,
+    /// The addresses of the container's interface.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the endpoint has bandwidth limits.
+    pub is_limited: bool,
+}
+
+impl Planner {
+    /// The host's own address on the underlay.
+    #[doc(hidden)]
+    pub fn local_address(&self) -> IpAddr {
+        self.local.unwrap_or(self.host.vtep)
+    }
+
+    /// The networks that have a NAT gateway on this host.
+    #[doc(hidden)]
+    pub fn egress_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().filter(|network| network.is_built() && network.way.is_some())
+    }
+
+    /// The IP addresses of an endpoint that is handed to a container engine.
+    #[doc(hidden)]
+    pub fn addresses_of(
+        &self,
+        namespace: &str,
+        link: &crate::op::HandedLink,
+    ) -> Option<Vec<IpAddr>> {
+        let network = self.networks.values().find(|network| network.namespace == namespace)?;
+        let mut candidates = network.endpoints.iter().filter(|(_, e)| e.peer.mac == link.mac);
+        let (_, endpoint) = candidates.find(|(id, _)| names::port(**id) == link.port)?;
+        Some(endpoint.peer.addresses().collect())
+    }
+
+    /// The exposed networks and those with published services, with their access settings. Only
+    /// networks that have their devices and egress on this host are included.
+    #[doc(hidden)]
+    pub fn accessed_networks(&self) -> impl Iterator<Item = (&Network, &NetworkAccess)> {
+        self.access.networks.iter().filter_map(|(id, access)| {
+            let network = self.networks.get(id)?;
+            (network.is_built() && network.way.is_some()).then_some((network, access))
+        })
+    }
+
+    /// The networks that have their devices on this host.
+    #[doc(hidden)]
+    pub fn built_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().filter(|network| network.is_built())
+    }
+}
+
+impl Network {
+    /// The joined endpoints.
+    pub fn local_endpoints(&self) -> impl Iterator<Item = LocalEndpoint<'_>> {
+        self.joined().map(|(id, endpoint, _)| LocalEndpoint {
+            id,
+            bridge: &self.segments[endpoint.peer.segment].bridge.name,
+            mac: endpoint.peer.mac,
+            addresses: endpoint.peer.addresses().collect(),
+            is_limited: endpoint.limits != Limits::default(),
+        })
+    }
+
+    /// The bridge and the VXLAN device of each segment.
+    pub fn devices(&self) -> impl Iterator<Item = (&Bridge, &Vxlan)> {
+        self.segments.iter().map(|segment| (&segment.bridge, &segment.vxlan))
+    }
+
+    /// Whether an endpoint of this network can have the address.
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        self.place(ip).is_ok()
+    }
+
+    /// Whether an address is in the network's pools, and no container can have it.
+    pub fn is_vacant(&self, ip: IpAddr) -> bool {
+        self.place(ip).is_ok_and(|(segment, _)| {
+            !self.segments[segment].vxlan.is_flooding()
+                && self.peers.holder((segment, ip)).is_none()
+        })
+    }
+
+    /// The MAC to which a client in the subnet of `from` sends packets for the endpoint at `to`.
+    /// `None` if no known endpoint has that address.
+    pub fn next_hop(&self, from: IpAddr, to: IpAddr) -> Option<Mac> {
+        let (segment, _) = self.place(to).ok()?;
+        let mac = self.peers.holder((segment, to))?;
+        let is_routed = self.place(from).is_ok_and(|(other, _)| other != segment);
+        Some(if is_routed { self.mac } else { mac })
+    }
+}
