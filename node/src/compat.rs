@@ -1,6 +1,8 @@
 //! Public items from earlier releases that the crate no longer uses. Each is re-exported at its
 //! original path.
 
+pub mod dns_updates;
+
 use std::net::SocketAddr;
 
 use weft_api::{Definition, NetworkId, NodeId, Write};

@@ -13,7 +13,6 @@ mod compat;
 mod counters;
 mod definitions;
 mod descriptions;
-pub mod dns_updates;
 mod effect;
 pub mod endpoints;
 pub mod holders;
@@ -35,7 +34,7 @@ mod usage;
 
 use weft_api::Definition;
 
-pub use compat::{Book, Output};
+pub use compat::{Book, Output, dns_updates};
 pub use definitions::first_host;
 pub use effect::Effect;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
