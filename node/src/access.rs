@@ -5,7 +5,6 @@
 //! stays as a version without a value until its network is deleted.
 
 mod desired;
-mod memory;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +19,6 @@ use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 use crate::Node;
 
 pub use desired::desired;
-pub use memory::{BackendMemory, PeerBackend};
 
 /// The byte that marks a record as that of a network exposed on a host. The record's key is the
 /// network's id, this byte, and the node's id.

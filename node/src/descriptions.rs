@@ -3,7 +3,7 @@
 use weft_api::{NetworkId, NodeId};
 use weft_networkdb::{Bound, Outdated, sync};
 
-use crate::{HOSTNAMES_TABLE, Hostnames, Node};
+use crate::Node;
 
 impl Node {
     /// A member's name, or its short id if the member is unknown.
@@ -14,8 +14,7 @@ impl Node {
 
     /// The container name of an endpoint on any host.
     pub fn container_name(&self, network: NetworkId, endpoint: &str) -> Option<String> {
-        let entry = self.db.entry(network, HOSTNAMES_TABLE, endpoint)?;
-        Hostnames::decode(&entry.value)?.names.into_iter().next()
+        self.catalog().container(network, endpoint.parse().ok()?)?.names.first().cloned()
     }
 
     /// A network's name, or its short id if the network is unknown.

@@ -44,29 +44,36 @@ pub struct Hostnames {
 /// The value of an entry in the table of host names. Earlier releases neither write nor read
 /// `sandbox` and `labels`.
 #[derive(Serialize, Deserialize)]
-struct Value {
+pub(crate) struct Value {
     #[serde(flatten)]
-    hostnames: Hostnames,
+    pub(crate) hostnames: Hostnames,
     sandbox: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<Labels>,
+    pub(crate) labels: Option<Labels>,
+}
+
+impl Value {
+    /// Decodes an entry. A container with unreadable labels keeps its names, but is unidentified.
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
+        let bare = |hostnames| Self { hostnames, sandbox: None, labels: None };
+        serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))
+    }
+
+    pub(crate) fn container_id(&self) -> Option<String> {
+        let is_id =
+            |name: &&String| name.len() == 12 && name.bytes().all(|c| c.is_ascii_hexdigit());
+        self.sandbox.as_ref().or_else(|| self.hostnames.names.iter().rfind(is_id)).cloned()
+    }
 }
 
 impl Hostnames {
-    /// Decodes the value of a table entry together with the digests of the container's labels.
-    pub(crate) fn with_labels(value: &[u8]) -> Option<(Self, Option<Labels>)> {
-        serde_json::from_slice(value).ok().map(|value: Value| (value.hostnames, value.labels))
-    }
-
     /// Returns an id that all endpoints of one container share on their node, read from the value
     /// of a table entry.
     ///
     /// This is the sandbox's id. An entry written by an earlier release has no sandbox id, so the
     /// container's short id is returned if it is among the names.
     pub fn container_id(value: &[u8]) -> Option<String> {
-        let Value { hostnames, sandbox, .. } = serde_json::from_slice(value).ok()?;
-        let is_id = |name: &String| name.len() == 12 && name.bytes().all(|c| c.is_ascii_hexdigit());
-        sandbox.or_else(|| hostnames.names.into_iter().rfind(is_id))
+        Value::decode(value)?.container_id()
     }
 
     /// Decodes the value of an entry in the table of host names. Returns `None` if it is malformed.

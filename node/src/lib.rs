@@ -8,6 +8,8 @@
 
 #[doc(hidden)]
 pub mod access;
+#[doc(hidden)]
+pub mod catalog;
 mod codec;
 mod compat;
 mod counters;

@@ -11,10 +11,12 @@ use weft_networkdb::{
     ClaimId, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
 };
 
+use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
-use crate::{counters, descriptions, joins};
+use crate::orphans::Lost;
+use crate::{counters, descriptions, joins, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -71,6 +73,10 @@ pub struct Node {
     pub(crate) outputs: VecDeque<Effect>,
     /// False once this host is known to lack eBPF, which network policies need.
     pub(crate) can_enforce: bool,
+    pub(crate) tracker: Tracker,
+    /// A network or a reserved address has changed since the catalog's services were read.
+    are_services_outdated: bool,
+    pub(crate) lost: BTreeMap<NetworkId, Lost>,
 }
 
 impl Node {
@@ -102,7 +108,19 @@ impl Node {
             .collect();
         let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
         let (drafts, outputs) = (BTreeMap::new(), VecDeque::new());
-        let mut node = Self { id, db, ipam, endpoints, drafts, outputs, can_enforce: true };
+        let tracker = Tracker::new(&db, id);
+        let mut node = Self {
+            id,
+            db,
+            ipam,
+            endpoints,
+            drafts,
+            outputs,
+            can_enforce: true,
+            tracker,
+            are_services_outdated: true,
+            lost: BTreeMap::new(),
+        };
         let definitions: Vec<_> = node.db.definitions().cloned().collect();
         for definition in &definitions {
             node.ipam.on_definition(definition, now);
@@ -138,6 +156,19 @@ impl Node {
     /// Read access to networkdb.
     pub const fn db(&self) -> &NetworkDb {
         &self.db
+    }
+
+    /// Returns the decoded containers and services.
+    #[doc(hidden)]
+    pub const fn catalog(&self) -> &Catalog {
+        &self.tracker.catalog
+    }
+
+    /// Adds the peers' containers from the previous run's catalog. Call it before the first input.
+    #[doc(hidden)]
+    pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
+        self.tracker.restore(&self.db, self.id, stored);
+        self.settle(now);
     }
 
     /// Read access to the address allocator.
@@ -250,7 +281,8 @@ impl Node {
         let db = self.db.poll_timeout().map(|(due, _)| due);
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
-        db.into_iter().chain(ipam).chain(endpoints).min()
+        let lost = self.lost.values().filter_map(|lost| lost.deadline).min();
+        [db, ipam, endpoints, lost, self.tracker.poll_timeout()].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.
@@ -263,8 +295,18 @@ impl Node {
     pub(crate) fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
-            let Some(id) = self.endpoints.runnable.pop_front() else { return };
-            self.advance(id, now);
+            if let Some(id) = self.endpoints.runnable.pop_front() {
+                self.advance(id, now);
+            } else if !self.withdraw_lost(now) {
+                break;
+            }
+        }
+        self.tracker.advance(&self.db, self.id, now);
+        if std::mem::take(&mut self.are_services_outdated) {
+            for network in self.db.definitions() {
+                let services = services::of_network(self, network);
+                self.tracker.set_services(network.id, services);
+            }
         }
     }
 
@@ -275,6 +317,7 @@ impl Node {
             let mut idle = true;
             while let Some(output) = self.db.poll_output() {
                 idle = false;
+                self.update_catalog(&output, now);
                 self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
@@ -284,6 +327,24 @@ impl Node {
             if idle {
                 return;
             }
+        }
+    }
+
+    fn update_catalog(&mut self, output: &weft_networkdb::Output, now: Instant) {
+        use weft_networkdb::Output as Db;
+        if let Db::Table(event) = output {
+            self.tracker.handle_table_event(&self.db, event, now);
+        } else if let Db::Member(
+            MemberEvent::Up(Member { id, .. }) | MemberEvent::Left(id) | MemberEvent::Forgotten(id),
+        ) = output
+        {
+            self.tracker.update_reachability(&self.db, *id, now);
+        } else if let Db::Deleted(network) = output {
+            self.tracker.set_services(*network, Vec::new());
+        } else if let Db::Defined(_)
+        | Db::Fact { kind: FactKind::ALLOCATION | FactKind::RANGES, .. } = output
+        {
+            self.are_services_outdated = true;
         }
     }
 
@@ -376,6 +437,7 @@ impl Node {
             Ip::Persist(write) => Effect::Persist(write),
             Ip::Fact { kind, subject, delta } => {
                 let kind = FactKind(kind as u8);
+                self.are_services_outdated = true;
                 match self.db.put_fact(kind, &subject, &delta, now) {
                     Ok(()) => return,
                     Err(error) => Effect::Alarm(format!("ipam fact refused: {error}")),

@@ -18,7 +18,7 @@ use self::record::Record;
 use crate::Node;
 
 pub(crate) use identity::labels_of;
-pub use members::{MemberMemory, topology};
+pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;
 
 /// The network option that stands for the policy [`Policy::without_icc`], with the value `false`.

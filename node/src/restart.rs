@@ -92,6 +92,10 @@ impl Node {
             // until the endpoint is deleted too.
             (None, false) => life.stage,
         };
+        if there.is_none() {
+            let network = life.endpoint.network;
+            self.note_lost(network, id);
+        }
         let mut transition = Transition::to(goal, Stage::Made, call);
         transition.taken = SetupMode::Again;
         transition.entry = there.map(|sandbox| JoinTarget::Again(Box::new(sandbox)));
@@ -120,6 +124,9 @@ impl Node {
                 life.transition = Some(publishing);
             }
             return;
+        }
+        if endpoint.sandbox.is_none() {
+            self.note_lost(network, id);
         }
         if stage < Stage::Made && endpoint.sandbox.is_some() {
             self.endpoints.due.insert((now + RESTORE_RETRY_DELAY, Due::RetryRestore(id)));

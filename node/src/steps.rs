@@ -16,9 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{Definition, EndpointId, Stamp};
-use weft_planner::PEER_TABLE;
 
-use crate::HOSTNAMES_TABLE;
 use crate::effect::Effect;
 use crate::endpoints::{
     Answer, Call, Done, End, Endpoint, EndpointCommand, Endpoints, JoinTarget, Leave, Lifecycle,
@@ -416,8 +414,7 @@ impl Node {
         // An endpoint normally deletes its replicated table entries when it leaves its sandbox. If
         // the sandbox was already gone when the agent started, that step never ran, so delete the
         // entries here too.
-        let entries = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
-        self.unpublish(network, entries.into(), now);
+        self.withdraw(network, id, now);
         if life.endpoint.container.is_some() && self.linger(network, now) {
             self.answer(transition.call, answer);
         } else {

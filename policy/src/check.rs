@@ -48,7 +48,7 @@ impl<'a> Checker<'a> {
     ) -> Result<Self, TooLarge> {
         let of = |one| topology.parties(one).into_iter().map(move |(name, it)| ((one, name), it));
         let (names, parties): (Vec<_>, Vec<Party>) = selectors.into_iter().flat_map(of).unzip();
-        let (classes, rules) = compile(policies, &parties)?;
+        let (classes, rules) = compile(policies, &parties).map_err(|_| TooLarge)?;
         let mut groups = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (((selector, name), sample), class) in names.into_iter().zip(parties).zip(classes) {
             let group = groups.entry(selector).or_default().entry(class);

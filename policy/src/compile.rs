@@ -18,13 +18,32 @@ use crate::topology::{Match, Party, Zone};
 
 /// The maximum number of pairs, of port prefixes and of address ranges per network.
 pub const ENTRIES_MAX: usize = 200_000;
-/// The maximum number of combinations of a rule with a pair, which bounds the compile time.
+/// The maximum number of combinations of a pair with a rule's port range, which
+/// bounds the compile time.
 const MATCHES_MAX: usize = 10 * ENTRIES_MAX;
 
-/// The tables would exceed [`ENTRIES_MAX`].
+/// The tables would exceed [`ENTRIES_MAX`], or would take too long to compile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the network's policies need more than {ENTRIES_MAX} table entries")]
+#[error(
+    "the network's policies need more than {ENTRIES_MAX} table entries, or more than \
+     {MATCHES_MAX} combinations of a client, a server and a port range"
+)]
 pub struct TooLarge;
+
+/// The limit that a network's policies exceed.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Exceeded {
+    /// The size of the table whose entries are named.
+    #[error("the network's policies need more than {ENTRIES_MAX} table entries for {0}")]
+    Entries(&'static str),
+    /// The bound on the compile time.
+    #[error(
+        "the network's policies match more than {MATCHES_MAX} combinations of a client, a server \
+         and a port range"
+    )]
+    Combinations,
+}
 
 /// The kinds of rules that match. The bits are shared with the data path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +114,7 @@ const fn shifted(bits: u8, mode: Mode) -> u8 {
 pub(crate) fn compile(
     policies: &[&Policy],
     parties: &[Party],
-) -> Result<(Vec<Class>, Rules), TooLarge> {
+) -> Result<(Vec<Class>, Rules), Exceeded> {
     let mut classes = Classes::new(policies, parties);
     let mut numbered = Vec::new();
     let mut matching: BTreeMap<(u64, u64), Vec<usize>> = BTreeMap::new();
@@ -110,7 +129,7 @@ pub(crate) fn compile(
             let servers = classes.select(&rule.to, &rule.except_to, needed);
             matches += clients.len() * servers.len() * rule.ports.len().max(1);
             if matches > MATCHES_MAX {
-                return Err(TooLarge);
+                return Err(Exceeded::Combinations);
             }
             for pair in clients.iter().flat_map(|from| servers.iter().map(|to| (*from, *to))) {
                 matching.entry(pair).or_default().push(numbered.len());
@@ -125,8 +144,11 @@ pub(crate) fn compile(
             port_sets::add(numbers.iter().map(|number| numbered[*number]), &mut rules.ports)
         });
         rules.pairs.insert(ends, *pair);
-        if rules.pairs.len().max(rules.ports.len()) > ENTRIES_MAX {
-            return Err(TooLarge);
+        if rules.pairs.len() > ENTRIES_MAX {
+            return Err(Exceeded::Entries("pairs of a client and a server"));
+        }
+        if rules.ports.len() > ENTRIES_MAX {
+            return Err(Exceeded::Entries("ports"));
         }
     }
     Ok((classes.of_parties(), rules))

@@ -20,6 +20,8 @@ mod topology;
 mod yaml;
 
 pub use check::{Checked, Checker};
+#[doc(hidden)]
+pub use compile::Exceeded;
 pub use compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, TooLarge};
 pub use decide::{Decision, Verdict, decide};
 pub use labels::Labels;

@@ -7,7 +7,9 @@ use ipnetwork::IpNetwork;
 use weft_api::Mac;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, Rules, TooLarge, compile};
+use crate::compile::{
+    Class, ENTRIES_MAX, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge, compile,
+};
 use crate::decide::Verdict;
 use crate::policy::{Isolation, Mode, Policy};
 use crate::ports::Port;
@@ -46,9 +48,18 @@ impl Table {
     /// # Errors
     /// The tables would be too large.
     pub fn compile(policies: &[&Policy], topology: &Topology) -> Result<Self, TooLarge> {
+        Self::build(policies, topology).map_err(|_| TooLarge)
+    }
+
+    /// Like [`Self::compile`].
+    ///
+    /// # Errors
+    /// The limit that the tables would exceed.
+    #[doc(hidden)]
+    pub fn build(policies: &[&Policy], topology: &Topology) -> Result<Self, Exceeded> {
         let ranges = ranges(policies, topology);
         if ranges.len() > ENTRIES_MAX {
-            return Err(TooLarge);
+            return Err(Exceeded::Entries("address ranges"));
         }
         let mut parties = vec![topology.any_container()];
         parties.extend(ranges.iter().map(|range| topology.range(*range)));

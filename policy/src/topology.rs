@@ -120,7 +120,7 @@ fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
 }
 
 /// Everything besides the policies that verdicts depend on.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// The network's subnets.
     pub pools: Vec<IpNetwork>,

@@ -30,12 +30,13 @@ use weft_overlay::{Host, Planner};
 use crate::access::{AccessSync, HostAccess, LabelPublisher};
 use crate::addresses::Addresses;
 use crate::api::Handlers;
+use crate::catalog::CatalogHandle;
 use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
 use crate::controller::Controller;
 use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
 use crate::diagnostics::MetricsServer;
-use crate::discovery::{DnsSync, HealthChecker};
+use crate::discovery::{Balancing, DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::host::bridge_guard;
@@ -63,6 +64,7 @@ const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 pub struct App {
     config: Config,
     core: Core,
+    catalog: CatalogHandle,
     inputs: Inputs,
     listener: TcpListener,
     secrets: SharedSecrets,
@@ -113,9 +115,10 @@ impl App {
             advertise: config.advertise_addr(),
             rest: config.rest,
         };
-        let (core, inputs, Channels { handle, events, operations }) =
+        let (mut core, inputs, Channels { handle, events, operations }) =
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
+        let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
             vtep: config.advertise,
@@ -176,6 +179,7 @@ impl App {
         Ok(Self {
             config,
             core,
+            catalog,
             inputs,
             listener,
             secrets,
@@ -258,15 +262,15 @@ impl App {
             anyhow::bail!("cannot restore endpoints: {error}");
         }
         diagnostics.start(&mut tasks.background);
-        start_access(&sync, labels, &mut tasks.background).await;
-        start_maintenance(&controller, &mut tasks.background).await;
+        start_access(&sync, labels, self.catalog.clone(), &mut tasks.background).await;
+        start_maintenance(&controller, self.catalog.clone(), &mut tasks.background).await;
         started.send_replace(true);
         ExitReason::forget(&config.socket);
         runtime_info::clear_restart_marker(&config.socket);
         if let Some(metrics) = self.metrics {
             tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
         }
-        start_discovery(&controller, &mut tasks.background);
+        start_discovery(&controller, self.catalog, &mut tasks.background);
         let discovered = start_docker(self.docker, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         tasks.background.spawn_on(&controller.cluster, |this, _| redial_seeds(this, found.clone()));
@@ -281,7 +285,7 @@ impl App {
         tasks.wait(&stop).await;
         tracing::info!("agent stopping");
         note("is stopping");
-        controller.enforcer.save_flows().await;
+        controller.enforcer.save().await;
         runtime_info::set_restart_marker(&config.socket);
         tasks.shut_down().await
     }
@@ -305,15 +309,20 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
     }
 }
 
-async fn start_access(sync: &Arc<AccessSync>, labels: LabelPublisher, tasks: &mut TaskGroup) {
+async fn start_access(
+    sync: &Arc<AccessSync>,
+    labels: LabelPublisher,
+    catalog: CatalogHandle,
+    tasks: &mut TaskGroup,
+) {
     if let Err(error) = sync.apply_and_wait().await {
         tracing::warn!(%error, "cannot restore exposed networks and published services");
     }
-    tasks.spawn_on(sync, |this, _| async move { this.run().await });
+    tasks.spawn_on(sync, |this, _| async move { this.run(catalog).await });
     tasks.spawn(|_| labels.run());
 }
 
-async fn start_maintenance(controller: &Controller, tasks: &mut TaskGroup) {
+async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
     tasks.spawn_on(third_party, |this, stop| async move { this.release_unused(stop).await });
@@ -326,23 +335,26 @@ async fn start_maintenance(controller: &Controller, tasks: &mut TaskGroup) {
     tasks.spawn_on(uplink, |this, stop| async move { this.monitor(stop).await });
     tasks.spawn_on(wireguard, |this, stop| async move { this.maintain(stop).await });
     let changes = controller.access_changes.clone();
-    tasks.spawn_on(enforcer, |this, _| async move { this.run(changes.subscribe()).await });
+    tasks.spawn_on(enforcer, |this, _| async move { this.run(changes.subscribe(), catalog).await });
     controller.begin_reconciling().await;
     tasks.spawn_on(attachments, |this, stop| async move { this.process_spool_until(stop).await });
 }
 
-fn start_discovery(controller: &Controller, tasks: &mut TaskGroup) {
-    let dns = DnsSync::new(
-        controller.core.clone(),
-        controller.settings.clone(),
-        controller.overlay.clone(),
-        controller.dns.clone(),
-    );
+fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
+    let balancing = Balancing::new(controller.overlay.clone());
+    let dns = DnsSync {
+        core: controller.core.clone(),
+        settings: controller.settings.clone(),
+        dns: controller.dns.clone(),
+        catalog: catalog.clone(),
+        balancer: balancing.progress(),
+    };
     let health = HealthChecker::new(
         controller.core.clone(),
         controller.dns.clone(),
         controller.endpoints.clone(),
     );
+    tasks.spawn(|_| balancing.run(catalog));
     tasks.spawn(|stop| async move { dns.run(stop).await });
     tasks.spawn(|stop| async move { health.run(stop).await });
 }

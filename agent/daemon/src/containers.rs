@@ -1,14 +1,11 @@
-//! Lists the containers of all hosts by name, from the networks' tables.
-
-use std::collections::BTreeMap;
+//! Lists the containers of all hosts by name, from the catalog.
 
 use weft_agent_client::views::ContainerView;
+use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ContainerResource};
-use weft_api::{Definition, EndpointId};
 use weft_names::InNetwork;
 use weft_networkdb::MemberState;
-use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
-use weft_overlay::{PEER_TABLE, PeerRecord};
+use weft_node::Node;
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
@@ -61,30 +58,18 @@ pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
 /// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes
 /// of older releases publish addresses but no names.
 pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
-    let entries = |table| node.db().walk_counting(network.id, table).into_iter();
-    let nameless = entries(PEER_TABLE).filter_map(|entry| {
-        let peer = PeerRecord::decode(&entry.value).ok()?;
-        let addresses = peer.v4.into_iter().chain(peer.v6).map(|address| address.ip()).collect();
-        let hostnames =
-            Hostnames { names: Vec::new(), addresses, since_s: None, serves: Vec::new() };
-        Some((entry.key.parse::<EndpointId>().ok()?, (entry.owner, hostnames)))
-    });
-    let named = entries(HOSTNAMES_TABLE).filter_map(|entry| {
-        let hostnames = Hostnames::decode(&entry.value)?;
-        Some((entry.key.parse::<EndpointId>().ok()?, (entry.owner, hostnames)))
-    });
-    let all: BTreeMap<_, _> = nameless.chain(named).collect();
-    let all = all.into_iter().map(|(endpoint, (owner, hostnames))| ContainerResource {
-        name: hostnames.names.first().cloned().unwrap_or_else(|| endpoint.short()),
-        names: hostnames.names,
+    let known = node.catalog().network(network.id);
+    let all = known.containers().map(|(endpoint, container)| ContainerResource {
+        name: container.display_name(endpoint),
+        names: container.names.clone(),
         network: network.name.clone(),
         network_id: network.id,
         endpoint,
-        host: node.member_name(owner),
-        node: owner,
-        addresses: hostnames.addresses,
-        since_s: hostnames.since_s,
-        serves: hostnames.serves,
+        host: node.member_name(container.node),
+        node: container.node,
+        addresses: container.addresses.clone(),
+        since_s: container.since_s,
+        serves: container.serves.clone(),
     });
     all.collect()
 }

@@ -154,7 +154,6 @@ impl Controller {
         let services = Arc::new(Services::new(
             core.clone(),
             journal.clone(),
-            dns.clone(),
             definitions.clone(),
             addresses.clone(),
             engine_endpoints.clone(),
@@ -164,7 +163,6 @@ impl Controller {
             settings: settings.clone(),
             overlay: overlay.clone(),
             tasks: tasks.clone(),
-            dns: dns.clone(),
             third_party: third_party.clone(),
             routing: routing.clone(),
             wireguard: wireguard.clone(),

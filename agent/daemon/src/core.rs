@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,11 +15,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
-use weft_names::Update;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
 
+use crate::catalog::{CatalogHandle, Publisher};
 use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::store::{Store, StoreError};
@@ -129,8 +130,8 @@ pub struct Core {
     /// that late results of that membership's driver operations are ignored.
     membership: u64,
     watches: BTreeMap<WatchId, mpsc::Sender<TableEvent>>,
-    /// Sends container updates to the task that feeds the resolver.
-    dns_sender: Option<mpsc::Sender<Update>>,
+    /// `None` until [`Core::open_catalog`].
+    catalog: Option<Publisher>,
     /// Forwards messages from peer agents to their subscriber.
     peer_message_sender: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
     joining: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
@@ -215,7 +216,7 @@ impl Core {
             operations: queue,
             membership: 0,
             watches: BTreeMap::new(),
-            dns_sender: None,
+            catalog: None,
             peer_message_sender: None,
             joining: None,
             other_seeds: Vec::new(),
@@ -226,6 +227,11 @@ impl Core {
         core.resume(now)?;
         let channels = Channels { handle: CoreHandle::new(call_sender), events, operations };
         Ok((core, Inputs { calls, streams, incoming }, channels))
+    }
+
+    /// Restores the catalog from the run directory, and keeps it there from now on.
+    pub(crate) fn open_catalog(&mut self, run_dir: &Path, now: Instant) -> CatalogHandle {
+        self.catalog.insert(Publisher::open(run_dir, self.node.as_mut(), now)).subscribe()
     }
 
     /// Runs until `stop`, then flushes. Stopping does not leave the cluster or change the data
@@ -367,6 +373,9 @@ impl Core {
         // If the cluster membership ended, commit the removal of its records before callers and
         // subscribers are notified.
         self.commit()?;
+        if let Some(catalog) = &mut self.catalog {
+            catalog.publish(self.node.as_ref());
+        }
         for answer in std::mem::take(&mut self.deferred) {
             answer();
         }

@@ -3,12 +3,14 @@
 //! The DNS server is a separate process (`weft-agent-dns`), which also writes each container's load
 //! balancing rules. These components supply its data.
 
+mod balancing;
 mod dns_sync;
 mod endpoint_changes;
 mod health_checks;
 mod resolver_process;
 mod services;
 
+pub(crate) use balancing::Balancing;
 pub(crate) use dns_sync::DnsSync;
 pub(crate) use health_checks::HealthChecker;
 pub(crate) use services::Services;

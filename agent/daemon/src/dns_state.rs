@@ -1,8 +1,9 @@
 //! The DNS state that the controller, the Docker plugin, discovery and diagnostics share.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -15,19 +16,21 @@ use crate::engine_api::Containers;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replaces `READY_TIMEOUT` while the DNS server keeps failing, so that attachments stay quick.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `weft doctor` reports that a resolver was stuck.
+const STUCK_REPORT_PERIOD: Duration = Duration::from_secs(300);
 
 /// Local DNS state that is not in the replicated tables, and its change notifications.
 #[derive(Debug, Default)]
 pub(crate) struct DnsState {
     /// Notified when endpoints join or leave, or when the engine reports new names.
     pub(crate) moved: Notify,
-    /// Whether the replicated tables are fully synced.
-    pub(crate) synced: watch::Sender<bool>,
     containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,
     /// The last resolver's exit reason, until a new resolver starts.
-    ended: Mutex<Option<String>>,
+    exit_reason: Mutex<Option<String>>,
+    /// When a resolver was last killed because it did not respond.
+    stuck_at: Mutex<Option<Instant>>,
     /// Load balancing errors, by sandbox path.
     service_errors: Mutex<BTreeMap<String, String>>,
 }
@@ -50,7 +53,7 @@ impl DnsState {
     pub(crate) async fn serves(&self, sandbox: &str) {
         let mut statuses = self.statuses.subscribe();
         let served = statuses.wait_for(|all| all.contains_key(sandbox));
-        let limit = if self.ended().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
+        let limit = if self.exit_reason().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
         if timeout(limit, served).await.is_err() {
             tracing::debug!(sandbox, "DNS is not ready in the sandbox yet");
         }
@@ -76,8 +79,8 @@ impl DnsState {
     }
 
     /// Records that a resolver has started.
-    pub(crate) fn begun(&self) {
-        *self.ended() = None;
+    pub(crate) fn resolver_started(&self) {
+        *self.exit_reason() = None;
     }
 
     /// Removes a sandbox that is no longer served.
@@ -87,14 +90,23 @@ impl DnsState {
     }
 
     /// Records the resolver's exit reason. No sandbox is served until a new resolver starts.
-    pub(crate) fn lost(&self, reason: String) {
+    pub(crate) fn resolver_failed(&self, error: &io::Error) {
         self.statuses.send_modify(SandboxStatuses::clear);
-        *self.ended() = Some(reason);
+        *self.exit_reason() = Some(error.to_string());
+        if error.kind() == io::ErrorKind::TimedOut {
+            *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+    }
+
+    /// Returns how long ago a stuck resolver was replaced, if that was recently.
+    pub(crate) fn recently_stuck(&self) -> Option<Duration> {
+        let at = *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner);
+        at.map(|at| at.elapsed()).filter(|ago| *ago < STUCK_REPORT_PERIOD)
     }
 
     /// Returns each sandbox's DNS status, and the resolver's exit reason if it has exited.
     pub(crate) fn state(&self) -> (SandboxStatuses, Option<String>) {
-        (self.statuses.borrow().clone(), self.ended().clone())
+        (self.statuses.borrow().clone(), self.exit_reason().clone())
     }
 
     /// Returns the load balancing errors, by sandbox path.
@@ -106,7 +118,7 @@ impl DnsState {
         self.service_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ended(&self) -> MutexGuard<'_, Option<String>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+    fn exit_reason(&self) -> MutexGuard<'_, Option<String>> {
+        self.exit_reason.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

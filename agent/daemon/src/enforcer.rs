@@ -16,13 +16,14 @@ use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_api::{NetworkId, Stamp};
-use weft_node::policies::{self, MemberMemory, Versions};
+use weft_node::policies::{self, Versions};
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
 pub(crate) use self::flow_log::{now_ms, selector_at};
 pub(crate) use self::network::Enforced;
-use self::network::Inputs;
+use self::network::{Inputs, StoredInputs};
+use crate::catalog::CatalogHandle;
 use crate::core::CoreHandle;
 use crate::journal::Journal;
 use crate::overlay_driver::OverlayDriver;
@@ -31,7 +32,7 @@ use crate::overlay_driver::OverlayDriver;
 const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the policies are read even without a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum interval between writes of the flows to the run directory.
+/// The minimum interval between writes of the flows and the tables to the run directory.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new container is held back, so that its peers know it before its first packet.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(25);
@@ -63,7 +64,8 @@ pub(crate) struct Enforcer {
 #[derive(Debug)]
 struct State {
     cache: Cache,
-    memories: BTreeMap<NetworkId, MemberMemory>,
+    /// The previous agent's last good tables, until the first update.
+    inherited: BTreeMap<NetworkId, StoredInputs>,
     flows: FlowLog,
 }
 
@@ -83,9 +85,7 @@ impl Enforcer {
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
-        let memories = cache.members().into_iter().map(|(id, all)| (id, MemberMemory::new(all)));
-        let state =
-            State { memories: memories.collect(), flows: FlowLog::new(cache.flows()), cache };
+        let state = State { inherited: cache.tables(), flows: FlowLog::new(cache.flows()), cache };
         Self { core, overlay, journal, applied: watch::Sender::new(None), state: Mutex::new(state) }
     }
 
@@ -94,10 +94,11 @@ impl Enforcer {
         self.applied.borrow().as_ref().map(|one| one.networks.clone()).unwrap_or_default()
     }
 
-    /// Follows `changes` until the agent stops, which leaves the filters in force.
-    pub(crate) async fn run(&self, mut changes: watch::Receiver<()>) {
+    /// Follows `changes` and the catalog until the agent stops, which leaves the filters in force.
+    pub(crate) async fn run(&self, mut changes: watch::Receiver<()>, mut catalog: CatalogHandle) {
         loop {
             changes.mark_unchanged();
+            catalog.mark_unchanged();
             let start = Instant::now();
             self.update().await;
             if self.networks().is_empty() {
@@ -108,6 +109,7 @@ impl Enforcer {
             sleep(start.elapsed().min(COLLECT_INTERVAL)).await;
             tokio::select! {
                 _ = changes.changed() => {}
+                Ok(()) = catalog.changed() => {}
                 () = self.collect_until(start + POLL_INTERVAL) => {}
             }
         }
@@ -127,9 +129,13 @@ impl Enforcer {
         state.save_flows(SAVE_INTERVAL);
     }
 
-    /// Saves the recorded flows for the next agent.
-    pub(crate) async fn save_flows(&self) {
-        self.state.lock().await.save_flows(Duration::ZERO);
+    /// Saves the recorded flows and the last good tables for the next agent.
+    pub(crate) async fn save(&self) {
+        let mut state = self.state.lock().await;
+        state.save_flows(Duration::ZERO);
+        if state.inherited.is_empty() {
+            state.cache.store_tables(&self.networks(), Duration::ZERO).await;
+        }
     }
 
     /// Returns the flows that this host has recorded.
@@ -144,21 +150,26 @@ impl Enforcer {
         let mut state = self.state.lock().await;
         let before = self.applied.borrow().clone();
         let known = before.as_ref().map(|one| one.networks.clone()).unwrap_or_default();
-        let (mut memories, current) = (state.memories.clone(), known.clone());
-        let read = self.core.with_core(move |core, now| {
+        let current = known.clone();
+        let read = self.core.with_core(move |core, _| {
             let Some(node) = core.node() else { return Default::default() };
             let versions = policies::versions(node);
-            let inputs = Inputs::of_all(node, &versions, (&current, &mut memories), now);
-            (versions, inputs, memories)
+            (Inputs::of_all(node, &versions, &current), versions)
         });
         // This fails only while the agent stops.
-        let Ok((versions, inputs, memories)) = read.await else { return };
-        state.memories = memories;
+        let Ok((inputs, versions)) = read.await else { return };
         let mut networks = Networks::new();
         for (id, inputs) in inputs {
-            networks.insert(id, inputs.compile(known.get(&id)).await);
+            let network = inputs.compile(known.get(&id), state.inherited.get(&id).cloned()).await;
+            if network.error.as_ref() != known.get(&id).and_then(|old| old.error.as_ref()) {
+                self.note_compile_result(&network);
+            }
+            networks.insert(id, network);
         }
-        let is_same = |(id, new)| known.get(id).is_some_and(|old| Arc::ptr_eq(old, new));
+        state.cache.store_tables(&networks, SAVE_INTERVAL).await;
+        let is_same = |(id, new): (_, &Arc<Enforced>)| {
+            known.get(id).is_some_and(|old| Arc::ptr_eq(&old.table, &new.table))
+        };
         let is_changed = networks.len() != known.len() || !networks.iter().all(is_same);
         if is_changed || before.is_none() {
             self.install(&networks).await;
@@ -167,8 +178,8 @@ impl Enforcer {
             self.note_conflicts(&before.versions, &versions).await;
         }
         self.applied.send_replace(Some(Applied { versions, networks: networks.clone() }));
+        state.inherited.clear();
         if is_changed {
-            state.cache.store_members(&networks);
             state.flows.keep(&networks);
             self.collect(&mut state, &known).await;
         }
@@ -180,6 +191,19 @@ impl Enforcer {
         if self.overlay.policy_status().await.unavailable.is_some() {
             drop(self.core.with_node(|node, now| node.give_up_enforcing(now)).await);
         }
+    }
+
+    /// Records that a network's policies have stopped compiling, or compile again.
+    fn note_compile_result(&self, Enforced { name, error, last_good, .. }: &Enforced) {
+        let (severity, text) = match error {
+            Some(error) => {
+                tracing::error!(network = name, error, "cannot compile the network's policies");
+                let table = if last_good.is_some() { "its last good" } else { "a deny-all" };
+                (Severity::Error, format!("uses {table} policy table: {error}"))
+            }
+            None => (Severity::Info, "uses its current policies again".to_owned()),
+        };
+        self.journal.record((severity, Topic::Policy), Some(name), name, &text);
     }
 
     async fn note_conflicts(&self, before: &Versions, now: &Versions) {

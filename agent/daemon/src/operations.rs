@@ -87,7 +87,6 @@ impl Operations {
                     });
                 }
                 Some(Task::Clear) => {
-                    self.dns.synced.send_replace(false);
                     self.overlay.set_synced(false).await;
                     while running.join_next().await.is_some() {}
                     self.subscriptions.clear();

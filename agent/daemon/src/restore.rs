@@ -14,7 +14,6 @@ use crate::attachments::Attachments;
 use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::dns_state::DnsState;
 use crate::endpoints::sandboxes::{is_among, is_host};
 use crate::host::{HostRouting, WireGuard};
 use crate::overlay_driver::OverlayDriver;
@@ -26,8 +25,6 @@ use crate::third_party::ThirdParty;
 /// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
 /// After this delay, entries that belong to no known endpoint count as orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
-/// How often to check, during `TABLE_SYNC_DELAY`, whether the DNS records are already complete.
-const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,7 +42,6 @@ pub(crate) struct Restorer {
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
     pub(crate) tasks: RequestTasks,
-    pub(crate) dns: Arc<DnsState>,
     pub(crate) third_party: Arc<ThirdParty>,
     pub(crate) routing: Arc<HostRouting>,
     pub(crate) wireguard: Arc<WireGuard>,
@@ -120,8 +116,7 @@ impl Restorer {
             return;
         };
         self.tasks.spawn(async move {
-            let early = tokio::time::timeout(TABLE_SYNC_DELAY, this.await_dns_records());
-            let _ = tokio::join!(tokio::time::sleep(TABLE_SYNC_DELAY), early);
+            tokio::time::sleep(TABLE_SYNC_DELAY).await;
             // Stop if this node has left the cluster or rejoined with a new id during the wait. It
             // then does not know all its peers yet, and must not be marked as synced.
             let is_still = || async {
@@ -133,7 +128,6 @@ impl Restorer {
             }
             this.report_unreachable().await;
             this.overlay.set_synced(true).await;
-            this.dns.synced.send_replace(true);
             // Do not delete leftover state while this node can reach no peer: that state may only
             // look unused because this node's disk lacks data that peers have. Also wait until the
             // endpoints are restored, because the restore needs some of the state from before the
@@ -163,22 +157,6 @@ impl Restorer {
         });
         let (unreachable, alive) = members.await.unwrap_or_default();
         self.overlay.set_members(unreachable, alive).await;
-    }
-
-    /// Waits until this node has all DNS records, then marks them as synced.
-    ///
-    /// Until then, a newly started DNS resolver process leaves the containers' load balancing rules
-    /// unchanged, unless it received the records from the resolver process that it replaced.
-    async fn await_dns_records(&self) -> Answer<()> {
-        while !self
-            .core
-            .with_node(|node, now| weft_node::dns_updates::is_complete(node, now))
-            .await?
-        {
-            tokio::time::sleep(SYNC_POLL_INTERVAL).await;
-        }
-        self.dns.synced.send_replace(true);
-        Ok(())
     }
 }
 

@@ -17,7 +17,7 @@ pub mod swarm;
 pub mod tunnels;
 
 pub use endpoints::{
-    added_addresses, endpoints, lookups, pools, service_health, services, unserved,
+    added_addresses, endpoints, lookups, pools, service_health, services, stuck_resolver, unserved,
 };
 pub use endpoints::{load_balancer, reached_by};
 pub use host::{firewalld, neighbour_tables, open_forwarding};

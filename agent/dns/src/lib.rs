@@ -254,6 +254,10 @@ impl Agent {
     async fn next(&mut self) -> Option<Update> {
         loop {
             let line = self.updates.next_line().await.ok().flatten()?;
+            // An empty line is the agent's liveness probe.
+            if line.is_empty() {
+                let _ = self.reports.try_write(b"\n");
+            }
             // Ignore an update that cannot be parsed. The agent may be from another Weft release.
             if let Ok(update) = serde_json::from_str(&line) {
                 return Some(update);

@@ -1,7 +1,7 @@
 //! Queries for the data path, which also needs the table entries of failed nodes. Ordinary reads
 //! hide those entries.
 
-use weft_api::NetworkId;
+use weft_api::{NetworkId, NodeId};
 
 use crate::db::NetworkDb;
 use crate::table::Entry;
@@ -16,6 +16,19 @@ impl NetworkDb {
     /// Returns whether this node has live entries in a network.
     pub fn has_own_entries(&self, network: NetworkId) -> bool {
         self.sync.has_own_entries(network)
+    }
+
+    /// Returns the sequence number up to which a node's log has arrived without a gap, and the
+    /// highest number that has arrived.
+    #[doc(hidden)]
+    pub fn log_progress(&self, network: NetworkId, owner: NodeId) -> (u64, u64) {
+        self.sync.log_progress(network, owner)
+    }
+
+    /// Returns whether a node has been failed for so long that ordinary reads hide its entries.
+    #[doc(hidden)]
+    pub fn is_hidden(&self, node: NodeId) -> bool {
+        self.sync.is_hidden(node)
     }
 
     /// Returns a Lamport time greater than any that this node has seen.

@@ -24,6 +24,15 @@ impl Sync {
         log.is_some_and(|log| log.live_entries() > 0)
     }
 
+    pub(crate) fn log_progress(&self, network: NetworkId, owner: NodeId) -> (u64, u64) {
+        let extent = self.readable(network).map(|one| one.extent(owner)).unwrap_or_default();
+        (extent.head, extent.above.iter().map(|(_, last)| last).fold(extent.head, u64::max))
+    }
+
+    pub(crate) fn is_hidden(&self, node: NodeId) -> bool {
+        self.peers.is_hidden(node)
+    }
+
     /// Returns a Lamport time greater than any that this node has seen.
     pub fn lamport(&self) -> u64 {
         self.lamport + 1

@@ -4,24 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::{Definition, NetworkId};
+use weft_api::{NetworkId, NodeId};
 use weft_names::TASKS;
 use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
-use super::{BackendMemory, PeerBackend, exposures, published};
-use crate::{HOSTNAMES_TABLE, Hostnames, Node, services};
+use super::{exposures, published};
+use crate::Node;
+use crate::catalog::{Container, Network, select_backends};
 
-/// A container in a network.
-struct Container {
-    hostnames: Hostnames,
-    is_local: bool,
-    is_reachable: bool,
-}
-
-/// Returns the forwarding state that the data path planner must set up on this host, and records
-/// the peers' backends in `memory`.
-pub fn desired(node: &Node, memory: &mut BackendMemory) -> Access {
-    memory.current.clear();
+/// Returns the forwarding state that the data path planner must set up on this host.
+pub fn desired(node: &Node) -> Access {
     let mut networks: BTreeMap<NetworkId, NetworkAccess> = BTreeMap::new();
     let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
     let peers: BTreeMap<_, _> = peers.map(|member| (member.id, member.addr.ip())).collect();
@@ -42,47 +34,20 @@ pub fn desired(node: &Node, memory: &mut BackendMemory) -> Access {
         access.published.insert(name, service);
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
-        if let Some(definition) = node.db().definition(*id) {
-            add_backends(node, definition, &containers(node, *id, memory), access);
-        }
+        add_backends(node.id(), &node.catalog().network(*id), access);
     }
     let mut access = Access::default();
     (access.node, access.networks) = (node.id(), networks);
     access
 }
 
-fn containers(node: &Node, network: NetworkId, memory: &mut BackendMemory) -> Vec<Container> {
-    let entries = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
-    let known = entries.filter_map(|entry| {
-        let is_reachable = node.db().entry(network, HOSTNAMES_TABLE, &entry.key).is_some();
-        Some((entry.owner, Hostnames::decode(&entry.value)?, is_reachable))
-    });
-    let inherited = memory.inherited.iter().filter(|one| one.network == network).map(|one| {
-        let is_reachable = node.db().member(one.node).is_some_and(|peer| peer.state.is_live());
-        (one.node, one.hostnames.clone(), is_reachable)
-    });
-    let container = |(owner, hostnames, is_reachable): (_, Hostnames, _)| {
-        let is_local = owner == node.id();
-        if !is_local && !hostnames.serves.is_empty() {
-            memory.current.push(PeerBackend { network, node: owner, hostnames: hostnames.clone() });
-        }
-        Container { hostnames, is_local, is_reachable }
-    };
-    known.chain(inherited).map(container).collect()
-}
-
-fn add_backends(
-    node: &Node,
-    network: &Definition,
-    containers: &[Container],
-    access: &mut NetworkAccess,
-) {
-    let backends = backends_by_virtual_ip(containers);
+fn add_backends(own: NodeId, network: &Network, access: &mut NetworkAccess) {
+    let backends = backends_by_virtual_ip(own, network);
     let mut virtual_ips: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-    for service in services::of_network(node, network) {
-        virtual_ips.entry(service.name.name).or_default().extend(service.addresses);
+    for service in network.services() {
+        virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
-    for Hostnames { names, addresses, serves, .. } in containers.iter().map(|one| &one.hostnames) {
+    for (_, Container { names, addresses, serves, .. }) in network.records() {
         for name in names {
             if let Some(service) = access.published.get_mut(&name.to_ascii_lowercase()) {
                 service.containers.extend(addresses);
@@ -103,27 +68,16 @@ fn add_backends(
 }
 
 /// Returns the backends of each virtual IP, each with whether it runs on this host.
-///
-/// The selection matches the load balancing rules inside containers: backends on unreachable nodes
-/// are used only if there are no other backends.
-fn backends_by_virtual_ip(containers: &[Container]) -> BTreeMap<IpAddr, BTreeMap<IpAddr, bool>> {
-    let mut serving: BTreeMap<IpAddr, Vec<&Container>> = BTreeMap::new();
-    for container in containers {
-        for address in &container.hostnames.serves {
-            serving.entry(*address).or_default().push(container);
-        }
-    }
-    for address in containers.iter().flat_map(|container| &container.hostnames.addresses) {
-        serving.remove(address);
-    }
-    let select = |(virtual_ip, all): (IpAddr, Vec<&Container>)| {
-        let any_reachable = all.iter().any(|one| one.is_reachable);
-        let usable = all.into_iter().filter(|one| one.is_reachable || !any_reachable);
-        let backends = usable.filter_map(|one| {
-            let mut addresses = one.hostnames.addresses.iter();
-            Some((*addresses.find(|ip| ip.is_ipv4() == virtual_ip.is_ipv4())?, one.is_local))
+fn backends_by_virtual_ip(
+    own: NodeId,
+    network: &Network,
+) -> BTreeMap<IpAddr, BTreeMap<IpAddr, bool>> {
+    let addresses = |(virtual_ip, all): (IpAddr, Vec<&Container>)| {
+        let backends = all.into_iter().filter_map(|one| {
+            let address = one.addresses.iter().find(|ip| ip.is_ipv4() == virtual_ip.is_ipv4())?;
+            Some((*address, one.node == own))
         });
         (virtual_ip, backends.collect())
     };
-    serving.into_iter().map(select).collect()
+    select_backends(network.records().map(|(_, one)| one)).into_iter().map(addresses).collect()
 }

@@ -1,6 +1,5 @@
 //! Converts table entries into updates for the DNS server: container records and service backends.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::driver::EventType;
@@ -8,35 +7,19 @@ use weft_api::{EndpointId, NetworkId};
 use weft_names::{ContainerRecord, Update};
 use weft_networkdb::{Cause, TableEvent};
 
+use crate::catalog::Catalog;
 use crate::{HOSTNAMES_TABLE, Hostnames, Node};
 
 /// Returns the current records of all of a node's networks.
 pub fn present(node: &Node) -> Vec<Update> {
-    let present = node.db().own_attachments().into_iter().flat_map(|network| {
-        let all = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
-        all.filter_map(move |entry| {
-            let is_unreachable = is_unreachable(node, network, &entry.key);
-            container(network, entry.key.parse().ok()?, &entry.value, is_unreachable)
-        })
-    });
-    present.collect()
+    let mut updates = node.catalog().dns_updates(&Catalog::default());
+    updates.retain(|update| matches!(update, Update::Container { .. }));
+    updates
 }
 
 /// Returns whether the DNS records are known to be complete.
-///
-/// That requires the tables of each attached network to have arrived, with records from every peer
-/// that is attached to that network. An attached peer without containers has no records, so the
-/// result then stays false.
-pub fn is_complete(node: &Node, now: Instant) -> bool {
-    let db = node.db();
-    let has_all_owners = |network| {
-        let entries = db.walk_counting(network, HOSTNAMES_TABLE).into_iter();
-        let owners: BTreeSet<_> = entries.map(|entry| entry.owner).collect();
-        db.attached(network).iter().all(|peer| *peer == node.id() || owners.contains(peer))
-    };
-    db.is_ready()
-        && !node.endpoints().is_from_before()
-        && db.own_attachments().into_iter().all(|of| !db.is_fetching(of, now) && has_all_owners(of))
+pub fn is_complete(node: &Node, _now: Instant) -> bool {
+    node.catalog().is_complete() && !node.endpoints().is_from_before()
 }
 
 /// Returns the update for a table event, if the event concerns a container.

@@ -272,6 +272,7 @@ impl Node {
         let Some(life) = self.endpoints.life(id) else { return };
         let network = life.endpoint.network;
         let hostnames = self.hostnames_entry(&life.endpoint, &sandbox);
+        self.note_rejoined(network, id);
         let mut failure = None;
         for entry in entries.into_iter().chain(hostnames) {
             if let Err(error) = self.publish(network, &mut sandbox, entry, now) {

@@ -23,6 +23,7 @@ mod mend;
 mod model;
 mod mutation;
 mod policy;
+mod restarts;
 pub mod schedule;
 mod step;
 mod swarm;
@@ -91,6 +92,8 @@ pub struct Nodes {
     history: VecDeque<String>,
     diagram: Diagram,
     planted: Planted,
+    /// What each host must keep while agents restart. It is empty at other times.
+    baselines: BTreeMap<usize, restarts::Baseline>,
     /// Flapping hosts that are currently disconnected.
     off: BTreeSet<usize>,
     /// The sides of the current partition.
@@ -131,6 +134,7 @@ impl Nodes {
             history: VecDeque::new(),
             diagram: Diagram::default(),
             planted: Planted::default(),
+            baselines: BTreeMap::new(),
             off: BTreeSet::new(),
             sides: Vec::new(),
             drift_ppm: 0,

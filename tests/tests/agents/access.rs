@@ -7,3 +7,4 @@ mod flows;
 mod publish;
 mod refusals;
 mod trace;
+mod upgrade;

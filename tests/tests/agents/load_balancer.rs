@@ -2,5 +2,6 @@
 
 mod fixture;
 mod flows;
+mod outages;
 mod restarts;
 mod translation;

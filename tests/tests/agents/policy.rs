@@ -5,4 +5,5 @@ mod evasion;
 mod fail_closed;
 mod fixture;
 mod flows;
+mod limits;
 mod replication;

@@ -15,7 +15,7 @@ use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_networkdb::MemberState;
 use weft_node::endpoints::Endpoint;
-use weft_node::{HOSTNAMES_TABLE, Node, access, services};
+use weft_node::{Node, access};
 
 use super::{HostAccess, check_gateway};
 use crate::clock::now_s;
@@ -160,7 +160,7 @@ impl LabelPublisher {
         for (key, presence) in presences {
             let sighting = self.sightings.entry(key.clone()).or_default();
             // Keep the service's record if this node has never seen the labelled container and a
-            // peer is unreachable. The container may run on that peer: after a restart, this node
+            // peer is unreachable. The container may run on that peer: after a reboot, this node
             // does not know the containers of unreachable peers.
             if !sighting.was_present && misses_peers && presence != Presence::Present {
                 continue;
@@ -189,7 +189,7 @@ struct Records {
 
 impl Records {
     fn of(node: &Node) -> Self {
-        let services = services::here(node).into_iter().map(|one| (one.network, one.name.name));
+        let services = node.catalog().services().map(|one| (one.network, one.name.name.clone()));
         let published = access::published(node).into_iter().map(|(key, record)| {
             let is_orphan = record.labels_of.is_some_and(|id| !has(node, key.0, id));
             (key, (record.publication, is_orphan))
@@ -252,9 +252,7 @@ enum Presence {
 
 /// Whether the endpoint exists on any node, including unreachable nodes.
 fn has(node: &Node, network: NetworkId, endpoint: EndpointId) -> bool {
-    let key = endpoint.to_string();
-    node.db().entry(network, HOSTNAMES_TABLE, &key).is_some()
-        || node.db().walk_counting(network, HOSTNAMES_TABLE).iter().any(|entry| *entry.key == key)
+    node.catalog().container(network, endpoint).is_some()
 }
 
 /// For each service that was published by a container's label, returns whether that container still

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,18 +9,16 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
-use weft_node::access::{self, BackendMemory, PeerBackend};
+use weft_node::access;
 use weft_overlay::access::Access;
 
 use super::reply_routes::{self, ReplyRouter};
+use crate::catalog::CatalogHandle;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
 
-/// The file in the run directory that stores the service backends on other nodes, so that the agent
-/// knows them right after a restart.
-const BACKENDS_FILE: &str = "backends.json";
 /// The interval at which the records are applied even without a change notification. It is also the
 /// longest delay before a retry.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +34,6 @@ pub(crate) struct AccessSync {
     settings: Arc<Settings>,
     overlay: OverlayDriver,
     access_changes: watch::Sender<()>,
-    backends_file: PathBuf,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     state: Mutex<State>,
 }
@@ -46,7 +42,6 @@ pub(crate) struct AccessSync {
 struct State {
     /// The state that was last applied to the data path.
     applied: Option<Access>,
-    memory: BackendMemory,
     /// The networks that this node was last told to stay attached to, because it forwards host
     /// traffic into them, and the time of that request.
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
@@ -59,19 +54,7 @@ impl AccessSync {
         overlay: OverlayDriver,
         access_changes: watch::Sender<()>,
     ) -> Self {
-        let backends_file = settings.run_dir.join(BACKENDS_FILE);
-        // The file lists the services' backends on other nodes. If it is missing, published ports
-        // open only once this node has synced the tables with its peers.
-        let stored = std::fs::read(&backends_file).unwrap_or_default();
-        let memory = BackendMemory::new(serde_json::from_slice(&stored).unwrap_or_default());
-        Self {
-            core,
-            settings,
-            overlay,
-            access_changes,
-            backends_file,
-            state: Mutex::new(State { memory, ..State::default() }),
-        }
+        Self { core, settings, overlay, access_changes, state: Mutex::default() }
     }
 
     /// Returns this host's own address if it differs from the address that peers use, as it does
@@ -82,7 +65,7 @@ impl AccessSync {
     }
 
     /// Runs until the agent stops, which leaves the kernel state as it is.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(&self, mut catalog: CatalogHandle) {
         let mut changed = self.access_changes.subscribe();
         let mut router = ReplyRouter::default();
         // Update this host's address only once, because it cannot change while the agent runs.
@@ -100,9 +83,11 @@ impl AccessSync {
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             tokio::select! {
                 _ = changed.changed() => sleep(BATCH_DELAY).await,
+                Ok(()) = catalog.changed() => sleep(BATCH_DELAY).await,
                 () = sleep(retry_after.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
             }
             changed.mark_unchanged();
+            catalog.mark_unchanged();
         }
     }
 
@@ -140,19 +125,8 @@ impl AccessSync {
 
     async fn apply(&self) -> Answer<()> {
         let mut state = self.state.lock().await;
-        let mut memory = state.memory.clone();
-        let derive = self.core.with_core(move |core, now| {
-            let node = core.node()?;
-            memory.expire(node, now);
-            Some((access::desired(node, &mut memory), memory))
-        });
-        let (desired, memory) = derive.await?.unwrap_or_default();
-        if memory.current() != state.memory.current()
-            && let Err(error) = store(&self.backends_file, memory.current())
-        {
-            tracing::warn!(%error, "cannot store the backends of published services");
-        }
-        state.memory = memory;
+        let desired = self.core.with_core(|core, _| core.node().map(access::desired));
+        let desired = desired.await?.unwrap_or_default();
         let mut outcome = Ok(());
         if state.applied.as_ref() != Some(&desired) {
             outcome = self.overlay.set_access(desired.clone()).await;
@@ -169,15 +143,4 @@ impl AccessSync {
         }
         outcome.map_err(crate::errors::driver_error)
     }
-}
-
-/// Writes the backends to the file atomically. The file need not survive a reboot, because a reboot
-/// also deletes the firewall rules that forward to these backends.
-fn store(path: &Path, backends: &[PeerBackend]) -> std::io::Result<()> {
-    if backends.is_empty() {
-        return std::fs::remove_file(path);
-    }
-    let temporary = path.with_extension("new");
-    std::fs::write(&temporary, serde_json::to_vec(backends)?)?;
-    std::fs::rename(temporary, path)
 }

@@ -6,9 +6,7 @@ use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
-use weft_names::Update;
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
-use weft_node::dns_updates;
 use weft_node::endpoints::{Answer, Call, OperationId, Outcome};
 use weft_node::{AGENTS_CHANNEL, Node};
 
@@ -144,16 +142,6 @@ impl Core {
         if let Some(node) = &mut self.node {
             node.with_db(Instant::now(), |db| db.unwatch(id));
         }
-    }
-
-    /// Returns the containers of all hosts, including unreachable hosts, and a channel of changes.
-    /// The channel closes when the receiver falls behind, when the node leaves its cluster, or when
-    /// this method is called again.
-    pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Update>, mpsc::Receiver<Update>)> {
-        let present = dns_updates::present(self.node.as_ref()?);
-        let (sender, receiver) = mpsc::channel(WATCH_QUEUED_MAX);
-        self.dns_sender = Some(sender);
-        Some((present, receiver))
     }
 
     /// Subscribes to messages from peer agents, replacing any previous subscriber.

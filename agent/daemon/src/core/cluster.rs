@@ -397,7 +397,6 @@ impl Core {
         self.membership += 1;
         self.operations.clear();
         self.watches.clear();
-        self.dns_sender = None;
         self.other_seeds.clear();
         self.writes.clear();
         self.wipe(&CLUSTER_SPACES);

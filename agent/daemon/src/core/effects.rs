@@ -3,8 +3,8 @@
 
 use weft_api::control::ControlError;
 use weft_networkdb::{MemberEvent, TableEvent};
+use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
-use weft_node::{Effect, dns_updates};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent};
@@ -22,10 +22,7 @@ impl Core {
             Effect::OpenStream { stream, to } => self.streams.open(stream, to),
             Effect::StreamFrame { stream, bytes } => self.streams.send(stream, bytes),
             Effect::CloseStream { stream } => self.streams.close(stream),
-            Effect::Table(event) => {
-                self.send_dns_update(&event);
-                self.pending_events.push(CoreEvent::Table(event));
-            }
+            Effect::Table(event) => self.pending_events.push(CoreEvent::Table(event)),
             Effect::Watch { id, event } => self.notify_watcher(id, event),
             Effect::Member(event) => {
                 log_member(self.node.as_ref(), &event);
@@ -100,16 +97,6 @@ impl Core {
         match self.counters.get_mut(name) {
             Some(count) => *count += 1,
             None => drop(self.counters.insert(name.to_owned(), 1)),
-        }
-    }
-
-    fn send_dns_update(&mut self, event: &TableEvent) {
-        let (Some(dns_sender), Some(node)) = (&self.dns_sender, &self.node) else { return };
-        // The receiver is slow or gone. Closing the channel signals that it missed updates.
-        if dns_updates::change(node, event)
-            .is_some_and(|update| dns_sender.try_send(update).is_err())
-        {
-            self.dns_sender = None;
         }
     }
 

@@ -102,6 +102,7 @@ impl Diagnostics {
         checks.extend(doctor::endpoints(&endpoints.await?));
         let (sandboxes, ended) = self.dns.state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
+        checks.extend(self.dns.recently_stuck().map(doctor::stuck_resolver));
         checks.extend(doctor::services(&self.dns.service_errors()));
         let balancer = self.overlay.balancer_status().await;
         checks.extend(balancer.as_ref().and_then(doctor::load_balancer));

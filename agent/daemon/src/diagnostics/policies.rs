@@ -12,7 +12,7 @@ use weft_agent_diagnostics::doctor::policy::describe_bypasses;
 use weft_agent_diagnostics::peer_messages::{Call, Connections, Survey, SurveyDepth};
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
-use weft_node::policies::{self, MemberMemory};
+use weft_node::policies::TopologySource;
 use weft_policy::Topology;
 
 use super::Diagnostics;
@@ -95,13 +95,13 @@ impl Diagnostics {
     /// Returns the containers that this node knows. It knows none unless it is in the network.
     async fn local_topology(&self, network: NetworkId) -> Answer<Topology> {
         if let Some(enforced) = self.enforcer.networks().get(&network) {
-            return Ok(enforced.topology.clone());
+            return Ok(Topology::clone(&enforced.topology));
         }
-        let topology = self.core.with_node(move |node, now| {
+        let topology = self.core.with_node(move |node, _| {
             let definition = node.db().definition(network)?;
-            Some(policies::topology(node, definition, &mut MemberMemory::default(), now))
+            Some(TopologySource::of(node, definition))
         });
-        Ok(topology.await?.unwrap_or_default())
+        Ok(topology.await?.map(|source| source.build()).unwrap_or_default())
     }
 
     /// Returns a network's containers on all nodes.

@@ -1,7 +1,5 @@
-//! Sends DNS records, services and the list of sandboxes to the resolver process, and the services'
-//! backends to the load balancer.
+//! Sends DNS records, services and the list of sandboxes to the resolver process.
 
-mod balancing;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,24 +9,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::balancing::Balancing;
-use self::views::{Joined, Views};
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
+use weft_agent_client::views::{Severity, Topic};
+use weft_api::NetworkId;
 use weft_api::driver::Scope;
-use weft_names::{Host, InNetwork, Update};
-use weft_node::services::{self, Service};
-use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
+use weft_names::{Host, InNetwork, ServiceRecord, Update};
+use weft_node::catalog::Catalog;
+use weft_node::services::Service;
 
+use self::views::{Joined, Views};
+use super::balancing::Progress;
 use super::endpoint_changes::{Change, EndpointChanges};
 use super::resolver_process::Resolver;
+use crate::catalog::CatalogHandle;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::dns_state::DnsState;
-use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
 
 /// The resolver's socket in the run directory. A new resolver process connects to the socket to
@@ -40,48 +40,48 @@ const DOMAIN: &str = "weft";
 /// Initial delay before the resolver is restarted. It doubles on repeated exits.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Interval for checking whether this node is in a cluster.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for checking that the eBPF load balancer has not given up in the background.
-const BALANCER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long to wait for the last reports and the exit status of a resolver that has failed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new records wait for the load balancer, so that a name does not resolve to a virtual
+/// IP that does not work yet.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the DNS server process, and keeps its records current.
 #[derive(Debug)]
 pub(crate) struct DnsSync {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    overlay: OverlayDriver,
-    dns: Arc<DnsState>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) catalog: CatalogHandle,
+    pub(crate) balancer: watch::Receiver<Progress>,
 }
 
 impl DnsSync {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        overlay: OverlayDriver,
-        dns: Arc<DnsState>,
-    ) -> Self {
-        Self { core, settings, overlay, dns }
-    }
-
     /// Keeps a resolver process running until `stop`. The process outlives the agent.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let keep = async {
             let socket = self.settings.run_dir.join(SOCKET);
-            let mut pause = RESTART_DELAY;
+            let (mut pause, mut last_event) = (RESTART_DELAY, String::new());
             loop {
                 self.needs_resolver(&socket).await;
-                let begun = Instant::now();
+                let started = Instant::now();
                 let error = self.run_resolver(&socket).await;
                 // Reset the backoff if the resolver had been running for a while.
-                pause = if begun.elapsed() > RESTART_DELAY_MAX {
+                pause = if started.elapsed() > RESTART_DELAY_MAX {
                     RESTART_DELAY
                 } else {
                     (pause * 2).min(RESTART_DELAY_MAX)
                 };
                 let again_ms = pause.as_millis();
                 tracing::warn!(%error, again_ms, "restarting the resolver");
-                self.dns.lost(error.to_string());
+                // A resolver that keeps failing in the same way causes one event.
+                let event = format!("is being restarted: {error}");
+                if pause == RESTART_DELAY || event != last_event {
+                    let class = (Severity::Warning, Topic::Agent);
+                    self.settings.journal.record(class, None, "the DNS resolver", &event);
+                    last_event = event;
+                }
+                self.dns.resolver_failed(&error);
                 tokio::time::sleep(pause).await;
             }
         };
@@ -97,7 +97,7 @@ impl DnsSync {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
-        self.dns.begun();
+        self.dns.resolver_started();
         let Err(lost) = self.sync_all(&mut resolver).await;
         // Read the resolver's last reports, which may explain the exit.
         let last_reports = async {
@@ -108,7 +108,8 @@ impl DnsSync {
                 }
             }
         };
-        tokio::time::timeout(POLL_INTERVAL, last_reports).await.unwrap_or(lost)
+        let exit = timeout(EXIT_TIMEOUT, last_reports).await.ok();
+        exit.filter(|_| lost.kind() != io::ErrorKind::TimedOut).unwrap_or(lost)
     }
 
     /// Waits until a resolver process is needed. That is the case once a sandbox exists, or at once
@@ -135,104 +136,45 @@ impl DnsSync {
     /// Sends the resolver the full state, and then each change.
     ///
     /// # Errors
-    /// The resolver exited.
+    /// The resolver exited, or stopped responding.
     async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<Infallible> {
+        let (mut catalog, mut balancer) = (self.catalog.clone(), self.balancer.clone());
+        let (mut served, mut is_synced) = (Served::default(), false);
+        resolver.send(&[Update::SyncStart]).await?;
+        let mut local = self.local_changes(&mut served).await;
         loop {
-            let mut served = Served::default();
-            resolver.send(&[Update::SyncStart]).await?;
-            let changes = self.changes(&mut served).await;
-            let follow = self.core.with_core(|core, _| core.follow_containers());
-            let Some((present, mut more)) = unless_stopping(follow).await else {
-                // Outside a cluster there are no containers.
-                resolver.send(&changes).await?;
-                resolver.send(&[Update::SyncEnd]).await?;
-                // Also wake when an endpoint joins, so that the first container after `weft init`
-                // or `weft join` gets DNS without waiting for the poll interval.
-                let _ = tokio::time::timeout(POLL_INTERVAL, self.dns.moved.notified()).await;
-                continue;
-            };
-            let mut balancing = Balancing::default();
-            balancing.built_in = served.sandboxes.built_in_networks();
-            self.send_records(resolver, present, &mut balancing).await?;
-            resolver.send(&changes).await?;
-            self.send_changes(resolver, &mut more, (&mut served, &mut balancing)).await?;
-        }
-    }
-
-    /// Sends changes until a full resync is needed.
-    async fn send_changes(
-        &self,
-        resolver: &mut Resolver,
-        more: &mut mpsc::Receiver<Update>,
-        (served, balancing): (&mut Served, &mut Balancing),
-    ) -> io::Result<()> {
-        let mut balancer_check = tokio::time::interval(BALANCER_CHECK_INTERVAL);
-        balancer_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut synced = self.dns.synced.subscribe();
-        loop {
-            tokio::select! {
-                update = more.recv() => {
-                    // The node left its cluster, or this task fell behind.
-                    let Some(update) = update else { return Ok(()) };
-                    let records = [update].into_iter().chain(queued(more)).collect();
-                    self.send_records(resolver, records, balancing).await?;
+            let snapshot = catalog.borrow_and_update().clone();
+            let is_balanced = |progress: &Progress| progress.revision >= snapshot.revision;
+            drop(timeout(BALANCER_TIMEOUT, balancer.wait_for(is_balanced)).await);
+            let progress = *balancer.borrow_and_update();
+            let is_complete = progress.is_complete && snapshot.catalog.is_complete();
+            // The records precede the sandboxes. Once the resolver has a sandbox's DNS view, it
+            // answers the waiting queries, which may ask for the container's own name.
+            let mut updates = served.update_records(snapshot.catalog, progress);
+            updates.append(&mut local);
+            if is_complete && !std::mem::replace(&mut is_synced, true) {
+                updates.push(Update::SyncEnd);
+            }
+            resolver.send(&updates).await?;
+            loop {
+                tokio::select! {
+                    biased;
+                    report = resolver.report() => self.dns.note(report?),
+                    () = self.dns.moved.notified() => {
+                        local = self.local_changes(&mut served).await;
+                        break;
+                    }
+                    Ok(()) = catalog.changed() => break,
+                    Ok(()) = balancer.changed() => break,
                 }
-                () = self.dns.moved.notified() => {
-                    let changes = self.changes(served).await;
-                    balancing.built_in = served.sandboxes.built_in_networks();
-                    // Send the records before the sandbox changes. Once the resolver has a
-                    // sandbox's DNS view, it answers the waiting queries, which may ask for the
-                    // container's own name.
-                    self.send_records(resolver, queued(more), balancing).await?;
-                    resolver.send(&changes).await?;
-                }
-                () = becomes_true(&mut synced), if !balancing.is_complete() => {
-                    balancing.complete();
-                    self.send_records(resolver, queued(more), balancing).await?;
-                    resolver.send(&[Update::SyncEnd]).await?;
-                }
-                _ = balancer_check.tick(), if balancing.is_relied_on() => {
-                    let update = balancing.announce(&self.overlay).await;
-                    resolver.send(update.as_slice()).await?;
-                }
-                report = resolver.report() => self.dns.note(report?),
             }
         }
     }
 
-    /// Applies container records to the load balancer, and then sends them to the resolver.
-    async fn send_records(
-        &self,
-        resolver: &mut Resolver,
-        records: Vec<Update>,
-        balancing: &mut Balancing,
-    ) -> io::Result<()> {
-        balancing.note(&records);
-        let mut updates = Vec::from_iter(balancing.apply(&self.overlay).await);
-        updates.extend(self.with_identities(records).await);
-        resolver.send(&updates).await
-    }
-
-    /// Returns the DNS records, preceded by updates that give the container id for each record.
-    async fn with_identities(&self, records: Vec<Update>) -> Vec<Update> {
-        if records.is_empty() {
-            return Vec::new();
-        }
-        let updates = self.core.with_core(move |core, _| {
-            let ids = core.node().map(|node| identities(node, &records)).unwrap_or_default();
-            ids.into_iter().chain(records).collect()
-        });
-        unless_stopping(updates).await
-    }
-
-    /// Returns the changes to sandboxes, services and host settings since the last update.
-    async fn changes(&self, served: &mut Served) -> Vec<Update> {
+    /// Returns the changes to sandboxes and host settings since the last update.
+    async fn local_changes(&self, served: &mut Served) -> Vec<Update> {
         let joined = self.endpoint_changes(&mut served.endpoints).await;
-        let (host, services) = (self.host_names().await, self.own_services().await);
-        let mut changes = Vec::new();
-        if served.services.as_ref() != Some(&services) {
-            changes.push(Update::Services(served.services.insert(services).clone()));
-        }
+        let (host, mut changes) = (self.host_names().await, Vec::new());
         if served.host.as_ref() != Some(&host) {
             changes.push(Update::Host(served.host.insert(host).clone()));
         }
@@ -273,18 +215,6 @@ impl DnsSync {
         Host { listen, networks, servers }
     }
 
-    /// Returns the services of all networks that this node is attached to.
-    async fn own_services(&self) -> Vec<weft_names::ServiceRecord> {
-        let services = self.core.with_core(|core, _| {
-            let services = core.node().map(services::here).unwrap_or_default().into_iter();
-            let served = services.map(|Service { network, name, addresses }| {
-                weft_names::ServiceRecord { network, name: name.name, addresses }
-            });
-            served.collect()
-        });
-        unless_stopping(services).await
-    }
-
     /// Returns the endpoints that have changed, each with its sandbox if it has one.
     async fn endpoint_changes(&self, endpoints: &mut EndpointChanges) -> Vec<Change<Joined>> {
         let mut known = std::mem::take(endpoints);
@@ -293,31 +223,6 @@ impl DnsSync {
         (changes, *endpoints) = unless_stopping(read).await;
         changes
     }
-}
-
-/// Takes the records that are already in the queue.
-fn queued(records: &mut mpsc::Receiver<Update>) -> Vec<Update> {
-    (0..records.len()).map_while(|_| records.try_recv().ok()).collect()
-}
-
-fn identities(node: &Node, records: &[Update]) -> Vec<Update> {
-    // A lookup by key does not find the entries of unreachable nodes, but listing the table does.
-    // Cache each network's listing.
-    let mut listed = BTreeMap::new();
-    let ids = records.iter().filter_map(|record| {
-        let &Update::Container { network, endpoint, .. } = record else { return None };
-        let key = endpoint.to_string();
-        let entry = node.db().entry(network, HOSTNAMES_TABLE, &key).or_else(|| {
-            let table = listed.entry(network).or_insert_with(|| {
-                let entries = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
-                entries.map(|entry| (entry.key.clone(), entry)).collect::<BTreeMap<_, _>>()
-            });
-            table.remove(key.as_str())
-        })?;
-        let container = format!("{}/{}", entry.owner, Hostnames::container_id(&entry.value)?);
-        Some(Update::Identity(network, endpoint, container))
-    });
-    ids.collect()
 }
 
 /// Waits for the core's response, and forever if the agent is stopping. An empty result would clear
@@ -329,20 +234,42 @@ async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
     }
 }
 
-async fn becomes_true(flag: &mut watch::Receiver<bool>) {
-    if flag.wait_for(|value| *value).await.is_err() {
-        std::future::pending().await
-    }
-}
-
-/// The state last sent to the resolver, apart from container records.
+/// The state last sent to the resolver.
 #[derive(Debug, Default)]
 struct Served {
     /// The DNS settings for programs on the host. `None` means that they were not sent yet. Even
     /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
-    services: Option<Vec<weft_names::ServiceRecord>>,
+    catalog: Catalog,
+    services: Option<Vec<Service>>,
+    balanced_at_port: Option<BTreeSet<NetworkId>>,
     endpoints: EndpointChanges,
     sandboxes: Views,
     others: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Served {
+    /// Returns the changes to containers, services and load balancing since the last update.
+    fn update_records(&mut self, catalog: Catalog, balancer: Progress) -> Vec<Update> {
+        let mut updates = Vec::new();
+        let mut at_port = self.sandboxes.built_in_networks();
+        if balancer.is_unavailable {
+            at_port.clear();
+        }
+        if self.balanced_at_port.as_ref() != Some(&at_port) {
+            updates.push(Update::BalancedAtPort(self.balanced_at_port.insert(at_port).clone()));
+        }
+        updates.extend(catalog.dns_updates(&self.catalog));
+        if self.services.as_ref().is_none_or(|sent| catalog.services().ne(sent)) {
+            let record = |Service { network, name, addresses }| ServiceRecord {
+                network,
+                name: name.name,
+                addresses,
+            };
+            updates.push(Update::Services(catalog.services().cloned().map(record).collect()));
+            self.services = Some(catalog.services().cloned().collect());
+        }
+        self.catalog = catalog;
+        updates
+    }
 }

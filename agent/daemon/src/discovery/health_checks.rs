@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
 use weft_node::SERVES_MAX;
 use weft_node::endpoints::Endpoint;
-use weft_node::services::{self, Service};
+use weft_node::services::Service;
 use weft_overlay::netlink::namespace::run_in;
 
 use super::endpoint_changes::{Change, EndpointChanges};
@@ -133,16 +133,16 @@ impl HealthChecker {
         let read = self.core.with_core(move |core, _| {
             let (node, revision) = (core.node(), core.revision());
             let changes = (revision != before).then(|| {
-                let services = node.map(services::here).unwrap_or_default();
+                let services = node.into_iter().flat_map(|node| node.catalog().services());
+                let services = services.cloned().collect();
                 (services, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
             });
             (revision, endpoints, changes)
         });
         let changes;
         (known.revision, known.endpoints, changes) = read.await?;
-        if changes.is_some_and(|(services, candidates)| known.update(services, candidates)) {
-            // The services' DNS records have changed.
-            self.dns.moved.notify_one();
+        if let Some((services, candidates)) = changes {
+            known.update(services, candidates);
         }
         Ok(())
     }
@@ -152,15 +152,14 @@ impl HealthChecker {
 type ServicesByName<'a> = BTreeMap<(NetworkId, String), Vec<&'a Service>>;
 
 impl LastRound {
-    /// Stores the services and the changed candidates. Returns whether the services have changed.
-    fn update(&mut self, services: Vec<Service>, candidates: Vec<Change<Candidate>>) -> bool {
+    /// Stores the services and the changed candidates.
+    fn update(&mut self, services: Vec<Service>, candidates: Vec<Change<Candidate>>) {
         let mut by_name = ServicesByName::new();
         for service in &services {
             let key = (service.network, service.name.name.to_ascii_lowercase());
             by_name.entry(key).or_default().push(service);
         }
-        let have_changed = self.services != services;
-        if have_changed {
+        if self.services != services {
             self.candidates.values_mut().for_each(|one| Arc::make_mut(one).select(&by_name));
         }
         for (id, candidate) in candidates {
@@ -171,7 +170,6 @@ impl LastRound {
             }
         }
         self.services = services;
-        have_changed
     }
 }
 

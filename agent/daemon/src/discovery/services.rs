@@ -18,7 +18,6 @@ use crate::containers::container_views;
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::dns_state::DnsState;
 use crate::engine::EngineEndpoints;
 use crate::journal::Journal;
 
@@ -27,7 +26,6 @@ use crate::journal::Journal;
 pub(crate) struct Services {
     core: CoreHandle,
     journal: Journal,
-    dns: Arc<DnsState>,
     definitions: Arc<Definitions>,
     addresses: Arc<Addresses>,
     engine_endpoints: Arc<EngineEndpoints>,
@@ -37,12 +35,11 @@ impl Services {
     pub(crate) const fn new(
         core: CoreHandle,
         journal: Journal,
-        dns: Arc<DnsState>,
         definitions: Arc<Definitions>,
         addresses: Arc<Addresses>,
         engine_endpoints: Arc<EngineEndpoints>,
     ) -> Self {
-        Self { core, journal, dns, definitions, addresses, engine_endpoints }
+        Self { core, journal, definitions, addresses, engine_endpoints }
     }
 
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
@@ -109,7 +106,6 @@ impl Services {
                 return Err(error);
             }
         }
-        self.dns.moved.notify_one();
         if existing.is_empty() {
             self.journal
                 .note_network(&definition.name, &format!("has a new service `{}`", name.name));
@@ -180,7 +176,6 @@ impl Services {
         let definition = self.definitions.resolve(network).await?;
         let was_published = self.set_published(definition.id, name, None).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? || was_published {
-            self.dns.moved.notify_one();
             self.journal
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));
             return Ok(());

@@ -1,4 +1,4 @@
-//! The files in the run directory that carry the containers' identities and the recorded flows
+//! The files in the run directory that carry the last good policy tables and the recorded flows
 //! across a restart. A missing or damaged file counts as empty.
 
 use std::collections::BTreeMap;
@@ -6,37 +6,67 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_agent_client::policy::Flow;
 use weft_api::NetworkId;
-use weft_policy::Member;
 
 use super::Networks;
+use super::network::{Compiled, StoredInputs};
 
 #[derive(Debug)]
 pub(super) struct Cache {
-    members: PathBuf,
+    tables: PathBuf,
     flows: PathBuf,
+    /// The tables whose inputs were last stored, and when.
+    stored: Option<(BTreeMap<NetworkId, Arc<Compiled>>, Instant)>,
 }
 
 impl Cache {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { members: run_dir.join("policy-members.json"), flows: run_dir.join("flows.json") }
+        let (tables, flows) = (run_dir.join("policy-tables.json"), run_dir.join("flows.json"));
+        Self { tables, flows, stored: None }
     }
 
-    pub(super) fn members(&self) -> BTreeMap<NetworkId, Vec<Member>> {
-        load(&self.members)
+    pub(super) fn tables(&self) -> BTreeMap<NetworkId, StoredInputs> {
+        load(&self.tables)
     }
 
     pub(super) fn flows(&self) -> Vec<Flow> {
         load(&self.flows)
     }
 
-    pub(super) fn store_members(&self, networks: &Networks) {
-        let members = networks.iter().map(|(id, network)| (id, &network.topology.members));
-        store(&self.members, &members.collect::<BTreeMap<_, _>>());
+    /// Stores the inputs of the last good tables. If only the containers of tables that still
+    /// compile have changed, does so at most once per `interval`.
+    pub(super) async fn store_tables(&mut self, networks: &Networks, interval: Duration) {
+        let good = networks.iter().filter_map(|(id, one)| Some((*id, one.last_good.clone()?)));
+        let good: BTreeMap<_, _> = good.collect();
+        if let Some((stored, at)) = &self.stored {
+            let can_wait = |(id, new): (&NetworkId, &Arc<Compiled>)| {
+                Arc::ptr_eq(&stored[id], new)
+                    || (at.elapsed() < interval
+                        && networks[id].error.is_none()
+                        && stored[id].table.version == new.table.version)
+            };
+            if stored.keys().eq(good.keys()) && good.iter().all(can_wait) {
+                return;
+            }
+        }
+        let (path, tables) = (self.tables.clone(), good.clone());
+        let write = tokio::task::spawn_blocking(move || {
+            if tables.is_empty() {
+                drop(fs::remove_file(path));
+                return true;
+            }
+            let inputs = tables.iter().map(|(id, one)| {
+                (id, (Vec::from_iter(one.policies.iter().map(Arc::as_ref)), &*one.topology))
+            });
+            store(&path, &inputs.collect::<BTreeMap<_, _>>())
+        });
+        self.stored = write.await.unwrap_or(false).then(|| (good, Instant::now()));
     }
 
     pub(super) fn store_flows(&self, flows: &[Flow]) {
@@ -48,7 +78,8 @@ fn load<T: DeserializeOwned + Default>(path: &Path) -> T {
     serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
 
-fn store(path: &Path, value: &impl Serialize) {
+/// Returns whether the file was written.
+fn store(path: &Path, value: &impl Serialize) -> bool {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
         let mut options = OpenOptions::new();
@@ -59,5 +90,7 @@ fn store(path: &Path, value: &impl Serialize) {
     };
     if let Err(error) = write() {
         tracing::warn!(%error, path = %path.display(), "cannot write the policy cache");
+        return false;
     }
+    true
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::slice::from_ref;
+use std::time::Duration;
 
 use weft_agent_client::views::ServiceView;
 use weft_api::control::{
@@ -46,6 +47,13 @@ pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>
         }
         None => Check::ok(name, format!("DNS is served in {} containers", sandboxes.len())),
     }
+}
+
+/// Reports that the agent has replaced a DNS resolver that did not respond.
+pub fn stuck_resolver(ago: Duration) -> Check {
+    let seconds = ago.as_secs();
+    let detail = format!("the DNS resolver stopped responding, and was replaced {seconds} s ago");
+    Check::warn("lookups", detail, "if this repeats, check the host for memory or CPU pressure")
 }
 
 /// Reports network namespaces in which load balancing to services does not work. `faults` maps each

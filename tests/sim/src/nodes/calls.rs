@@ -211,9 +211,8 @@ impl Nodes {
     }
 
     /// Restores the agent's state after a restart.
-    pub(super) fn resume(&mut self, host: usize) {
+    pub(super) fn resume(&mut self, host: usize, lost: &BTreeSet<EndpointId>) {
         let (now, call) = (self.local(host), self.call(host, PendingCall::Resume));
-        let lost = self.lose_sandboxes(host);
         // If the crash interrupted an endpoint's deletion, the restarted agent announces the
         // endpoint again, possibly before peers receive the deletion. Exempt the restored endpoints
         // from the check that deleted entries never reappear.
@@ -223,11 +222,11 @@ impl Nodes {
         for process in self.hosts.iter_mut().filter_map(|host| host.process.as_mut()) {
             process.deleted_keys.retain(|(_, key)| !self.ledger.restored.contains(key));
         }
-        self.process_mut(host).node.resume(&lost, call, now);
+        self.process_mut(host).node.resume(lost, call, now);
     }
 
     /// Picks the containers that exited while the agent was down.
-    fn lose_sandboxes(&mut self, host: usize) -> BTreeSet<EndpointId> {
+    pub(super) fn lose_sandboxes(&mut self, host: usize) -> BTreeSet<EndpointId> {
         let there = self.hosts[host].endpoints();
         let there = there.into_iter().filter(|endpoint| endpoint.sandbox.is_some());
         let ids: Vec<EndpointId> = there.map(|endpoint| endpoint.id).collect();

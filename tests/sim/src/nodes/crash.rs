@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use weft_api::{Boot, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamInput};
+use weft_node::catalog::Catalog;
 use weft_node::{Node, NodeConfig};
 use weft_planner::{Host as OverlayHost, Planner};
 
@@ -88,7 +89,19 @@ impl Nodes {
             return self.end_membership(host);
         };
         self.start(host, identity);
-        self.resume(host);
+        let lost = self.lose_sandboxes(host);
+        self.resume(host, &lost);
+        self.drain(host);
+    }
+
+    /// Starts a crashed agent on a host that has lost its containers and its kernel state.
+    pub fn reboot(&mut self, host: usize) {
+        self.note_on(host, "reboot");
+        self.sweep(host);
+        let Some(identity) = self.hosts[host].identity else { return };
+        self.start(host, identity);
+        let lost = self.hosts[host].endpoints().iter().map(|endpoint| endpoint.id).collect();
+        self.resume(host, &lost);
         self.drain(host);
     }
 
@@ -138,13 +151,17 @@ impl Nodes {
             uplink_mtu: 1500,
         });
         let records = self.hosts[host].disk.records();
-        let node = match Node::new(config, records, self.local(host)) {
+        let mut node = match Node::new(config, records, self.local(host)) {
             Ok(node) => node,
             Err(error) => {
                 let what = format!("host {host} does not start: {error}");
                 self.fail(Invariant::NoFault, what);
             }
         };
+        let stored = std::mem::take(&mut self.hosts[host].stored_catalog);
+        if self.hosts[host].id() == Some(identity.node) {
+            node.restore_catalog(&Catalog::decode(&stored), self.local(host));
+        }
         let now = self.now;
         let there = &mut self.hosts[host];
         there.identity = Some(identity);
@@ -152,6 +169,7 @@ impl Nodes {
         there.wake = None;
         there.process = Some(Process::new(node, planner));
         let generation = there.generation;
+        self.publish_catalog(host);
         self.update_encryption(host);
         self.schedule(now + RECONCILE, Event::Reconcile { host, generation });
         // If the agent crashed right after storing a new network, the network exists although the

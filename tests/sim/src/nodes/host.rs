@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
-use weft_names::{Directory, Update};
+use weft_names::Directory;
 use weft_networkdb::ClaimId;
 use weft_node::Node;
-use weft_node::dns_updates;
+use weft_node::catalog::Catalog;
 use weft_node::endpoints::{Call, Endpoint};
 use weft_planner::fake_kernel::FakeKernel;
 use weft_planner::{Knowledge, Planner};
@@ -39,6 +39,8 @@ pub(super) struct Host {
     /// response. A simulated crash can apply them to lose those commits.
     pub(super) unannounced: Vec<Write>,
     pub(super) kernel: FakeKernel,
+    /// The catalog's file in the run directory.
+    pub(super) stored_catalog: Vec<u8>,
     pub(super) process: Option<Process>,
     pub(super) generation: u64,
     pub(super) accepted: u64,
@@ -83,6 +85,10 @@ pub(super) struct Process {
     pub(super) gone: BTreeSet<NodeId>,
     /// The resolver's records.
     pub(super) directory: Directory,
+    /// The snapshot that the resolver and the stored catalog have.
+    pub(super) catalog: Catalog,
+    /// When each peer last became reachable.
+    pub(super) up_since: BTreeMap<NodeId, Instant>,
 }
 
 /// The purpose of a claim (a change that peers must accept) that an operator started.
@@ -104,6 +110,7 @@ impl Host {
             disk: Disk::default(),
             unannounced: Vec::new(),
             kernel: FakeKernel::new(),
+            stored_catalog: Vec::new(),
             process: None,
             generation: 0,
             accepted: 0,
@@ -161,7 +168,7 @@ impl Host {
 impl Process {
     pub(super) fn new(node: Node, planner: Planner) -> Self {
         let gone = node.db().members().filter(|member| member.state.is_gone());
-        let mut process = Self {
+        Self {
             gone: gone.map(|member| member.id).collect(),
             node,
             planner,
@@ -176,10 +183,8 @@ impl Process {
             deleted_keys: BTreeSet::new(),
             deleted: BTreeSet::new(),
             directory: Directory::default(),
-        };
-        for one in dns_updates::present(&process.node).into_iter().chain([Update::SyncEnd]) {
-            process.directory.apply(one);
+            catalog: Catalog::default(),
+            up_since: BTreeMap::new(),
         }
-        process
     }
 }

@@ -45,6 +45,9 @@ pub enum Invariant {
     KernelAsPlanned,
     /// Each resolver has all endpoint names and each virtual IP's backends, and no stale records.
     ResolverKnows,
+    /// Restarting any agents in any order removes no running container's forwarding entry, name or
+    /// backend, and an agent selects the same backends after its restart as before.
+    RestartsLoseNothing,
     /// Queues are bounded.
     QueuesBounded,
     /// After convergence, every node's state equals the state that the reference model expects.
@@ -55,7 +58,7 @@ pub enum Invariant {
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::OneEndpointAnAddress,
         Self::AddressesRest,
         Self::NamedIsGiven,
@@ -74,6 +77,7 @@ impl Invariant {
         Self::EntriesWhole,
         Self::KernelAsPlanned,
         Self::ResolverKnows,
+        Self::RestartsLoseNothing,
         Self::QueuesBounded,
         Self::NodesEqualModel,
         Self::NoFault,

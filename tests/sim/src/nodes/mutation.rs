@@ -63,6 +63,10 @@ pub enum Mutation {
     ForgetsFdbDelete,
     /// The resolver is not notified of removed containers.
     ForgetsGone,
+    /// The catalog is not stored.
+    LosesCatalog,
+    /// Reconciliation removes the forwarding entries of peers whose tables have not arrived.
+    PrunesUnreachable,
     /// The network repeats each datagram for ever.
     Floods,
     /// A network creation that the cluster refused is reported to the client as successful.
@@ -73,7 +77,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -96,6 +100,8 @@ impl Mutation {
         Self::ForgetsEntry,
         Self::ForgetsFdbDelete,
         Self::ForgetsGone,
+        Self::LosesCatalog,
+        Self::PrunesUnreachable,
         Self::Floods,
         Self::AcknowledgesRefused,
         Self::DamagesRecord,
@@ -124,6 +130,7 @@ impl Mutation {
             Self::ForgetsEntry => Invariant::EntriesWhole,
             Self::ForgetsFdbDelete => Invariant::KernelAsPlanned,
             Self::ForgetsGone => Invariant::ResolverKnows,
+            Self::LosesCatalog | Self::PrunesUnreachable => Invariant::RestartsLoseNothing,
             Self::Floods => Invariant::QueuesBounded,
             Self::AcknowledgesRefused => Invariant::NodesEqualModel,
             Self::DamagesRecord => Invariant::NoFault,

@@ -1,7 +1,7 @@
 //! Network policies: the operator's command, and the table that a host compiles.
 
 use weft_api::NetworkId;
-use weft_node::policies::{self, MemberMemory};
+use weft_node::policies::{self, TopologySource};
 use weft_policy::{Policy, Table};
 
 use super::Nodes;
@@ -24,13 +24,13 @@ impl Nodes {
     /// # Panics
     /// The host does not know the network.
     pub fn policy_table(&self, host: usize, network: NetworkId) -> Table {
-        let (node, now) = (self.node(host), self.local(host));
+        let node = self.node(host);
         let names = policies::versions(node).remove(&network).unwrap_or_default().into_keys();
         let stored = names.filter_map(|name| policies::read(node, network, &name));
         let all: Vec<Policy> =
             stored.map(|json| serde_json::from_slice(&json).expect("JSON")).collect();
         let definition = node.db().definition(network).expect("a known network");
-        let topology = policies::topology(node, definition, &mut MemberMemory::default(), now);
+        let topology = TopologySource::of(node, definition).build();
         Table::compile(&all.iter().collect::<Vec<_>>(), &topology).expect("small policies")
     }
 }

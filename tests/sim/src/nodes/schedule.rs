@@ -100,7 +100,11 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     let begin = nodes.now;
     nodes.mend();
     nodes.quiet(CONVERGENCE_TIMEOUT);
-    nodes.now - begin
+    let quiet_after = nodes.now - begin;
+    if knobs.power_cuts != Faults::Never {
+        nodes.restart_in_random_order();
+    }
+    quiet_after
 }
 
 /// Joins most hosts of a large cluster at the start of a run, in random order. Each host joins

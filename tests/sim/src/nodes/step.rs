@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, Write};
 use weft_names::Update;
-use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy, TableEvent};
+use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy};
 use weft_node::Effect;
-use weft_node::dns_updates;
 use weft_node::endpoints::Reservation;
 use weft_planner::Knowledge;
 
@@ -19,7 +18,7 @@ use super::{Event, Nodes};
 
 /// How long a ready node waits for its replicated tables to sync before it deletes kernel entries
 /// that no table entry accounts for. The real agent uses the same delay.
-const TABLES_SETTLE: Duration = Duration::from_secs(10);
+pub(super) const TABLES_SETTLE: Duration = Duration::from_secs(10);
 /// Maximum number of rounds in one call of `drain`. Several rounds are needed because a response
 /// can cause a call, which causes another response.
 const ROUNDS_MAX: usize = 1000;
@@ -192,6 +191,7 @@ impl Nodes {
                 return self.kill(host);
             }
         }
+        self.publish_catalog(host);
         self.program(host);
         self.plan_wake(host);
     }
@@ -288,10 +288,7 @@ impl Nodes {
             Effect::OpenStream { stream, to } => self.open_stream(host, stream, to),
             Effect::StreamFrame { stream, bytes } => self.send_frame(host, stream, bytes),
             Effect::CloseStream { stream } => self.close_stream(host, stream),
-            Effect::Table(event) => {
-                self.update_resolver(host, &event);
-                self.table_event(host, &event);
-            }
+            Effect::Table(event) => self.table_event(host, &event),
             Effect::Claim { id, outcome, .. } => {
                 self.hosts[host].unannounced.clear();
                 self.claim_is_known(host, &outcome);
@@ -353,7 +350,11 @@ impl Nodes {
                 self.schedule(at, Event::TablesSettled { host, generation });
             }
             Effect::RolledBack(by) => self.rolled_back(host, by),
-            Effect::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
+            Effect::Member(MemberEvent::Up(member)) => {
+                let now = self.now;
+                self.process_mut(host).up_since.insert(member.id, now);
+                self.stays_gone(host, member.id);
+            }
             Effect::Member(MemberEvent::Failed(_)) => self.partitioned(),
             Effect::Alarm(alarm) if self.may_alarm(host, &alarm) => self.note_on(host, alarm),
             Effect::Alarm(alarm) => {
@@ -377,16 +378,26 @@ impl Nodes {
         }
     }
 
-    /// Passes a table change to the resolver.
-    fn update_resolver(&mut self, host: usize, event: &TableEvent) {
-        let forgets = self.planted.is(Mutation::ForgetsGone);
-        let process = self.process_mut(host);
-        let update = dns_updates::change(&process.node, event);
-        if let Some(update) =
-            update.filter(|one| !forgets || !matches!(one, Update::ContainerRemoved { .. }))
-        {
-            process.directory.apply(update);
+    /// Stores the catalog's changes, and passes them to the resolver.
+    pub(super) fn publish_catalog(&mut self, host: usize) {
+        let Host { process: Some(process), stored_catalog, .. } = &mut self.hosts[host] else {
+            return;
+        };
+        let catalog = process.node.catalog();
+        if catalog.is_unchanged_since(&process.catalog) {
+            return;
         }
+        if !self.planted.is(Mutation::LosesCatalog) {
+            stored_catalog.extend(catalog.encode_since(&process.catalog));
+        }
+        for update in catalog.dns_updates(&process.catalog) {
+            let is_removal = matches!(update, Update::ContainerRemoved { .. });
+            if !(is_removal && self.planted.is(Mutation::ForgetsGone)) {
+                process.directory.apply(update);
+            }
+        }
+        process.catalog = catalog.clone();
+        self.check_baseline(host);
     }
 
     fn rolled_back(&mut self, host: usize, by: RolledBackBy) {

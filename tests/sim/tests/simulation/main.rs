@@ -1,5 +1,6 @@
 //! Simulated clusters in virtual time. Part of `make check`.
 
+mod catalog;
 mod generations;
 mod hostile;
 mod key_rotation;

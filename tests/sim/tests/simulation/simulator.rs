@@ -95,7 +95,9 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
-        Mutation::DamagesRecord => with(&[("power_cuts", "always")]),
+        Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::PrunesUnreachable => {
+            with(&[("power_cuts", "always")])
+        }
         Mutation::HandsOutTwice
         | Mutation::SkipsRest
         | Mutation::RefusesNamed

@@ -7,7 +7,7 @@ use weft_agent_client::views::{Port, Protocol};
 use weft_api::control::{HopState, TraceEnd, TraceHop};
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
-use weft_node::access::{self, BackendMemory};
+use weft_node::access;
 use weft_overlay::access::PublishedService;
 
 use super::targets::{Host, Server, Target};
@@ -21,7 +21,7 @@ pub(super) struct AccessRecords {
 
 impl AccessRecords {
     pub(super) fn of(node: &Node) -> Self {
-        let networks = access::desired(node, &mut BackendMemory::default()).networks;
+        let networks = access::desired(node).networks;
         let exposed =
             networks.iter().filter(|(_, one)| one.is_exposed).map(|(id, _)| *id).collect();
         let published = networks.into_values().flat_map(|one| one.published).collect();

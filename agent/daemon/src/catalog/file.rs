@@ -1,0 +1,131 @@
+//! The catalog's file in the run directory. Like the kernel's forwarding entries, its contents
+//! survive an agent restart but not a reboot, so it is never synced to disk.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use weft_api::NodeId;
+use weft_node::catalog::Catalog;
+
+/// The file is rewritten once it has grown by its initial size plus this many bytes.
+const GROWTH_BYTES: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(super) struct CatalogFile {
+    path: PathBuf,
+    /// The files in which release 0.3.0 stored the policies' members and the published backends.
+    legacy: [PathBuf; 2],
+    boot: String,
+    /// The open file, and how many more bytes may be appended.
+    log: Option<(File, usize)>,
+    is_failing: bool,
+}
+
+impl CatalogFile {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        Self {
+            path: run_dir.join("catalog.jsonl"),
+            legacy: ["policy-members.json", "backends.json"].map(|name| run_dir.join(name)),
+            boot: crate::boot::host_boot().unwrap_or_default(),
+            log: None,
+            is_failing: false,
+        }
+    }
+
+    fn header(&self, node: NodeId) -> Vec<u8> {
+        format!("{{\"node\":\"{node}\",\"boot\":\"{}\"}}\n", self.boot).into_bytes()
+    }
+
+    /// Returns the catalog that this node stored since the host booted, or an empty one.
+    pub(super) fn load(&self, node: NodeId) -> Catalog {
+        let read = |path| fs::read(path).unwrap_or_default();
+        // This release removes the legacy files. If any exists, an older agent ran last.
+        let [members, backends] = self.legacy.each_ref().map(read);
+        if !members.is_empty() || !backends.is_empty() {
+            return Catalog::decode_legacy(&members, &backends);
+        }
+        let stored = read(&self.path);
+        stored.strip_prefix(&*self.header(node)).map(Catalog::decode).unwrap_or_default()
+    }
+
+    /// Stores a catalog. `earlier` is the one that this node stored last, if any.
+    pub(super) fn store(&mut self, node: NodeId, catalog: &Catalog, earlier: Option<&Catalog>) {
+        if let Some(((file, room), earlier)) = self.log.as_mut().zip(earlier) {
+            let lines = catalog.encode_since(earlier);
+            if lines.len() <= *room && file.write_all(&lines).is_ok() {
+                *room -= lines.len();
+                return;
+            }
+        }
+        let error = self.rewrite(node, catalog).err();
+        if let Some(error) = &error {
+            if !self.is_failing {
+                tracing::warn!(%error, path = %self.path.display(), "cannot store the catalog");
+            }
+            // An outdated file would bring withdrawn containers back after a restart.
+            self.remove();
+        }
+        self.is_failing = error.is_some();
+    }
+
+    fn rewrite(&mut self, node: NodeId, catalog: &Catalog) -> io::Result<()> {
+        // Close the old file first, so that the new one needs no free descriptor.
+        self.log = None;
+        let contents = [self.header(node), catalog.encode_since(&Catalog::default())].concat();
+        let (temporary, mut options) = (self.path.with_extension("new"), OpenOptions::new());
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        file.write_all(&contents)?;
+        fs::rename(temporary, &self.path)?;
+        self.legacy.iter().for_each(|path| drop(fs::remove_file(path)));
+        self.log = Some((file, contents.len() + GROWTH_BYTES));
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self) {
+        self.log = None;
+        self.legacy.iter().chain([&self.path]).for_each(|path| drop(fs::remove_file(path)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_api::{EndpointId, NetworkId};
+
+    use super::*;
+
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
+    const BLUE: NetworkId = NetworkId::from_bytes([2; 16]);
+
+    /// Returns a complete catalog with one container.
+    fn catalog(number: u128) -> Catalog {
+        let id = EndpointId::from_bytes(number.to_be_bytes());
+        let line = json!({"container": [BLUE, id, {"names": ["web"]}]});
+        let catalog = Catalog::decode(format!("{line}\n{{\"complete\":true}}\n").as_bytes());
+        assert!(catalog.container(BLUE, id).is_some());
+        catalog
+    }
+
+    #[test]
+    fn the_file_stays_small_and_is_valid_only_for_its_node_and_boot() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut file, mut last) = (CatalogFile::new(directory.path()), Catalog::default());
+        for next in (0..1000).map(catalog) {
+            file.store(NODE, &next, Some(&last));
+            last = next;
+        }
+        assert!(fs::read(&file.path).unwrap().len() < 2 * GROWTH_BYTES);
+        assert!(file.load(NODE).is_complete());
+
+        file.log.as_mut().unwrap().0.write_all(b"{\"contai").unwrap();
+        let torn = file.load(NODE);
+        assert_eq!((torn.network(BLUE), torn.is_complete()), (last.network(BLUE), false));
+
+        assert_eq!(file.load(NodeId::default()).networks().count(), 0);
+        file.boot = "another".to_owned();
+        assert_eq!(file.load(NODE).networks().count(), 0);
+    }
+}

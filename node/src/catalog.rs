@@ -1,0 +1,227 @@
+//! The decoded containers and services of the cluster, as this node knows them (ADR 47).
+//!
+//! DNS, load balancing, policies, host access and `weft ps` all read this catalog. A clone is an
+//! immutable snapshot that shares its memory with the original, so a reader keeps the last
+//! snapshot that it has applied, and asks a newer one for the differences.
+
+mod storage;
+mod tracker;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weft_api::{EndpointId, Mac, NetworkId, NodeId};
+use weft_names::{ContainerRecord, Update};
+use weft_policy::Labels;
+
+use crate::services::Service;
+
+pub(crate) use tracker::Tracker;
+
+/// A container in one network. It combines two table entries, which can arrive separately.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Container {
+    /// The node that runs the container.
+    pub node: NodeId,
+    /// `None` in the network of a third-party driver, and until the forwarding entry has arrived.
+    pub mac: Option<Mac>,
+    /// At most one address of each family.
+    pub addresses: Vec<IpAddr>,
+    /// The DNS names, which may be none. The first is the display name.
+    pub names: Vec<String>,
+    /// The virtual IPs for which the container is a healthy backend.
+    pub serves: Vec<IpAddr>,
+    /// When the container was attached, in seconds since 1970.
+    pub since_s: Option<u64>,
+    /// The id that the container's endpoints in all networks share on their node.
+    pub sandbox: Option<String>,
+    /// `None` if policies must treat the container as unidentified.
+    pub labels: Option<Labels>,
+    /// If false, DNS and load balancing select the container only if they have no other.
+    pub is_reachable: bool,
+    /// A copy of the node's log that is complete up to this sequence number is at least as recent
+    /// as this record.
+    seq: u64,
+    /// The record comes from a file of release 0.3.0, which has only the fields for policies, or
+    /// only those for host access.
+    is_partial: bool,
+}
+
+impl Container {
+    /// Returns the first DNS name, or else the endpoint's short id.
+    pub fn display_name(&self, endpoint: EndpointId) -> String {
+        self.names.first().cloned().unwrap_or_else(|| endpoint.short())
+    }
+}
+
+/// The containers and services of one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Network {
+    containers: BTreeMap<EndpointId, Arc<Container>>,
+    services: Arc<[Service]>,
+}
+
+impl Network {
+    /// Lists the containers, including those of unreachable nodes, which keep running.
+    pub fn containers(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
+        self.records().filter(|(_, container)| !container.is_partial)
+    }
+
+    /// Like [`Self::containers`], with the partial records from before an upgrade.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
+        self.containers.iter().map(|(endpoint, container)| (*endpoint, &**container))
+    }
+
+    /// Returns the Weft services. A Swarm's services appear only in [`Container::serves`].
+    pub fn services(&self) -> &[Service] {
+        &self.services
+    }
+
+    /// Returns the containers that receive the new connections of each virtual IP.
+    pub fn backends(&self) -> BTreeMap<IpAddr, Vec<&Container>> {
+        select_backends(self.containers().map(|(_, container)| container))
+    }
+}
+
+/// Selects the reachable backends of each virtual IP, or all if none is reachable. An address that
+/// a container has as its own is no virtual IP.
+pub(crate) fn select_backends<'c>(
+    containers: impl Iterator<Item = &'c Container> + Clone,
+) -> BTreeMap<IpAddr, Vec<&'c Container>> {
+    let mut backends: BTreeMap<IpAddr, Vec<&Container>> = BTreeMap::new();
+    for container in containers.clone() {
+        for address in &container.serves {
+            backends.entry(*address).or_default().push(container);
+        }
+    }
+    for address in containers.flat_map(|container| &container.addresses) {
+        backends.remove(address);
+    }
+    for all in backends.values_mut().filter(|all| all.iter().any(|one| one.is_reachable)) {
+        all.retain(|one| one.is_reachable);
+    }
+    backends
+}
+
+/// A container's new record, or `None` if it was removed.
+pub type Change<'c> = (NetworkId, EndpointId, Option<&'c Container>);
+
+/// The containers of the networks that this node is attached to, and the services of all networks.
+#[derive(Debug, Clone, Default)]
+pub struct Catalog {
+    networks: Arc<BTreeMap<NetworkId, Arc<Network>>>,
+    is_complete: bool,
+}
+
+impl Catalog {
+    /// Returns the catalog of a node that is in no cluster.
+    pub fn without_cluster() -> Self {
+        Self { is_complete: true, ..Self::default() }
+    }
+
+    /// Whether a container that is not listed can be assumed not to exist. After a start without a
+    /// stored catalog, that takes until the peers' tables have arrived.
+    pub const fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns a network, which is empty if it is unknown.
+    pub fn network(&self, id: NetworkId) -> Arc<Network> {
+        self.networks.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Lists the networks that have a container or a service.
+    pub fn networks(&self) -> impl Iterator<Item = (NetworkId, &Network)> {
+        self.networks.iter().map(|(id, network)| (*id, &**network))
+    }
+
+    /// Looks up a container on any node.
+    pub fn container(&self, network: NetworkId, endpoint: EndpointId) -> Option<&Container> {
+        self.networks.get(&network)?.containers.get(&endpoint).map(Arc::as_ref)
+    }
+
+    /// Lists the services of the networks in which this node knows a container.
+    pub fn services(&self) -> impl Iterator<Item = &Service> {
+        let used = self.networks.values().filter(|network| !network.containers.is_empty());
+        used.flat_map(|network| network.services())
+    }
+
+    /// Whether nothing has changed since an earlier snapshot. This takes constant time.
+    pub fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        Arc::ptr_eq(&self.networks, &earlier.networks) && self.is_complete == earlier.is_complete
+    }
+
+    /// Lists the networks that differ from an earlier snapshot, including removed ones.
+    pub fn changed_networks(&self, earlier: &Self) -> Vec<NetworkId> {
+        differences(&earlier.networks, &self.networks)
+    }
+
+    /// Lists the containers that differ from an earlier snapshot. Removals come last, so that a
+    /// name that moves to another container resolves throughout.
+    pub fn changes_since(&self, earlier: &Self) -> Vec<Change<'_>> {
+        let mut changes = Vec::new();
+        for id in self.changed_networks(earlier) {
+            let (old, new) = (earlier.network(id), self.network(id));
+            let changed = differences(&old.containers, &new.containers).into_iter();
+            changes.extend(changed.map(|endpoint| (id, endpoint, self.container(id, endpoint))));
+        }
+        changes.sort_by_key(|(.., container)| container.is_none());
+        changes
+    }
+
+    /// Returns the container records for a resolver that has those of an earlier snapshot.
+    pub fn dns_updates(&self, earlier: &Self) -> Vec<Update> {
+        let is_named = |one: &&Container| !one.names.is_empty() && !one.is_partial;
+        let mut updates = Vec::new();
+        for (network, endpoint, container) in self.changes_since(earlier) {
+            if let Some(container) = container.filter(is_named) {
+                let Container { node, sandbox, names, addresses, serves, .. } = container.clone();
+                let id = sandbox.map(|sandbox| format!("{node}/{sandbox}"));
+                updates.extend(id.map(|id| Update::Identity(network, endpoint, id)));
+                let record = ContainerRecord { names, addresses, serves };
+                let is_unreachable = !container.is_reachable;
+                updates.push(Update::Container { network, endpoint, record, is_unreachable });
+            } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
+                updates.push(Update::ContainerRemoved { network, endpoint });
+            }
+        }
+        updates
+    }
+
+    fn set(&mut self, network: NetworkId, endpoint: EndpointId, container: Option<Container>) {
+        if self.container(network, endpoint) != container.as_ref() {
+            self.edit(network, |network| match container {
+                Some(container) => drop(network.containers.insert(endpoint, Arc::new(container))),
+                None => drop(network.containers.remove(&endpoint)),
+            });
+        }
+    }
+
+    fn edit(&mut self, id: NetworkId, change: impl FnOnce(&mut Network)) {
+        let networks = Arc::make_mut(&mut self.networks);
+        let network = Arc::make_mut(networks.entry(id).or_default());
+        change(network);
+        if network.containers.is_empty() && network.services.is_empty() {
+            networks.remove(&id);
+        }
+    }
+}
+
+/// Returns the keys whose values two maps do not share, in one pass over both.
+fn differences<K: Ord + Copy, V>(old: &BTreeMap<K, Arc<V>>, new: &BTreeMap<K, Arc<V>>) -> Vec<K> {
+    let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
+    for (key, value) in new {
+        while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {
+            keys.push(*removed);
+        }
+        let before = old.next_if(|(other, _)| *other == key);
+        if before.is_none_or(|(_, before)| !Arc::ptr_eq(before, value)) {
+            keys.push(*key);
+        }
+    }
+    keys.extend(old.map(|(removed, _)| *removed));
+    keys
+}

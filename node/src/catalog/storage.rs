@@ -1,0 +1,81 @@
+//! The stored form of the catalog: a log of JSON lines, in which later lines replace earlier ones.
+//! Services are not stored, because the state file has them.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_policy::Member;
+
+use super::{Catalog, Container};
+use crate::Hostnames;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Line<'c> {
+    Container(NetworkId, EndpointId, Option<Cow<'c, Container>>),
+    Complete(bool),
+}
+
+/// An item of `backends.json`.
+#[derive(Deserialize)]
+struct LegacyBackend {
+    network: NetworkId,
+    node: NodeId,
+    hostnames: Hostnames,
+}
+
+impl Catalog {
+    /// Returns the lines to append to the log of an earlier snapshot.
+    pub fn encode_since(&self, earlier: &Self) -> Vec<u8> {
+        let changes = self.changes_since(earlier).into_iter();
+        let lines = changes.map(|(of, id, one)| Line::Container(of, id, one.map(Cow::Borrowed)));
+        let is_new = self.is_complete != earlier.is_complete;
+        let mut log = Vec::new();
+        for line in lines.chain(is_new.then_some(Line::Complete(self.is_complete))) {
+            serde_json::to_writer(&mut log, &line).expect("a line has no maps");
+            log.push(b'\n');
+        }
+        log
+    }
+
+    /// Reads a log up to its first damaged line, which leaves the catalog incomplete.
+    pub fn decode(log: &[u8]) -> Self {
+        let mut catalog = Self::default();
+        for line in log.split_inclusive(|byte| *byte == b'\n') {
+            match serde_json::from_slice(line) {
+                Ok(Line::Container(of, id, one)) => catalog.set(of, id, one.map(Cow::into_owned)),
+                Ok(Line::Complete(is_complete)) => catalog.is_complete = is_complete,
+                Err(_) => return Self { is_complete: false, ..catalog },
+            }
+        }
+        catalog
+    }
+
+    /// Reads the contents of `policy-members.json` and `backends.json`, which release 0.3.0 wrote.
+    /// A damaged file counts as empty.
+    pub fn decode_legacy(members: &[u8], backends: &[u8]) -> Self {
+        let mut catalog = Self::default();
+        let partial = |node| Container { node, seq: 1, is_partial: true, ..Container::default() };
+        let members: BTreeMap<NetworkId, Vec<Member>> =
+            serde_json::from_slice(members).unwrap_or_default();
+        for (network, members) in members {
+            for Member { endpoint, node, name, mac, addresses, identity } in members {
+                let (names, labels) =
+                    identity.map_or((vec![name], None), |one| (one.names, Some(one.labels)));
+                let member =
+                    Container { mac: Some(mac), addresses, names, labels, ..partial(node) };
+                catalog.set(network, endpoint, Some(member));
+            }
+        }
+        let backends: Vec<LegacyBackend> = serde_json::from_slice(backends).unwrap_or_default();
+        // The file has no endpoint ids. Real ids are random, so small numbers are free.
+        for (number, LegacyBackend { network, node, hostnames }) in (0_u128..).zip(backends) {
+            let Hostnames { names, addresses, serves, .. } = hostnames;
+            let backend = Container { addresses, names, serves, ..partial(node) };
+            catalog.set(network, EndpointId::from_bytes(number.to_be_bytes()), Some(backend));
+        }
+        catalog
+    }
+}

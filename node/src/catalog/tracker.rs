@@ -1,0 +1,215 @@
+//! Keeps the catalog up to date with the replicated tables and the members' reachability.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weft_api::{Boot, EndpointId, NetworkId, NodeId};
+use weft_networkdb::{Cause, Change, NetworkDb, TableEvent};
+use weft_planner::{PEER_TABLE, PeerRecord};
+
+use super::{Catalog, Container};
+use crate::hostnames::Value;
+use crate::services::Service;
+use crate::{HOSTNAMES_TABLE, Hostnames};
+
+const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
+/// How long a ready node without a stored catalog waits for its peers' tables.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unreachable node that returns with a new agent process still counts as unreachable.
+/// Its host may have rebooted, and it needs a few round trips to withdraw the lost containers.
+const RETURN_DELAY: Duration = Duration::from_secs(3);
+
+/// The catalog, and the state that only its updates need.
+#[derive(Debug, Default)]
+pub(crate) struct Tracker {
+    pub(crate) catalog: Catalog,
+    /// The peers whose records come from the stored catalog, each with the sequence number up to
+    /// which its log must arrive to replace them.
+    restored: BTreeMap<(NetworkId, NodeId), u64>,
+    /// The unreachable peers, each with its last agent process if that is known.
+    unreachable: BTreeMap<NodeId, Option<Boot>>,
+    /// When `RETURN_DELAY` ends for each peer.
+    returning: BTreeMap<NodeId, Instant>,
+    sync_deadline: Option<Instant>,
+}
+
+impl Tracker {
+    /// Starts with this node's own entries, which are the only ones in the state file.
+    pub(crate) fn new(db: &NetworkDb, own: NodeId) -> Self {
+        let mut tracker = Self::default();
+        for network in db.own_attachments() {
+            tracker.reload(db, network, |_, node| node == own);
+        }
+        tracker
+    }
+
+    /// Adds the peers' containers from the previous run's catalog.
+    pub(crate) fn restore(&mut self, db: &NetworkDb, own: NodeId, stored: &Catalog) {
+        self.catalog.is_complete |= stored.is_complete;
+        for (id, network) in stored.networks() {
+            for (endpoint, container) in network.records().filter(|(_, one)| one.node != own) {
+                let seq = self.restored.entry((id, container.node)).or_default();
+                *seq = container.seq.max(*seq);
+                if !container.is_reachable {
+                    let peer = db.member(container.node).filter(|_| !container.is_partial);
+                    self.unreachable.insert(container.node, peer.map(|peer| peer.boot));
+                }
+                self.catalog.set(id, endpoint, Some(container.clone()));
+            }
+        }
+    }
+
+    /// Whether a peer's records in a network still come from the stored catalog.
+    pub(crate) fn is_restored(&self, network: NetworkId, node: NodeId) -> bool {
+        self.restored.contains_key(&(network, node))
+    }
+
+    pub(crate) fn handle_table_event(&mut self, db: &NetworkDb, event: &TableEvent, now: Instant) {
+        let &TableEvent { network, owner, .. } = event;
+        let endpoint = event.key.parse().ok().filter(|_| TABLES.contains(&&*event.table));
+        let Some(endpoint) = endpoint else { return };
+        self.update_reachability(db, owner, now);
+        if matches!(event.cause, Cause::Hidden | Cause::Returned) {
+            return;
+        }
+        let mut container = self.catalog.container(network, endpoint).cloned().unwrap_or_default();
+        // A third node's copy of the owner's log can be older than the stored record.
+        if self.is_restored(network, owner) && db.log_progress(network, owner).1 < container.seq {
+            return;
+        }
+        container.node = owner;
+        container.apply(&event.table, (event.change != Change::Delete).then_some(&event.value));
+        self.put(db, network, endpoint, container);
+    }
+
+    /// Replaces the selected containers of a network with what the tables have.
+    pub(crate) fn reload(
+        &mut self,
+        db: &NetworkDb,
+        network: NetworkId,
+        selects: impl Fn(EndpointId, NodeId) -> bool,
+    ) {
+        let known = self.catalog.network(network);
+        let known = known.records().filter(|(endpoint, one)| selects(*endpoint, one.node));
+        let mut all: BTreeMap<_, _> = known.map(|(id, _)| (id, Container::default())).collect();
+        for entry in TABLES.into_iter().flat_map(|table| db.walk_counting(network, table)) {
+            if let Some(id) = entry.key.parse().ok().filter(|id| selects(*id, entry.owner)) {
+                let container = all.entry(id).or_default();
+                container.node = entry.owner;
+                container.apply(&entry.table, Some(&entry.value));
+            }
+        }
+        all.into_iter().for_each(|(id, container)| self.put(db, network, id, container));
+    }
+
+    /// Stores a container, or removes it if it has neither table entry.
+    fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, mut new: Container) {
+        let old = self.catalog.container(network, id);
+        new.is_reachable = !self.unreachable.contains_key(&new.node);
+        new.seq = old.map_or(0, |old| old.seq);
+        if old != Some(&new) {
+            (_, new.seq) = db.log_progress(network, new.node);
+            let exists = new.mac.is_some() || !new.names.is_empty();
+            self.catalog.set(network, id, exists.then_some(new));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, network: NetworkId, endpoint: EndpointId) {
+        self.catalog.set(network, endpoint, None);
+    }
+
+    pub(crate) fn set_services(&mut self, network: NetworkId, services: Vec<Service>) {
+        if self.catalog.network(network).services() != services {
+            self.catalog.edit(network, |network| network.services = services.into());
+        }
+    }
+
+    pub(crate) fn update_reachability(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
+        let member = db.member(node).filter(|member| !member.state.is_gone());
+        let return_at = self.returning.remove(&node).unwrap_or(now + RETURN_DELAY);
+        match (member, self.unreachable.get(&node)) {
+            (Some(member), None) if db.is_hidden(node) => {
+                self.unreachable.insert(node, Some(member.boot));
+            }
+            (_, None) => return,
+            (Some(member), Some(_)) if !member.state.is_live() || db.is_hidden(node) => return,
+            (Some(member), Some(Some(boot))) if member.boot != *boot && now < return_at => {
+                self.returning.insert(node, return_at);
+                return;
+            }
+            (_, Some(_)) => _ = self.unreachable.remove(&node),
+        }
+        let (is_reachable, before) = (!self.unreachable.contains_key(&node), self.catalog.clone());
+        for (id, network) in before.networks() {
+            for (endpoint, container) in network.records().filter(|(_, one)| one.node == node) {
+                self.catalog.set(
+                    id,
+                    endpoint,
+                    Some(Container { is_reachable, ..container.clone() }),
+                );
+            }
+        }
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.returning.values().copied().chain(self.sync_deadline).min()
+    }
+
+    /// Handles the changes that cause no table event. Call it after each input of the node.
+    pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) {
+        let peers = self.restored.keys().map(|(_, node)| node).chain(self.returning.keys());
+        for node in peers.copied().collect::<BTreeSet<_>>() {
+            self.update_reachability(db, node, now);
+        }
+        self.replace_restored(db, now);
+        if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
+            let has_arrived = |network| {
+                let has_log = |peer| peer == own || db.log_progress(network, peer).0 > 0;
+                !db.is_fetching(network, now) && db.attached(network).into_iter().all(has_log)
+            };
+            self.catalog.is_complete = now >= *self.sync_deadline.get_or_insert(now + SYNC_TIMEOUT)
+                || db.own_attachments().into_iter().all(has_arrived);
+        }
+        self.sync_deadline.take_if(|_| self.catalog.is_complete);
+    }
+
+    /// Replaces a peer's stored records once its log has arrived, or can no longer arrive.
+    fn replace_restored(&mut self, db: &NetworkDb, now: Instant) {
+        let mut replaced: BTreeMap<NetworkId, BTreeSet<NodeId>> = BTreeMap::new();
+        let is_outdated = |&(network, node): &(NetworkId, NodeId), seq: &mut u64| {
+            let (head, highest) = db.log_progress(network, node);
+            (head >= highest.max(*seq) && !db.is_fetching(network, now))
+                || !db.is_attached(network)
+                || !db.attached(network).contains(&node)
+        };
+        for ((network, node), _) in self.restored.extract_if(.., is_outdated) {
+            replaced.entry(network).or_default().insert(node);
+        }
+        for (network, nodes) in replaced {
+            self.reload(db, network, |_, node| nodes.contains(&node));
+        }
+    }
+}
+
+impl Container {
+    /// Sets the fields that come from one table. A malformed value counts as a deletion.
+    fn apply(&mut self, table: &str, value: Option<&[u8]>) {
+        if table == PEER_TABLE {
+            let peer = value.and_then(|value| PeerRecord::decode(value).ok());
+            self.mac = peer.as_ref().map(|peer| peer.mac);
+            if let Some(peer) = peer {
+                self.addresses = peer.v4.into_iter().chain(peer.v6).map(|one| one.ip()).collect();
+            }
+            return;
+        }
+        let addresses = std::mem::take(&mut self.addresses);
+        *self = Self { node: self.node, mac: self.mac, addresses, ..Self::default() };
+        if let Some(value) = value.and_then(Value::decode) {
+            self.sandbox = value.container_id();
+            self.labels = value.labels;
+            let Hostnames { names, addresses, since_s, serves } = value.hostnames;
+            (self.names, self.addresses) = (names, addresses);
+            (self.since_s, self.serves) = (since_s, serves);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The catalog of containers across restarts and reboots.
+
+use std::time::Duration;
+
+use weft_api::NetworkId;
+use weft_networkdb::Reach;
+use weft_sim::nodes::{Crash, Nodes};
+
+const HOSTS: usize = 3;
+const SETTLE: Duration = Duration::from_secs(60);
+const OUTAGE: Duration = Duration::from_secs(30);
+
+fn cluster(seed: u64) -> (Nodes, NetworkId) {
+    let mut nodes = Nodes::formed(seed, HOSTS);
+    nodes.create(0, "blue", "10.9.0.0/24".parse().ok());
+    nodes.quiet(SETTLE);
+    let network = nodes.network_named(0, "blue").expect("the network");
+    (0..10 * HOSTS).for_each(|request| nodes.attach(request % HOSTS, network));
+    nodes.quiet(SETTLE);
+    (nodes, network)
+}
+
+#[test]
+fn restarts_in_any_order_keep_forwarding_entries_names_and_backends() {
+    for seed in 0..10 {
+        let (mut nodes, _) = cluster(seed);
+        assert!(!nodes.selected_backends(0).is_empty(), "seed {seed}");
+        nodes.restart_in_random_order();
+    }
+}
+
+#[test]
+fn stored_records_stay_until_their_owner_withdraws_them_or_is_forgotten() {
+    let (mut nodes, network) = cluster(1);
+    let owned_by = |nodes: &Nodes, owner| {
+        let known = nodes.node(0).catalog().network(network);
+        known
+            .containers()
+            .filter(|(_, one)| one.node == owner)
+            .map(|(id, _)| id)
+            .collect::<Vec<_>>()
+    };
+    let owners = [1, 2].map(|host| nodes.node(host).id());
+    let before = owners.map(|owner| owned_by(&nodes, owner));
+    nodes.crash(0, Crash::Now);
+    nodes.detach(1, before[0][0]);
+    nodes.run(Duration::from_secs(1));
+    [1, 2].into_iter().for_each(|host| nodes.crash(host, Crash::Now));
+    nodes.restart(0);
+    nodes.run(OUTAGE);
+    assert_eq!(owners.map(|owner| owned_by(&nodes, owner)), before);
+
+    nodes.restart(1);
+    nodes.run(OUTAGE);
+    assert_eq!(owned_by(&nodes, owners[0]), before[0][1..]);
+    assert_eq!(owned_by(&nodes, owners[1]), before[1]);
+    nodes.forget(0, &[2], Reach::Everyone);
+    nodes.run(OUTAGE);
+    assert_eq!(owned_by(&nodes, owners[1]), []);
+}
+
+#[test]
+fn no_host_selects_the_lost_containers_of_a_rebooted_host() {
+    for seed in 0..10 {
+        let (mut nodes, network) = cluster(seed);
+        let rebooted = nodes.node(2).id();
+        nodes.crash(2, Crash::Now);
+        nodes.run(OUTAGE);
+        nodes.reboot(2);
+        let lost = |nodes: &Nodes, host| -> Vec<bool> {
+            let known = nodes.node(host).catalog().network(network);
+            let lost = known.containers().filter(|(_, one)| one.node == rebooted);
+            lost.map(|(_, one)| one.is_reachable).collect()
+        };
+        assert!(!lost(&nodes, 0).is_empty(), "seed {seed}");
+        for _ in 0..2000 {
+            assert!((0..HOSTS).all(|host| !lost(&nodes, host).contains(&true)), "seed {seed}");
+            nodes.run(Duration::from_millis(1));
+        }
+        assert!((0..HOSTS).all(|host| lost(&nodes, host).is_empty()), "seed {seed}");
+    }
+}

@@ -1,0 +1,116 @@
+//! Names and backends while a peer's agent, a peer's host or the local resolver is out of service.
+
+use std::net::IpAddr;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::net::UnixStream;
+use weft_tests::testbed::lookup::{Client, SERVER};
+use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::{PATIENCE, Runtime, eventually, pod};
+
+use super::fixture::{Container, Fixture, weft};
+
+async fn resolves(from: &Container, name: &str, address: IpAddr) {
+    eventually(&format!("`{name}` resolves to {address}"), async || {
+        let client = Client::inside(from.sandbox.namespace(), SERVER, None).ok()?;
+        (client.ask(name, ATTEMPT).ok()??.addresses == [address]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_keeps_a_stopped_peers_names_and_backends_and_the_selection() {
+    let mut fixture = Fixture::new().await;
+    let (mut near, _far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
+    let db = fixture.testbed.container(1, "db", "blue");
+    let service = fixture.service()[0];
+    fixture.client.reaches(service, &["near", "far"]).await;
+    fixture.testbed.hosts[1].stop();
+    let restart = async |fixture: &mut Fixture| {
+        let host = &mut fixture.testbed.hosts[0];
+        host.kill();
+        host.start(&[]);
+        host.answers().await;
+    };
+    restart(&mut fixture).await;
+    fixture.client.reaches(service, &["near"]).await;
+
+    restart(&mut fixture).await;
+    // The attachment returns once the new agent has updated the load balancer and the resolver.
+    let new = fixture.testbed.container(0, "new", "blue");
+    for _ in 0..30 {
+        assert_eq!(reporter::tcp(new.namespace(), service, PATIENCE).unwrap().server, "near");
+    }
+    resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
+    resolves(&fixture.client, "db", db.addresses[0]).await;
+    assert!(weft(&fixture.testbed, "ps --json").contains("\"db\""));
+    near.server = None;
+    fixture.client.reaches(service, &["far"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_returns_without_its_containers_gets_no_connection() {
+    let mut fixture = Fixture::new().await;
+    let (_near, far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
+    let service = fixture.service()[0];
+    fixture.client.reaches(service, &["near", "far"]).await;
+    fixture.testbed.hosts[1].kill();
+    drop(far.server);
+    far.sandbox.vanish();
+    fixture.client.reaches(service, &["near"]).await;
+
+    let lost = format!("\"{}\"", far.addresses[0]);
+    assert!(weft(&fixture.testbed, "ps --json").contains(&lost));
+    fixture.testbed.hosts[1].start(&[]);
+    eventually("the lost backend is withdrawn", async || {
+        for _ in 0..30 {
+            let report = reporter::tcp(fixture.client.sandbox.namespace(), service, PATIENCE);
+            assert_eq!(report.expect("a connection to a live backend").server, "near");
+        }
+        (!weft(&fixture.testbed, "ps --json").contains(&lost)).then_some(())
+    })
+    .await;
+}
+
+/// Resumes a stopped process when the test ends, so that the process can exit.
+struct Stopped(Pid);
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        let _ = kill(self.0, Signal::SIGCONT);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_resolver_is_replaced_and_reported_while_backends_change() {
+    let fixture = Fixture::new().await;
+    let mut old = fixture.backend(1, "old");
+    let (service, host) = (fixture.service()[0], &fixture.testbed.hosts[0]);
+    fixture.client.reaches(service, &["old"]).await;
+    let socket = UnixStream::connect(host.run_dir().join("dns.sock")).await.unwrap();
+    let resolver = Stopped(Pid::from_raw(socket.peer_cred().unwrap().pid().unwrap()));
+    kill(resolver.0, Signal::SIGSTOP).unwrap();
+
+    // These records exceed the 64 KiB that the resolver's pipe holds.
+    let (runtime, sandbox) = (Runtime::on(&fixture.testbed, 1), fixture.testbed.sandbox("large"));
+    let own = serde_json::json!({"capabilities": {"aliases": true}});
+    let (list, mut pod) = (runtime.list("blue", "1.0.0", own, &[]), pod("large", &sandbox));
+    let aliases: Vec<_> =
+        (0..60).map(|number| vec![format!("{number:a>60}"); 4].join(".")).collect();
+    pod.capability_args.insert("aliases".to_owned(), serde_json::json!(aliases));
+    for _ in 0..6 {
+        runtime.added(&list, &pod);
+        let is_listed =
+            async || weft(&fixture.testbed, "ps --json").contains(&aliases[0]).then_some(());
+        eventually("the record has arrived", is_listed).await;
+        runtime.del(&list, &pod);
+    }
+    let _new = fixture.backend(1, "new");
+    old.server = None;
+    fixture.client.reaches(service, &["new"]).await;
+
+    host.finds("lookups", "stopped responding, and was replaced").await;
+    resolves(&fixture.client, "web", service.ip()).await;
+    assert!(weft(&fixture.testbed, "events").contains("did not respond for 10 s"));
+}
