@@ -53,7 +53,7 @@ pub fn answer(
 ) -> Option<Vec<u8>> {
     let addresses = |name: &str| match asker {
         _ if is_other(name) => None,
-        Querier::Container(of) => zone.reached(of, name),
+        Querier::Container(of) => zone.resolve(of, name),
         Querier::Host(of) => zone.addresses(of, name),
     };
     respond(query, addresses, |address| zone.name(asker.networks(), address), transport, seed)
@@ -182,7 +182,7 @@ pub fn fail(query: &[u8]) -> Option<Vec<u8>> {
 pub(crate) fn deny_below(query: &[u8], networks: &[InNetwork]) -> Option<Vec<u8>> {
     refuse(query, |name| {
         let name = name.to_ascii_lowercase();
-        let is_below = |network: &InNetwork| network.meant(&name).count() > 1;
+        let is_below = |network: &InNetwork| network.candidates(&name).count() > 1;
         // For a network zone `blue.weft`, the names `blue.weft` and `weft` must not get NXDOMAIN,
         // because there are names below them.
         let suffix = format!(".{name}");
@@ -262,8 +262,8 @@ fn address(name: &str) -> Option<IpAddr> {
         return <[u8; 4]>::try_from(octets).ok().map(|octets| Ipv4Addr::from(octets).into());
     }
     let digits: Vec<&str> = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
-    let is_whole = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
-    let number = u128::from_str_radix(&digits.concat(), 16).ok().filter(|_| is_whole)?;
+    let is_complete = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
+    let number = u128::from_str_radix(&digits.concat(), 16).ok().filter(|_| is_complete)?;
     Some(Ipv6Addr::from(number).into())
 }
 

@@ -1,11 +1,12 @@
 //! Public items of earlier releases, kept for compatibility and re-exported at their old paths.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
-use crate::{ContainerRecord, Directory, Host, Sandbox, ServiceRecord, Update};
+use crate::{ContainerRecord, Directory, Host, InNetwork, Sandbox, ServiceRecord, Update, Zone};
 pub use crate::{
     ContainerRecord as Called, Querier as Asker, ServiceRecord as Served, Upstream as Behind,
     Zone as Book,
@@ -92,6 +93,82 @@ impl Directory {
     #[deprecated(note = "use `snapshot`")]
     pub fn tell(&self) -> impl Iterator<Item = Told> {
         self.snapshot().filter_map(|update| update.try_into().ok())
+    }
+
+    /// See [`Directory::zone`].
+    #[deprecated(note = "use `zone`")]
+    pub const fn book(&self) -> &Zone {
+        self.zone()
+    }
+
+    /// See [`Directory::backends`].
+    #[deprecated(note = "use `backends`")]
+    pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+        self.backends(sandbox)
+    }
+
+    /// See [`Directory::revision`].
+    #[deprecated(note = "use `revision`")]
+    pub const fn shifts(&self) -> u64 {
+        self.revision()
+    }
+
+    /// See [`Directory::is_complete`].
+    #[deprecated(note = "use `is_complete`")]
+    pub const fn is_whole(&self) -> bool {
+        self.is_complete()
+    }
+
+    /// See [`Directory::is_bare_name`].
+    #[deprecated(note = "use `is_bare_name`")]
+    pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
+        self.is_bare_name(query, sandbox)
+    }
+}
+
+impl Zone {
+    /// See [`Zone::backends`].
+    #[deprecated(note = "use `backends`")]
+    pub fn behind(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+        self.backends(of)
+    }
+
+    /// See [`Zone::revision`].
+    #[deprecated(note = "use `revision`")]
+    pub const fn shifts(&self) -> u64 {
+        self.revision()
+    }
+
+    /// See [`Zone::set_unreachable`].
+    #[deprecated(note = "use `set_unreachable`")]
+    pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
+        self.set_unreachable(network, endpoint, is_unreachable);
+    }
+
+    /// See [`Zone::begin_sync`].
+    #[deprecated(note = "use `begin_sync`")]
+    pub fn begin_anew(&mut self) {
+        self.begin_sync();
+    }
+
+    /// See [`Zone::end_sync`].
+    #[deprecated(note = "use `end_sync`")]
+    pub fn drop_old(&mut self) {
+        self.end_sync();
+    }
+
+    /// See [`Zone::resolve`].
+    #[deprecated(note = "use `resolve`")]
+    pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
+        self.resolve(of, name)
+    }
+}
+
+impl InNetwork {
+    /// See [`InNetwork::candidates`].
+    #[deprecated(note = "use `candidates`")]
+    pub fn meant<'n>(&self, name: &'n str) -> impl Iterator<Item = &'n str> + use<'n> {
+        self.candidates(name)
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Directory {
     unconfirmed: BTreeSet<String>,
     /// Whether the resolver has received the complete state from the agent, in a full
     /// synchronisation.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Directory {
@@ -66,13 +66,13 @@ impl Directory {
             }
             Update::SyncStart => {
                 self.keeping_rules = self.networks_with_rules().collect();
-                self.zone.begin_anew();
+                self.zone.begin_sync();
                 self.unconfirmed = self.sandboxes.keys().cloned().collect();
             }
             Update::SyncEnd => {
-                self.is_whole = true;
+                self.is_complete = true;
                 self.keeping_rules.clear();
-                self.zone.drop_old();
+                self.zone.end_sync();
                 for path in std::mem::take(&mut self.unconfirmed) {
                     self.sandboxes.remove(&path);
                     self.views.remove(&path);
@@ -84,13 +84,13 @@ impl Directory {
                 self.others.retain(|set, _| used(set));
                 return true;
             }
-            Update::Incomplete => self.is_whole = false,
-            Update::Container { network, endpoint, record: called, is_unreachable } => {
-                self.zone.put(network, endpoint, called);
-                self.zone.set_away(network, endpoint, is_unreachable);
+            Update::Incomplete => self.is_complete = false,
+            Update::Container { network, endpoint, record, is_unreachable } => {
+                self.zone.put(network, endpoint, record);
+                self.zone.set_unreachable(network, endpoint, is_unreachable);
             }
             Update::Reachability { network, endpoint, is_unreachable } => {
-                self.zone.set_away(network, endpoint, is_unreachable);
+                self.zone.set_unreachable(network, endpoint, is_unreachable);
             }
             Update::ContainerRemoved { network, endpoint } => {
                 self.zone.remove(network, endpoint);
@@ -140,8 +140,8 @@ impl Directory {
     /// The part of [`Directory::snapshot`] that uses only the `Update` variants that resolvers of
     /// every Weft release understand.
     fn records(&self) -> impl Iterator<Item = Update> {
-        let containers = self.zone.all().map(|(network, endpoint, called, is_unreachable)| {
-            Update::Container { network, endpoint, record: called.clone(), is_unreachable }
+        let containers = self.zone.all().map(|(network, endpoint, record, is_unreachable)| {
+            Update::Container { network, endpoint, record: record.clone(), is_unreachable }
         });
         let others = self.others.iter();
         let others = others
@@ -149,7 +149,7 @@ impl Directory {
         let sandboxes = self.sandboxes.values().cloned().map(Update::Sandbox);
         let services = Update::Services(self.zone.services().collect());
         let host = Update::Host(self.host.clone());
-        let partly = (!self.is_whole).then_some(Update::Incomplete).into_iter();
+        let partly = (!self.is_complete).then_some(Update::Incomplete).into_iter();
         partly.chain(containers).chain(others).chain([services, host]).chain(sandboxes)
     }
 
@@ -164,18 +164,18 @@ impl Directory {
     }
 
     /// The containers' records.
-    pub const fn book(&self) -> &Zone {
+    pub const fn zone(&self) -> &Zone {
         &self.zone
     }
 
     /// The backends of each virtual IP that needs load balancing rules in a sandbox.
-    pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+    pub fn backends(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = self.sandboxes.get(sandbox).into_iter().flat_map(|one| &one.networks);
         let networks = networks.filter(|one| self.uses_rules(one.network));
-        self.zone.behind(&networks.cloned().collect::<Vec<_>>())
+        self.zone.backends(&networks.cloned().collect::<Vec<_>>())
     }
 
-    /// Whether [`Directory::behind`] may return a virtual IP for some sandbox.
+    /// Whether [`Directory::backends`] may return a virtual IP for some sandbox.
     pub fn needs_rules(&self) -> bool {
         self.networks_with_rules().next().is_some()
     }
@@ -189,16 +189,16 @@ impl Directory {
     }
 
     /// A counter that changes whenever the backends of virtual IPs, as returned by
-    /// [`Directory::behind`], may have changed. It does not change when a sandbox joins or leaves a
+    /// [`Directory::backends`], may have changed. It does not change when a sandbox joins or leaves a
     /// network.
-    pub const fn shifts(&self) -> u64 {
-        self.zone.shifts()
+    pub const fn revision(&self) -> u64 {
+        self.zone.revision()
     }
 
     /// Whether the resolver has received all DNS records from the agent. Until then, the absence of
     /// a record does not prove that a name does not exist.
-    pub const fn is_whole(&self) -> bool {
-        self.is_whole
+    pub const fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// The settings for the host.
@@ -218,7 +218,7 @@ impl Directory {
     /// Whether a sandbox's query is for a name without dots that matches no container in the
     /// sandbox's non-Weft networks. If Weft has no record for the name either, the name belongs to
     /// no known container.
-    pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
+    pub fn is_bare_name(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
             !name.contains('.')
@@ -332,12 +332,12 @@ mod tests {
 
     fn container(number: u8, name: &str) -> Update {
         let endpoint = EndpointId::from_bytes([number; 16]);
-        let called = ContainerRecord {
+        let record = ContainerRecord {
             names: vec![name.to_owned()],
             addresses: vec![[10, 1, 0, number].into()],
             ..ContainerRecord::default()
         };
-        Update::Container { network: BLUE, endpoint, record: called, is_unreachable: false }
+        Update::Container { network: BLUE, endpoint, record, is_unreachable: false }
     }
 
     fn sandbox(path: &str) -> Update {
@@ -439,9 +439,9 @@ mod tests {
             for update in inherited.chain(&sync).chain(&state) {
                 directory.apply(update.clone());
             }
-            assert_eq!(directory.behind("/a").len(), usize::from(is_inherited));
+            assert_eq!(directory.backends("/a").len(), usize::from(is_inherited));
             directory.apply(Update::SyncEnd);
-            assert!(directory.behind("/a").is_empty() && !directory.needs_rules());
+            assert!(directory.backends("/a").is_empty() && !directory.needs_rules());
         }
     }
 

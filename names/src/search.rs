@@ -65,9 +65,9 @@ impl Search<'_> {
     /// container names.
     pub(crate) fn find(&self, name: &str) -> Option<Found> {
         let name = name.to_ascii_lowercase();
-        for (is_whole, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
+        for (is_complete, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
             for (position, network) in self.view.networks.iter().enumerate() {
-                let name = if is_whole { Some(&*name) } else { network.unqualified(&name) };
+                let name = if is_complete { Some(&*name) } else { network.unqualified(&name) };
                 let Some(name) = name else { continue };
                 let link = network.links.get(name);
                 if link.is_some() != is_link {
@@ -85,7 +85,7 @@ impl Search<'_> {
                 // A query for a bare name (`web`) gets the container's address in an encrypted
                 // network, if there is one. A query for `NAME.NETWORK` always gets the address in
                 // the named network.
-                let may_switch = is_whole && !network.is_encrypted;
+                let may_switch = is_complete && !network.is_encrypted;
                 let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
                 let addresses = encrypted.or(Some(selected.addresses));
                 return Some(Found { position, addresses });

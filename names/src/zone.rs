@@ -38,7 +38,7 @@ impl InNetwork {
     /// Returns the container names that a lower-case query name can refer to in this network: the
     /// query name itself and, if it ends in `.NETWORK`, the part before that suffix (`web` for
     /// `web.blue`).
-    pub fn meant<'n>(&self, name: &'n str) -> impl Iterator<Item = &'n str> + use<'n> {
+    pub fn candidates<'n>(&self, name: &'n str) -> impl Iterator<Item = &'n str> + use<'n> {
         let before = name.strip_suffix(&self.name.to_ascii_lowercase());
         [Some(name), before.and_then(|before| before.strip_suffix('.'))].into_iter().flatten()
     }
@@ -50,7 +50,7 @@ pub struct Zone {
     networks: BTreeMap<NetworkId, Names>,
     /// Incremented whenever the set of backend containers of a service's virtual IP may have
     /// changed.
-    shifts: u64,
+    revision: u64,
     /// The virtual IPs of services, by network and lower-case name.
     services: BTreeMap<(NetworkId, String), Vec<IpAddr>>,
 }
@@ -84,7 +84,7 @@ struct Names {
 
 #[derive(Debug)]
 struct Entry {
-    called: ContainerRecord,
+    record: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
     /// Whether the record is left over from before the current full synchronisation, and the agent
@@ -94,42 +94,42 @@ struct Entry {
 
 impl Zone {
     /// Adds or replaces a container's record.
-    pub fn put(&mut self, network: NetworkId, endpoint: EndpointId, called: ContainerRecord) {
+    pub fn put(&mut self, network: NetworkId, endpoint: EndpointId, record: ContainerRecord) {
         if let Some(entry) = self.entry_mut(network, endpoint)
-            && entry.called == called
+            && entry.record == record
         {
             entry.is_unconfirmed = false;
-            return self.set_away(network, endpoint, false);
+            return self.set_unreachable(network, endpoint, false);
         }
         self.remove(network, endpoint);
         let names = self.networks.entry(network).or_default();
-        self.shifts += u64::from(names.changes_backends(&called));
-        for address in &called.serves {
+        self.revision += u64::from(names.changes_backends(&record));
+        for address in &record.serves {
             names.by_virtual.entry(*address).or_default().insert(endpoint);
         }
-        for name in &called.names {
+        for name in &record.names {
             names.by_name.entry(name.to_ascii_lowercase()).or_default().insert(endpoint);
         }
-        for address in &called.addresses {
+        for address in &record.addresses {
             names.by_address.entry(*address).or_default().insert(endpoint);
         }
         names
             .entries
-            .insert(endpoint, Entry { called, is_unreachable: false, is_unconfirmed: false });
+            .insert(endpoint, Entry { record, is_unreachable: false, is_unconfirmed: false });
     }
 
     /// Removes a container's record.
     pub fn remove(&mut self, network: NetworkId, endpoint: EndpointId) {
         let Some(names) = self.networks.get_mut(&network) else { return };
-        let Some(Entry { called, .. }) = names.entries.remove(&endpoint) else { return };
-        self.shifts += u64::from(names.changes_backends(&called));
-        for name in called.names {
+        let Some(Entry { record, .. }) = names.entries.remove(&endpoint) else { return };
+        self.revision += u64::from(names.changes_backends(&record));
+        for name in record.names {
             remove_from_index(&mut names.by_name, &name.to_ascii_lowercase(), endpoint);
         }
-        for address in called.addresses {
+        for address in record.addresses {
             remove_from_index(&mut names.by_address, &address, endpoint);
         }
-        for address in called.serves {
+        for address in record.serves {
             remove_from_index(&mut names.by_virtual, &address, endpoint);
         }
         if names.entries.is_empty() {
@@ -140,12 +140,17 @@ impl Zone {
     /// Sets whether the Weft agent on a container's host is unreachable. The container may keep
     /// running while that agent is down, so the container stays in DNS answers, unless a container
     /// on a reachable host has the same name.
-    pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
+    pub fn set_unreachable(
+        &mut self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        is_unreachable: bool,
+    ) {
         let Some(entry) = self.entry_mut(network, endpoint) else { return };
         let changes_backends =
-            entry.is_unreachable != is_unreachable && !entry.called.serves.is_empty();
+            entry.is_unreachable != is_unreachable && !entry.record.serves.is_empty();
         entry.is_unreachable = is_unreachable;
-        self.shifts += u64::from(changes_backends);
+        self.revision += u64::from(changes_backends);
     }
 
     fn entry_mut(&mut self, network: NetworkId, endpoint: EndpointId) -> Option<&mut Entry> {
@@ -154,16 +159,16 @@ impl Zone {
 
     /// Starts a full synchronisation by marking all records as unconfirmed.
     ///
-    /// [`Zone::drop_old`] removes the records that are not added again. Until then, an unconfirmed
+    /// [`Zone::end_sync`] removes the records that are not added again. Until then, an unconfirmed
     /// record still resolves, unless a confirmed record has the same name.
-    pub fn begin_anew(&mut self) {
+    pub fn begin_sync(&mut self) {
         for entry in self.networks.values_mut().flat_map(|names| names.entries.values_mut()) {
             entry.is_unconfirmed = true;
         }
     }
 
     /// Removes the unconfirmed records.
-    pub fn drop_old(&mut self) {
+    pub fn end_sync(&mut self) {
         let old = |(network, names): (&NetworkId, &Names)| {
             let old = names.entries.iter().filter(|(_, entry)| entry.is_unconfirmed);
             old.map(|(endpoint, _)| (*network, *endpoint)).collect::<Vec<_>>()
@@ -177,7 +182,7 @@ impl Zone {
         self.networks.iter().flat_map(|(network, names)| {
             let entries = names.entries.iter();
             entries
-                .map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_unreachable))
+                .map(|(endpoint, entry)| (*network, *endpoint, &entry.record, entry.is_unreachable))
         })
     }
 
@@ -187,8 +192,8 @@ impl Zone {
         let name = name.to_ascii_lowercase();
         let found = of.iter().flat_map(|one| {
             let names = self.networks.get(&one.network);
-            one.meant(&name)
-                .filter_map(move |meant| names.map(|names| names.called(meant)))
+            one.candidates(&name)
+                .filter_map(move |candidate| names.map(|names| names.with_name(candidate)))
                 .flatten()
         });
         let found: Vec<&Entry> = found.collect();
@@ -198,7 +203,7 @@ impl Zone {
         let is_sure = |entry: &&&Entry| !entry.is_unreachable && !entry.is_unconfirmed;
         let any_confirmed = found.iter().any(|entry| is_sure(&entry));
         let there = found.iter().filter(|entry| !any_confirmed || is_sure(entry));
-        Some(there.flat_map(|entry| entry.called.addresses.iter().copied()).collect())
+        Some(there.flat_map(|entry| entry.record.addresses.iter().copied()).collect())
     }
 
     /// Replaces all services.
@@ -219,7 +224,7 @@ impl Zone {
 
     /// Resolves a container's query in the first of these networks that has the name. A service
     /// with backends resolves to its virtual IPs, and `tasks.SERVICE` to its containers.
-    pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
+    pub fn resolve(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
         let search = Search { view, zone: self, identities, engine_sets: &BTreeMap::new() };
         search.find(name)?.addresses
@@ -248,13 +253,13 @@ impl Zone {
     }
 
     pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&ContainerRecord> {
-        Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
+        Some(&self.networks.get(&network)?.entries.get(&endpoint)?.record)
     }
 
     /// Maps each service virtual IP in these networks to its backends' addresses. Backends on
     /// unreachable hosts are omitted, unless no backend is reachable. A virtual IP is omitted if a
     /// container has that address as its own.
-    pub fn behind(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+    pub fn backends(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = of.iter().filter_map(|one| self.networks.get(&one.network));
         let services = networks.flat_map(|names| {
             let is_virtual = |address: &IpAddr| !names.by_address.contains_key(address);
@@ -264,16 +269,16 @@ impl Zone {
                 let all: Vec<&Entry> = all.collect();
                 let any_reachable = all.iter().any(|entry| !entry.is_unreachable);
                 let there = all.into_iter().filter(|entry| !any_reachable || !entry.is_unreachable);
-                (*address, there.flat_map(|entry| entry.called.addresses.clone()).collect())
+                (*address, there.flat_map(|entry| entry.record.addresses.clone()).collect())
             })
         });
         services.collect()
     }
 
     /// A counter that changes whenever the backends of virtual IPs, as returned by
-    /// [`Zone::behind`], may have changed.
-    pub const fn shifts(&self) -> u64 {
-        self.shifts
+    /// [`Zone::backends`], may have changed.
+    pub const fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// The reverse lookup of an address, as `NAME.NETWORK`.
@@ -281,7 +286,7 @@ impl Zone {
         of.iter().find_map(|one| {
             let names = self.networks.get(&one.network)?;
             let endpoint = names.by_address.get(&address)?.first()?;
-            let name = names.entries.get(endpoint)?.called.names.first()?;
+            let name = names.entries.get(endpoint)?.record.names.first()?;
             Some(format!("{name}.{}", one.name))
         })
     }
@@ -289,9 +294,9 @@ impl Zone {
 
 impl Names {
     /// Whether adding or removing this record changes the backends of a virtual IP.
-    fn changes_backends(&self, called: &ContainerRecord) -> bool {
+    fn changes_backends(&self, record: &ContainerRecord) -> bool {
         let was_virtual = |address: &IpAddr| self.by_virtual.contains_key(address);
-        !called.serves.is_empty() || called.addresses.iter().any(was_virtual)
+        !record.serves.is_empty() || record.addresses.iter().any(was_virtual)
     }
 
     /// Filters out endpoints whose host is unreachable, or whose record the current synchronisation
@@ -308,7 +313,7 @@ impl Names {
         if sure.is_empty() { unsure } else { sure }
     }
 
-    fn called(&self, name: &str) -> impl Iterator<Item = &Entry> {
+    fn with_name(&self, name: &str) -> impl Iterator<Item = &Entry> {
         let endpoints = self.by_name.get(name).into_iter().flatten();
         endpoints.filter_map(|endpoint| self.entries.get(endpoint))
     }
@@ -334,7 +339,7 @@ mod tests {
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
     const RED: NetworkId = NetworkId::from_bytes([2; 16]);
 
-    fn called(names: &[&str], address: &str) -> ContainerRecord {
+    fn record(names: &[&str], address: &str) -> ContainerRecord {
         let names = names.iter().map(ToString::to_string).collect();
         ContainerRecord {
             names,
@@ -359,9 +364,9 @@ mod tests {
     #[test]
     fn name_resolves_to_all_matches_in_the_clients_networks() {
         let mut zone = Zone::default();
-        zone.put(BLUE, id(1), called(&["web-1", "Web"], "10.1.0.1"));
-        zone.put(BLUE, id(2), called(&["web-2", "web"], "10.1.0.2"));
-        zone.put(RED, id(3), called(&["web"], "10.2.0.3"));
+        zone.put(BLUE, id(1), record(&["web-1", "Web"], "10.1.0.1"));
+        zone.put(BLUE, id(2), record(&["web-2", "web"], "10.1.0.2"));
+        zone.put(RED, id(3), record(&["web"], "10.2.0.3"));
         let blue = of(&[(BLUE, "blue")]);
         assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1", "10.1.0.2"]);
         assert_eq!(texts(zone.addresses(&blue, "WEB-2.Blue")), ["10.1.0.2"]);
@@ -382,8 +387,8 @@ mod tests {
     fn replacing_or_removing_a_record_removes_its_names() {
         let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
-        zone.put(BLUE, id(1), called(&["shop"], "10.1.0.1"));
+        zone.put(BLUE, id(1), record(&["web"], "10.1.0.1"));
+        zone.put(BLUE, id(1), record(&["shop"], "10.1.0.1"));
         assert_eq!(zone.addresses(&blue, "web"), None);
         assert_eq!(texts(zone.addresses(&blue, "shop")), ["10.1.0.1"]);
         zone.remove(BLUE, id(1));
@@ -396,14 +401,14 @@ mod tests {
     fn service_resolves_to_its_vip_and_tasks_to_its_containers() {
         let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), called(&["web-1", "web"], "10.1.0.1"));
-        assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"]);
-        assert_eq!(zone.reached(&blue, "tasks.web"), None);
+        zone.put(BLUE, id(1), record(&["web-1", "web"], "10.1.0.1"));
+        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.1"]);
+        assert_eq!(zone.resolve(&blue, "tasks.web"), None);
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let serves = addresses.clone();
         zone.set_services(vec![ServiceRecord { network: BLUE, name: "web".to_owned(), addresses }]);
-        assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"], "no backend yet");
-        zone.put(BLUE, id(1), ContainerRecord { serves, ..called(&["web-1", "web"], "10.1.0.1") });
+        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.1"], "no backend yet");
+        zone.put(BLUE, id(1), ContainerRecord { serves, ..record(&["web-1", "web"], "10.1.0.1") });
         for (name, address) in [
             ("WEB", "10.1.0.9"),
             ("web.blue", "10.1.0.9"),
@@ -411,10 +416,10 @@ mod tests {
             ("tasks.web", "10.1.0.1"),
             ("tasks.web.blue", "10.1.0.1"),
         ] {
-            assert_eq!(texts(zone.reached(&blue, name)), [address], "{name}");
+            assert_eq!(texts(zone.resolve(&blue, name)), [address], "{name}");
         }
         assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"], "no virtual IP for hosts");
-        assert_eq!(zone.reached(&of(&[(RED, "red")]), "web"), None);
+        assert_eq!(zone.resolve(&of(&[(RED, "red")]), "web"), None);
     }
 
     #[test]
@@ -423,10 +428,10 @@ mod tests {
         let (blue, red) = (of(&[(BLUE, "blue")]), of(&[(RED, "red")]));
         let serves = |address: &str| ContainerRecord {
             serves: vec!["10.1.0.9".parse().unwrap()],
-            ..called(&["web"], address)
+            ..record(&["web"], address)
         };
-        let behind = |zone: &Zone| {
-            let all = zone.behind(&blue).into_iter();
+        let backends = |zone: &Zone| {
+            let all = zone.backends(&blue).into_iter();
             all.map(|(address, all)| (address.to_string(), texts(Some(all)))).collect::<Vec<_>>()
         };
         let web = |all: &[&str]| {
@@ -434,47 +439,50 @@ mod tests {
         };
         zone.put(BLUE, id(1), serves("10.1.0.1"));
         zone.put(BLUE, id(2), serves("10.1.0.2"));
-        zone.put(BLUE, id(3), called(&["web"], "10.1.0.3"));
-        assert_eq!(behind(&zone), web(&["10.1.0.1", "10.1.0.2"]));
-        assert!(zone.behind(&red).is_empty());
-        let shifts = zone.shifts();
-        zone.begin_anew();
+        zone.put(BLUE, id(3), record(&["web"], "10.1.0.3"));
+        assert_eq!(backends(&zone), web(&["10.1.0.1", "10.1.0.2"]));
+        assert!(zone.backends(&red).is_empty());
+        let revision = zone.revision();
+        zone.begin_sync();
         zone.put(BLUE, id(1), serves("10.1.0.1"));
-        zone.put(BLUE, id(3), called(&["db"], "10.1.0.3"));
+        zone.put(BLUE, id(3), record(&["db"], "10.1.0.3"));
         assert_eq!(
-            behind(&zone),
+            backends(&zone),
             web(&["10.1.0.1", "10.1.0.2"]),
             "unconfirmed backends still get connections"
         );
-        assert_eq!(zone.shifts(), shifts);
-        zone.set_away(BLUE, id(1), true);
-        assert!(zone.shifts() > shifts);
-        assert_eq!(behind(&zone), web(&["10.1.0.2"]));
-        zone.set_away(BLUE, id(2), true);
-        assert_eq!(behind(&zone), web(&["10.1.0.1", "10.1.0.2"]));
-        let shifts = zone.shifts();
-        zone.put(BLUE, id(4), called(&["db"], "10.1.0.9"));
-        assert!(zone.behind(&blue).is_empty() && zone.shifts() > shifts, "now a container's IP");
+        assert_eq!(zone.revision(), revision);
+        zone.set_unreachable(BLUE, id(1), true);
+        assert!(zone.revision() > revision);
+        assert_eq!(backends(&zone), web(&["10.1.0.2"]));
+        zone.set_unreachable(BLUE, id(2), true);
+        assert_eq!(backends(&zone), web(&["10.1.0.1", "10.1.0.2"]));
+        let revision = zone.revision();
+        zone.put(BLUE, id(4), record(&["db"], "10.1.0.9"));
+        assert!(
+            zone.backends(&blue).is_empty() && zone.revision() > revision,
+            "now a container's IP"
+        );
         zone.remove(BLUE, id(4));
         zone.put(BLUE, id(2), serves("10.1.0.2"));
-        zone.drop_old();
-        assert_eq!(behind(&zone), web(&["10.1.0.2"]));
+        zone.end_sync();
+        assert_eq!(backends(&zone), web(&["10.1.0.2"]));
         zone.remove(BLUE, id(1));
         zone.remove(BLUE, id(2));
-        assert!(zone.behind(&blue).is_empty());
+        assert!(zone.backends(&blue).is_empty());
     }
 
     #[test]
     fn unreachable_containers_resolve_only_as_a_fallback() {
         let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
-        zone.put(BLUE, id(2), called(&["web"], "10.1.0.2"));
-        zone.set_away(BLUE, id(1), true);
+        zone.put(BLUE, id(1), record(&["web"], "10.1.0.1"));
+        zone.put(BLUE, id(2), record(&["web"], "10.1.0.2"));
+        zone.set_unreachable(BLUE, id(1), true);
         assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.2"]);
-        zone.set_away(BLUE, id(2), true);
+        zone.set_unreachable(BLUE, id(2), true);
         assert_eq!(texts(zone.addresses(&blue, "web")).len(), 2);
-        zone.set_away(BLUE, id(1), false);
+        zone.set_unreachable(BLUE, id(1), false);
         assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"]);
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<Containe
 
 pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
     let place = InNetwork { network: one.network_id, name: one.network.clone() };
-    place.meant(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
+    place.candidates(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
 }
 
 /// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes

@@ -128,7 +128,7 @@ impl EventRouter {
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "not in a cluster; ignoring a deleted namespace"),
         }
-        self.dns.moved.notify_one();
+        self.dns.changed.notify_one();
         self.addresses.wake_gc();
     }
 

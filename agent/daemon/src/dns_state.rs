@@ -23,7 +23,7 @@ const STUCK_REPORT_PERIOD: Duration = Duration::from_secs(300);
 #[derive(Debug, Default)]
 pub(crate) struct DnsState {
     /// Notified when endpoints join or leave, or when the engine reports new names.
-    pub(crate) moved: Notify,
+    pub(crate) changed: Notify,
     containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,
@@ -50,7 +50,7 @@ impl DnsState {
     }
 
     /// Waits briefly until the DNS resolver process has reported whether it can serve the sandbox.
-    pub(crate) async fn serves(&self, sandbox: &str) {
+    pub(crate) async fn wait_until_served(&self, sandbox: &str) {
         let mut statuses = self.statuses.subscribe();
         let served = statuses.wait_for(|all| all.contains_key(sandbox));
         let limit = if self.exit_reason().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };

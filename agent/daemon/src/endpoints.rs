@@ -209,7 +209,7 @@ impl Endpoints {
         if let Some(sandbox) = &joined.sandbox
             && network.as_ref().is_none_or(has_resolver)
         {
-            self.dns.serves(&sandbox.key).await;
+            self.dns.wait_until_served(&sandbox.key).await;
         }
     }
 

@@ -82,7 +82,7 @@ impl Operations {
                         // This fails only while the agent stops. The result is then lost, and the
                         // agent recovers the state at its next start.
                         let _ = this.core.call(report).await;
-                        this.dns.moved.notify_one();
+                        this.dns.changed.notify_one();
                         this.access_changes.send_replace(());
                     });
                 }
@@ -92,7 +92,7 @@ impl Operations {
                     self.subscriptions.clear();
                     self.overlay.clear().await;
                     self.third_party.wake();
-                    self.dns.moved.notify_one();
+                    self.dns.changed.notify_one();
                 }
             }
         }

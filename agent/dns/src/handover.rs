@@ -94,8 +94,8 @@ async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Option<UnixStream> {
         }
         false
     };
-    let is_whole = timeout(SNAPSHOT_TIMEOUT, learn).await.unwrap_or(false);
-    is_whole.then_some(stream)
+    let is_complete = timeout(SNAPSHOT_TIMEOUT, learn).await.unwrap_or(false);
+    is_complete.then_some(stream)
 }
 
 /// The socket on which the next resolver connects to this one.

@@ -169,21 +169,21 @@ impl Shared {
     fn apply_update(&self, update: impl Into<Update>) -> bool {
         let update = update.into();
         let ends_sync = update == Update::SyncEnd;
-        let (moved, concerns_rules) = {
+        let (concerns_views, concerns_rules) = {
             let mut directory = self.write();
-            let (shifts, needed_rules) = (directory.shifts(), directory.needs_rules());
-            let moved = directory.apply(update);
-            let has_changed = moved || directory.shifts() != shifts;
-            (moved, has_changed && (needed_rules || directory.needs_rules()))
+            let (revision, needed_rules) = (directory.revision(), directory.needs_rules());
+            let concerns_views = directory.apply(update);
+            let has_changed = concerns_views || directory.revision() != revision;
+            (concerns_views, has_changed && (needed_rules || directory.needs_rules()))
         };
         // The end of a synchronisation also outdates the rules that an earlier resolver wrote.
         if concerns_rules || ends_sync {
             self.rules_outdated.send_replace(());
         }
-        if moved {
+        if concerns_views {
             self.views_changed.send_replace(());
         }
-        moved
+        concerns_views
     }
 
     /// Notifies the sandboxes' tasks that the paths of a namespace have changed.
@@ -196,10 +196,10 @@ impl Shared {
 
     /// Returns the backends of each service address that a namespace can reach. The flag is false
     /// while the resolver has not received all records, so that backends may be missing.
-    fn behind(&self, namespace: u64) -> (ServiceBackends, bool) {
+    fn backends(&self, namespace: u64) -> (ServiceBackends, bool) {
         let (places, directory) = (self.places(), self.read());
         let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
-        (paths.flat_map(|path| directory.behind(path)).collect(), directory.is_whole())
+        (paths.flat_map(|path| directory.backends(path)).collect(), directory.is_complete())
     }
 
     fn places(&self) -> MutexGuard<'_, BTreeMap<u64, BTreeMap<String, usize>>> {

@@ -125,7 +125,7 @@ impl Balancer {
     /// Writes the rules for the current backends.
     async fn write_rules(&mut self) -> Result<(), NetlinkError> {
         self.rules_outdated.mark_unchanged();
-        let (behind, is_whole) = self.shared.behind(self.namespace.inode());
+        let (behind, is_complete) = self.shared.backends(self.namespace.inode());
         let services = match &mut self.services {
             Some(services) => services,
             None if self.is_clear && behind.is_empty() => return Ok(()),
@@ -134,7 +134,7 @@ impl Balancer {
                 // Keep an earlier resolver's rules until this resolver has received all records.
                 let stands = services.stand().await?;
                 self.is_clear = !stands;
-                let is_kept = stands && !is_whole;
+                let is_kept = stands && !is_complete;
                 if is_kept || (self.is_clear && behind.is_empty()) {
                     return Ok(());
                 }

@@ -129,7 +129,7 @@ impl DnsSync {
         let mut endpoints = EndpointChanges::default();
         while self.endpoint_changes(&mut endpoints).await.iter().all(|(_, joined)| joined.is_none())
         {
-            self.dns.moved.notified().await;
+            self.dns.changed.notified().await;
         }
     }
 
@@ -160,7 +160,7 @@ impl DnsSync {
                 tokio::select! {
                     biased;
                     report = resolver.report() => self.dns.note(report?),
-                    () = self.dns.moved.notified() => {
+                    () = self.dns.changed.notified() => {
                         local = self.local_changes(&mut served).await;
                         break;
                     }

@@ -112,7 +112,7 @@ impl Plugin {
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
         // if the namespace does not exist yet: engines before version 28 create it after this call.
         if weft_agent_dns::namespace(key).is_some() {
-            self.dns.serves(key).await;
+            self.dns.wait_until_served(key).await;
         }
         Ok(join_response(handed))
     }

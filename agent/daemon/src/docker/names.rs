@@ -131,7 +131,7 @@ impl Plugin {
         let names = &self.dns;
         if !std::mem::replace(&mut names.containers_mut().is_unreadable, true) {
             tracing::warn!(%error, "cannot read container names from the engine");
-            names.moved.notify_one();
+            names.changed.notify_one();
         }
     }
 
@@ -155,7 +155,7 @@ impl Plugin {
         loop {
             let is_loading = !loading.is_empty();
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
-                names.moved.notify_one();
+                names.changed.notify_one();
             }
             queue.begin(self, engine);
             tokio::select! {
@@ -207,7 +207,7 @@ impl Plugin {
         let running: BTreeSet<String> = engine.containers().await?.into_iter().collect();
         let names = &self.dns;
         if names.containers_mut().retain(&running) {
-            names.moved.notify_one();
+            names.changed.notify_one();
         }
         running.iter().for_each(|id| queue.add(id.clone(), Change::Other));
         Ok(running)
@@ -223,7 +223,7 @@ impl Plugin {
             Change::Other => return self.read_names(engine, id).await,
         }
         if names.containers_mut().put(id, places) {
-            names.moved.notify_one();
+            names.changed.notify_one();
         }
         true
     }
@@ -247,7 +247,7 @@ impl Plugin {
         let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();
         let names = &self.dns;
         if names.containers_mut().put(id, places) {
-            names.moved.notify_one();
+            names.changed.notify_one();
         }
         let mut is_done = true;
         for place in labelled {

@@ -237,10 +237,10 @@ impl View {
         });
         let resolver = db.own_attachments().into_iter().map(|network| {
             let of = InNetwork { network, name: String::new() };
-            let book = nodes.process(host).directory.book();
-            let called = book.all().filter(|(its, ..)| *its == network);
+            let zone = nodes.process(host).directory.zone();
+            let called = zone.all().filter(|(its, ..)| *its == network);
             let called = called.map(|(_, endpoint, called, _)| (endpoint, called.names.clone()));
-            (network, (called.collect(), book.behind(&[of])))
+            (network, (called.collect(), zone.backends(&[of])))
         });
         let deleted = db.facts(FactKind::DELETED);
         let deleted = deleted.filter_map(|(subject, _)| subject.try_into().ok());

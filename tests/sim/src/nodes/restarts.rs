@@ -68,7 +68,7 @@ impl Nodes {
     }
 
     fn baseline(&self, host: usize) -> Baseline {
-        let records = self.process(host).directory.book().all();
+        let records = self.process(host).directory.zone().all();
         let records = records.map(|(_, endpoint, record, _)| (endpoint, record.clone())).collect();
         Baseline { kernel: View::kernel(self, host), records }
     }

@@ -94,7 +94,8 @@ pub(super) fn services<'a>(
     let (ip, name) = (text.parse::<IpAddr>().ok(), dns_name(text));
     let is_meant = |ServiceView { service, .. }: &&ServiceView| {
         let place = InNetwork { network: service.network_id, name: service.network.clone() };
-        let has_name = || place.meant(&name).any(|one| one.eq_ignore_ascii_case(&service.name));
+        let has_name =
+            || place.candidates(&name).any(|one| one.eq_ignore_ascii_case(&service.name));
         is_in_scope(client, service.network_id)
             && ip.map_or_else(has_name, |ip| service.addresses.contains(&ip))
     };
