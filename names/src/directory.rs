@@ -189,8 +189,8 @@ impl Directory {
     }
 
     /// A counter that changes whenever the backends of virtual IPs, as returned by
-    /// [`Directory::backends`], may have changed. It does not change when a sandbox joins or leaves a
-    /// network.
+    /// [`Directory::backends`], may have changed. It does not change when a sandbox joins or leaves
+    /// a network.
     pub const fn revision(&self) -> u64 {
         self.zone.revision()
     }

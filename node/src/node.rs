@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
-    ClaimId, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
+    ClaimId, Entry, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
 };
 
 use crate::catalog::{Catalog, Tracker};
@@ -164,6 +164,13 @@ impl Node {
         &self.tracker.catalog
     }
 
+    /// Returns a table as a network driver needs it: with the entries of failed nodes, and with
+    /// those from the stored catalog. [`Effect::Table`] reports the changes to all of them.
+    #[doc(hidden)]
+    pub fn driver_entries(&self, network: NetworkId, table: &str) -> Vec<Entry> {
+        self.tracker.entries(&self.db, network, table)
+    }
+
     /// Adds the peers' containers from the previous run's catalog. Call it before the first input.
     #[doc(hidden)]
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
@@ -301,7 +308,8 @@ impl Node {
                 break;
             }
         }
-        self.tracker.advance(&self.db, self.id, now);
+        let deletions = self.tracker.advance(&self.db, self.id, now);
+        self.outputs.extend(deletions.into_iter().map(Effect::Table));
         if std::mem::take(&mut self.are_services_outdated) {
             for network in self.db.definitions() {
                 let services = services::of_network(self, network);

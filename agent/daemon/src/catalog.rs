@@ -12,7 +12,7 @@ use weft_api::NodeId;
 use weft_node::Node;
 use weft_node::catalog::Catalog;
 
-use self::file::CatalogFile;
+use self::file::{CatalogFile, Writer};
 
 /// Reads the latest snapshot, and waits for the next.
 pub(crate) type CatalogHandle = watch::Receiver<Snapshot>;
@@ -38,7 +38,7 @@ impl Publisher {
     pub(crate) fn open(run_dir: &Path, mut node: Option<&mut Node>, now: Instant) -> Self {
         let file = CatalogFile::new(run_dir);
         if let Some(node) = &mut node {
-            node.restore_catalog(&file.load(node.id()), now);
+            node.restore_catalog(&file.load(writer(node)), now);
         }
         let mut publisher = Self { file, snapshots: watch::Sender::default() };
         publisher.publish(node.as_deref());
@@ -58,10 +58,14 @@ impl Publisher {
             return;
         }
         match node {
-            Some(node) => self.file.store(node.id(), node.catalog(), earlier),
+            Some(node) => self.file.store(writer(node), node.catalog(), earlier),
             None => self.file.remove(),
         }
         let catalog = node.map_or_else(Catalog::without_cluster, |node| node.catalog().clone());
         self.snapshots.send_replace(Snapshot { revision: last.revision + 1, node: id, catalog });
     }
+}
+
+fn writer(node: &Node) -> Writer {
+    (node.id(), node.db().member(node.id()).map_or(0, |own| own.boot.counter))
 }

@@ -117,7 +117,7 @@ impl Subscriptions {
         let _delivery = self.delivery.lock().await;
         let name = table.to_owned();
         let entries = self.core.with_node(move |node, _| {
-            let mut entries = node.db().walk_counting(network, &name);
+            let mut entries = node.driver_entries(network, &name);
             entries.retain(|entry| !is_local_peer_record(node, entry));
             entries
         });

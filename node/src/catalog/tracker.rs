@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, EndpointId, NetworkId, NodeId};
-use weft_networkdb::{Cause, Change, NetworkDb, TableEvent};
+use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
 
 use super::{Catalog, Container};
@@ -62,6 +62,19 @@ impl Tracker {
     /// Whether a peer's records in a network still come from the stored catalog.
     pub(crate) fn is_restored(&self, network: NetworkId, node: NodeId) -> bool {
         self.restored.contains_key(&(network, node))
+    }
+
+    /// Returns a table's entries, and the stored forwarding entries that have not arrived again.
+    pub(crate) fn entries(&self, db: &NetworkDb, network: NetworkId, table: &str) -> Vec<Entry> {
+        let mut entries = db.walk_counting(network, table);
+        if table == PEER_TABLE && !self.restored.is_empty() {
+            let keys: BTreeSet<_> = entries.iter().map(|entry| entry.key.clone()).collect();
+            let known = self.catalog.network(network);
+            let stored = known.records().filter(|(_, one)| self.is_restored(network, one.node));
+            let stored = stored.filter_map(|(id, one)| one.forwarding_entry(network, id));
+            entries.extend(stored.filter(|entry| !keys.contains(&entry.key)));
+        }
+        entries
     }
 
     pub(crate) fn handle_table_event(&mut self, db: &NetworkDb, event: &TableEvent, now: Instant) {
@@ -156,12 +169,12 @@ impl Tracker {
     }
 
     /// Handles the changes that cause no table event. Call it after each input of the node.
-    pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) {
+    /// Returns the deletions of the stored forwarding entries that turned out to be withdrawn.
+    pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) -> Vec<TableEvent> {
         let peers = self.restored.keys().map(|(_, node)| node).chain(self.returning.keys());
         for node in peers.copied().collect::<BTreeSet<_>>() {
             self.update_reachability(db, node, now);
         }
-        self.replace_restored(db, now);
         if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
             let has_arrived = |network| {
                 let has_log = |peer| peer == own || db.log_progress(network, peer).0 > 0;
@@ -171,10 +184,11 @@ impl Tracker {
                 || db.own_attachments().into_iter().all(has_arrived);
         }
         self.sync_deadline.take_if(|_| self.catalog.is_complete);
+        self.replace_restored(db, now)
     }
 
     /// Replaces a peer's stored records once its log has arrived, or can no longer arrive.
-    fn replace_restored(&mut self, db: &NetworkDb, now: Instant) {
+    fn replace_restored(&mut self, db: &NetworkDb, now: Instant) -> Vec<TableEvent> {
         let mut replaced: BTreeMap<NetworkId, BTreeSet<NodeId>> = BTreeMap::new();
         let is_outdated = |&(network, node): &(NetworkId, NodeId), seq: &mut u64| {
             let (head, highest) = db.log_progress(network, node);
@@ -185,25 +199,43 @@ impl Tracker {
         for ((network, node), _) in self.restored.extract_if(.., is_outdated) {
             replaced.entry(network).or_default().insert(node);
         }
+        let mut deletions = Vec::new();
         for (network, nodes) in replaced {
+            let before = self.catalog.network(network);
             self.reload(db, network, |_, node| nodes.contains(&node));
+            let withdrawn = before.records().filter(|(id, _)| {
+                self.catalog.container(network, *id).is_none_or(|one| one.mac.is_none())
+            });
+            let entries = withdrawn.filter_map(|(id, one)| one.forwarding_entry(network, id));
+            deletions.extend(entries.map(|Entry { table, key, value, owner, .. }| {
+                let (change, cause, prev) = (Change::Delete, Cause::Left, Some(value.clone()));
+                TableEvent { network, table, key, change, cause, owner, value, prev }
+            }));
         }
+        deletions
     }
 }
 
 impl Container {
+    fn forwarding_entry(&self, network: NetworkId, id: EndpointId) -> Option<Entry> {
+        let value = self.peer_record.as_deref()?.into();
+        let (table, key) = (PEER_TABLE.into(), id.to_string().into());
+        Some(Entry { network, table, key, value, owner: self.node, seq: self.seq, stamp: 0 })
+    }
+
     /// Sets the fields that come from one table. A malformed value counts as a deletion.
     fn apply(&mut self, table: &str, value: Option<&[u8]>) {
         if table == PEER_TABLE {
             let peer = value.and_then(|value| PeerRecord::decode(value).ok());
+            self.peer_record = value.filter(|_| peer.is_some()).map(<[u8]>::to_vec);
             self.mac = peer.as_ref().map(|peer| peer.mac);
             if let Some(peer) = peer {
                 self.addresses = peer.v4.into_iter().chain(peer.v6).map(|one| one.ip()).collect();
             }
             return;
         }
-        let addresses = std::mem::take(&mut self.addresses);
-        *self = Self { node: self.node, mac: self.mac, addresses, ..Self::default() };
+        let Self { node, mac, addresses, peer_record, .. } = std::mem::take(self);
+        *self = Self { node, mac, addresses, peer_record, ..Self::default() };
         if let Some(value) = value.and_then(Value::decode) {
             self.sandbox = value.container_id();
             self.labels = value.labels;

@@ -12,6 +12,9 @@ use weft_node::catalog::Catalog;
 /// The file is rewritten once it has grown by its initial size plus this many bytes.
 const GROWTH_BYTES: usize = 64 << 10;
 
+/// A node, and how often its agent has started.
+pub(super) type Writer = (NodeId, u64);
+
 #[derive(Debug)]
 pub(super) struct CatalogFile {
     path: PathBuf,
@@ -34,24 +37,26 @@ impl CatalogFile {
         }
     }
 
-    fn header(&self, node: NodeId) -> Vec<u8> {
-        format!("{{\"node\":\"{node}\",\"boot\":\"{}\"}}\n", self.boot).into_bytes()
+    fn header(&self, (node, start): Writer) -> Vec<u8> {
+        format!("{{\"node\":\"{node}\",\"start\":{start},\"boot\":\"{}\"}}\n", self.boot)
+            .into_bytes()
     }
 
-    /// Returns the catalog that this node stored since the host booted, or an empty one.
-    pub(super) fn load(&self, node: NodeId) -> Catalog {
+    /// Returns the catalog of the directly preceding agent, unless the host has rebooted. An
+    /// older file is outdated, because an earlier release has run since.
+    pub(super) fn load(&self, (node, start): Writer) -> Catalog {
         let read = |path| fs::read(path).unwrap_or_default();
-        // This release removes the legacy files. If any exists, an older agent ran last.
-        let [members, backends] = self.legacy.each_ref().map(read);
-        if !members.is_empty() || !backends.is_empty() {
-            return Catalog::decode_legacy(&members, &backends);
+        if let Some(log) =
+            read(&self.path).strip_prefix(&*self.header((node, start.saturating_sub(1))))
+        {
+            return Catalog::decode(log);
         }
-        let stored = read(&self.path);
-        stored.strip_prefix(&*self.header(node)).map(Catalog::decode).unwrap_or_default()
+        let [members, backends] = self.legacy.each_ref().map(read);
+        Catalog::decode_legacy(&members, &backends)
     }
 
     /// Stores a catalog. `earlier` is the one that this node stored last, if any.
-    pub(super) fn store(&mut self, node: NodeId, catalog: &Catalog, earlier: Option<&Catalog>) {
+    pub(super) fn store(&mut self, writer: Writer, catalog: &Catalog, earlier: Option<&Catalog>) {
         if let Some(((file, room), earlier)) = self.log.as_mut().zip(earlier) {
             let lines = catalog.encode_since(earlier);
             if lines.len() <= *room && file.write_all(&lines).is_ok() {
@@ -59,7 +64,7 @@ impl CatalogFile {
                 return;
             }
         }
-        let error = self.rewrite(node, catalog).err();
+        let error = self.rewrite(writer, catalog).err();
         if let Some(error) = &error {
             if !self.is_failing {
                 tracing::warn!(%error, path = %self.path.display(), "cannot store the catalog");
@@ -70,10 +75,10 @@ impl CatalogFile {
         self.is_failing = error.is_some();
     }
 
-    fn rewrite(&mut self, node: NodeId, catalog: &Catalog) -> io::Result<()> {
+    fn rewrite(&mut self, writer: Writer, catalog: &Catalog) -> io::Result<()> {
         // Close the old file first, so that the new one needs no free descriptor.
         self.log = None;
-        let contents = [self.header(node), catalog.encode_since(&Catalog::default())].concat();
+        let contents = [self.header(writer), catalog.encode_since(&Catalog::default())].concat();
         let (temporary, mut options) = (self.path.with_extension("new"), OpenOptions::new());
         let mut file =
             options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
@@ -110,22 +115,23 @@ mod tests {
     }
 
     #[test]
-    fn the_file_stays_small_and_is_valid_only_for_its_node_and_boot() {
+    fn the_file_stays_small_and_is_valid_only_for_the_next_agent() {
         let directory = tempfile::tempdir().unwrap();
         let (mut file, mut last) = (CatalogFile::new(directory.path()), Catalog::default());
         for next in (0..1000).map(catalog) {
-            file.store(NODE, &next, Some(&last));
+            file.store((NODE, 1), &next, Some(&last));
             last = next;
         }
         assert!(fs::read(&file.path).unwrap().len() < 2 * GROWTH_BYTES);
-        assert!(file.load(NODE).is_complete());
+        assert!(file.load((NODE, 2)).is_complete());
 
         file.log.as_mut().unwrap().0.write_all(b"{\"contai").unwrap();
-        let torn = file.load(NODE);
+        let torn = file.load((NODE, 2));
         assert_eq!((torn.network(BLUE), torn.is_complete()), (last.network(BLUE), false));
 
-        assert_eq!(file.load(NodeId::default()).networks().count(), 0);
+        assert_eq!(file.load((NodeId::default(), 2)).networks().count(), 0);
+        assert_eq!(file.load((NODE, 3)).networks().count(), 0);
         file.boot = "another".to_owned();
-        assert_eq!(file.load(NODE).networks().count(), 0);
+        assert_eq!(file.load((NODE, 2)).networks().count(), 0);
     }
 }

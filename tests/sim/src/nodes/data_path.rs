@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
-use weft_networkdb::{Cause, Change, MemberState, TableEvent};
+use weft_networkdb::{Cause, Change, TableEvent};
 use weft_node::tunnel_ends;
 use weft_planner::names;
 use weft_planner::op::{KernelOp, Origin, Vxlan};
@@ -11,7 +11,6 @@ use weft_planner::wireguard::{Encryption, PublicKey, Secret};
 use super::Nodes;
 use super::invariant::{Check, Invariant, ensure};
 use super::mutation::Mutation;
-use super::step::TABLES_SETTLE;
 
 /// The port of encrypted tunnels, on each host.
 const WIREGUARD_PORT: u16 = 51820;
@@ -178,19 +177,7 @@ impl Nodes {
         let Some(process) = there.process.as_mut().filter(|process| process.is_resumed) else {
             return;
         };
-        // As in the agent, a peer's entries stay until its tables have had time to arrive.
-        let unsynced = process.node.db().members().filter(|peer| {
-            let is_new =
-                process.up_since.get(&peer.id).is_some_and(|at| self.now < *at + TABLES_SETTLE);
-            !peer.state.is_gone() && (peer.state != MemberState::Alive || is_new)
-        });
-        let unsynced = unsynced.filter(|_| !self.planted.is(Mutation::PrunesUnreachable));
-        let unsynced = unsynced.map(|peer| peer.addr.ip()).collect();
-        let repair = process.planner.reconcile_without(
-            &there.kernel.observe(),
-            process.knowledge,
-            &unsynced,
-        );
+        let repair = process.planner.reconcile(&there.kernel.observe(), process.knowledge);
         for op in repair.ops {
             if let Some(op) = self.mutate_op(host, op) {
                 self.apply(host, &op);

@@ -161,8 +161,13 @@ impl Nodes {
 
     /// Passes a network's existing peer entries to the planner.
     fn replay_peer_entries(&mut self, host: usize, network: NetworkId) {
+        let entries = if self.planted.is(Mutation::SkipsStoredEntries) {
+            self.node(host).db().walk_counting(network, PEER_TABLE)
+        } else {
+            self.node(host).driver_entries(network, PEER_TABLE)
+        };
         let process = self.process_mut(host);
-        for entry in process.node.db().walk_counting(network, PEER_TABLE) {
+        for entry in entries {
             let (event, table) = (PeerEvent::Create, PEER_TABLE);
             // Ignore the error, because the planner itself counts the events that it rejects.
             drop(process.planner.event_notify(event, network, table, &entry.key, &entry.value));

@@ -87,8 +87,6 @@ pub(super) struct Process {
     pub(super) directory: Directory,
     /// The snapshot that the resolver and the stored catalog have.
     pub(super) catalog: Catalog,
-    /// When each peer last became reachable.
-    pub(super) up_since: BTreeMap<NodeId, Instant>,
 }
 
 /// The purpose of a claim (a change that peers must accept) that an operator started.
@@ -184,7 +182,6 @@ impl Process {
             deleted: BTreeSet::new(),
             directory: Directory::default(),
             catalog: Catalog::default(),
-            up_since: BTreeMap::new(),
         }
     }
 }

@@ -65,8 +65,8 @@ pub enum Mutation {
     ForgetsGone,
     /// The catalog is not stored.
     LosesCatalog,
-    /// Reconciliation removes the forwarding entries of peers whose tables have not arrived.
-    PrunesUnreachable,
+    /// The driver does not receive the forwarding entries from the stored catalog.
+    SkipsStoredEntries,
     /// The network repeats each datagram for ever.
     Floods,
     /// A network creation that the cluster refused is reported to the client as successful.
@@ -101,7 +101,7 @@ impl Mutation {
         Self::ForgetsFdbDelete,
         Self::ForgetsGone,
         Self::LosesCatalog,
-        Self::PrunesUnreachable,
+        Self::SkipsStoredEntries,
         Self::Floods,
         Self::AcknowledgesRefused,
         Self::DamagesRecord,
@@ -130,7 +130,7 @@ impl Mutation {
             Self::ForgetsEntry => Invariant::EntriesWhole,
             Self::ForgetsFdbDelete => Invariant::KernelAsPlanned,
             Self::ForgetsGone => Invariant::ResolverKnows,
-            Self::LosesCatalog | Self::PrunesUnreachable => Invariant::RestartsLoseNothing,
+            Self::LosesCatalog | Self::SkipsStoredEntries => Invariant::RestartsLoseNothing,
             Self::Floods => Invariant::QueuesBounded,
             Self::AcknowledgesRefused => Invariant::NodesEqualModel,
             Self::DamagesRecord => Invariant::NoFault,

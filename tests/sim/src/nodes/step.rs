@@ -18,7 +18,7 @@ use super::{Event, Nodes};
 
 /// How long a ready node waits for its replicated tables to sync before it deletes kernel entries
 /// that no table entry accounts for. The real agent uses the same delay.
-pub(super) const TABLES_SETTLE: Duration = Duration::from_secs(10);
+const TABLES_SETTLE: Duration = Duration::from_secs(10);
 /// Maximum number of rounds in one call of `drain`. Several rounds are needed because a response
 /// can cause a call, which causes another response.
 const ROUNDS_MAX: usize = 1000;
@@ -350,11 +350,7 @@ impl Nodes {
                 self.schedule(at, Event::TablesSettled { host, generation });
             }
             Effect::RolledBack(by) => self.rolled_back(host, by),
-            Effect::Member(MemberEvent::Up(member)) => {
-                let now = self.now;
-                self.process_mut(host).up_since.insert(member.id, now);
-                self.stays_gone(host, member.id);
-            }
+            Effect::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
             Effect::Member(MemberEvent::Failed(_)) => self.partitioned(),
             Effect::Alarm(alarm) if self.may_alarm(host, &alarm) => self.note_on(host, alarm),
             Effect::Alarm(alarm) => {

@@ -95,7 +95,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
-        Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::PrunesUnreachable => {
+        Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {
             with(&[("power_cuts", "always")])
         }
         Mutation::HandsOutTwice

@@ -89,7 +89,7 @@ fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
         (one.endpoint.to_string(), format!("`{}` on `{}`", one.name, one.host))
     };
     let mut names: BTreeMap<_, _> = containers(node, network).into_iter().map(describe).collect();
-    let entries = node.db().walk_counting(network.id, PEER_TABLE).into_iter();
+    let entries = node.driver_entries(network.id, PEER_TABLE).into_iter();
     entries
         .filter_map(|entry| {
             Some((PeerRecord::decode(&entry.value).ok()?.mac, names.remove(&*entry.key)?))
@@ -100,7 +100,7 @@ fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
 impl RemoteEndpoint {
     fn of(node: &Node, network: NetworkId, far: FarEnd) -> Answer<Self> {
         let key = far.endpoint.to_string();
-        let entries = node.db().walk_counting(network, PEER_TABLE);
+        let entries = node.driver_entries(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
         let member = node.db().member(far.node);
         let member = member.ok_or_else(|| {
