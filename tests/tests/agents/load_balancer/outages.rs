@@ -50,9 +50,9 @@ async fn a_restart_keeps_a_stopped_peers_names_and_backends_and_the_selection() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_returns_without_its_containers_gets_no_connection() {
+async fn a_host_that_returns_without_its_containers_does_not_revive_them() {
     let mut fixture = Fixture::new().await;
-    let (_near, far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
+    let (near, far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
     let service = fixture.service()[0];
     fixture.client.reaches(service, &["near", "far"]).await;
     fixture.testbed.hosts[1].kill();
@@ -60,17 +60,20 @@ async fn a_host_that_returns_without_its_containers_gets_no_connection() {
     far.sandbox.vanish();
     fixture.client.reaches(service, &["near"]).await;
 
+    resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
+    let dns = Client::inside(fixture.client.sandbox.namespace(), SERVER, None).unwrap();
     let lost = format!("\"{}\"", far.addresses[0]);
     assert!(weft(&fixture.testbed, "ps --json").contains(&lost));
     fixture.testbed.hosts[1].start(&[]);
     eventually("the lost backend is withdrawn", async || {
         for _ in 0..30 {
-            let report = reporter::tcp(fixture.client.sandbox.namespace(), service, PATIENCE);
-            assert_eq!(report.expect("a connection to a live backend").server, "near");
+            let answer = dns.ask("tasks.web", PATIENCE).unwrap().expect("an answer");
+            assert_eq!(answer.addresses, [near.addresses[0]]);
         }
         (!weft(&fixture.testbed, "ps --json").contains(&lost)).then_some(())
     })
     .await;
+    fixture.client.reaches(service, &["near"]).await;
 }
 
 /// Resumes a stopped process when the test ends, so that the process can exit.
