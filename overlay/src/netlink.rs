@@ -1,6 +1,8 @@
 //! Executes kernel operations and reads the kernel state.
 
 pub use weft_datapath::executor::{self, Executor};
+#[doc(hidden)]
+pub use weft_datapath::filters;
 pub use weft_datapath::firewall as nft;
 pub use weft_datapath::kernel::connection::Connection;
 pub use weft_datapath::kernel::error::NetlinkError;

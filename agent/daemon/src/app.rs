@@ -136,7 +136,7 @@ impl App {
         let shortcut = config
             .shortcut
             .then_some(LocalVtep { address: config.local_address, port: config.vxlan_port });
-        if let Err(error) = executor.start_shortcut(shortcut).await {
+        if let Err(error) = executor.start_fast_path(shortcut).await {
             tracing::info!(%error, "eBPF fast path unavailable; using the bridge path");
         }
         let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);

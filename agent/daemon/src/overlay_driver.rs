@@ -23,13 +23,11 @@ use weft_overlay::publish::PublishedPort;
 use weft_overlay::wireguard::{Encryption, PublicKey};
 use weft_overlay::{Addresses, ContainerEnd, Knowledge, PlanError};
 
-mod access;
 mod announcements;
 mod contract;
 pub mod options;
-mod policies;
 pub mod portmap;
-mod services;
+mod programs;
 mod status;
 pub mod task;
 

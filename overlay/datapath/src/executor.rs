@@ -1,47 +1,46 @@
 //! Executes kernel operations in order, and continues after a failure.
 
-mod access;
 mod address_claims;
 mod announcements;
 mod bridge_guard;
-mod connections;
+mod compat;
 mod entries;
-mod fast_path;
-mod filtering;
 mod flooding;
+mod host_access;
 mod multihoming;
 mod netfilter;
 mod peer_counters;
-mod policies;
+mod programs;
 mod repair;
-mod services;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-pub use access::AccessStatus;
-use connections::Connections;
-use entries::Entry;
 use nix::errno::Errno;
-pub use policies::PolicyStatus;
-pub use services::{BalancerStatus, DesiredServices};
 use weft_api::EndpointId;
 use weft_planner::observed::Observed;
-use weft_planner::op::{Egress, EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan};
+use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
 use weft_planner::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
 
+use self::entries::Entry;
+use self::flooding::Flooding;
+pub use self::host_access::AccessStatus;
+use self::host_access::HostAccess;
+use self::netfilter::Netfilter;
+pub use crate::bpf::desired::DesiredServices;
+use crate::connections::{Connections, ignore_missing_namespace};
+use crate::filters::Filters;
+pub use crate::filters::{BalancerStatus, PolicyStatus};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::flood_lists::Floods;
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::{self, Namespace};
 use crate::kernel::ports::Ports;
 use crate::kernel::wireguard::{self, PeerState};
 use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan};
 use crate::observe;
-use crate::programs::fast_path::{FastPath, LinkUsage};
 pub use crate::programs::policy::{Denials, FlowEnd, FlowRecord};
 use crate::routing::egress;
 
@@ -65,30 +64,15 @@ use crate::routing::egress;
 pub struct Executor {
     connections: Connections,
     ports: Ports,
-    floods: Floods,
-    filtering: filtering::Filtering,
-    access: access::AccessState,
-    services: services::ServiceState,
-    policies: policies::PolicyState,
+    filters: Filters,
+    flooding: Flooding,
+    netfilter: Netfilter,
+    access: HostAccess,
     /// Network namespaces whose gateway is known to accept only the network's own source addresses.
     /// Exceptions are needed only for containers that are attached to several networks.
     single_homed: BTreeSet<String>,
-    /// The VXLAN address and port from which containers on the host's bridges are blocked even
-    /// while this host has no endpoint. `None` if the block is needed only while the host has
-    /// networks.
-    standing_guard: Option<bridge_guard::Target>,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
-    /// Set once the kernel is found to lack nftables support for bridges, so that the warning is
-    /// logged only once.
-    unguarded: bool,
-    /// The VXLAN port that is exempt from conntrack.
-    untracked: Option<u16>,
-    fast_path: Option<FastPath>,
-    fast_path_failure: Option<String>,
-    /// Whether the bridge port of the current endpoint operation existed beforehand, and so may
-    /// carry traffic. The fast path adds a qdisc only to new ports.
-    port: LinkUsage,
 }
 
 impl Executor {
@@ -111,20 +95,13 @@ impl Executor {
         Ok(Self {
             connections: Connections::new(host, pins),
             ports: Ports::default(),
-            floods: Floods::default(),
-            filtering: filtering::Filtering::default(),
-            access: access::AccessState::default(),
-            services: services::ServiceState::default(),
-            policies: policies::PolicyState::default(),
+            filters: Filters::new(&run_dir.as_ref().join("bpf")),
+            flooding: Flooding::default(),
+            netfilter: Netfilter::default(),
+            access: HostAccess::default(),
             single_homed: BTreeSet::new(),
-            standing_guard: None,
             counts: peer_counters::Counts::default(),
             precedence: Default::default(),
-            unguarded: false,
-            untracked: None,
-            fast_path: None,
-            fast_path_failure: None,
-            port: LinkUsage::Nothing,
         })
     }
 
@@ -143,19 +120,11 @@ impl Executor {
     pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
         let mut failures = Vec::new();
         let mut position = 0;
-        self.services.note_operations(&ops);
         while position < ops.len() {
             let rest = &ops[position..];
             let entries = rest.iter().take_while(|op| Entry::of(op).is_some()).count();
             if entries > 0 {
-                let before = failures.len();
                 self.apply_entries(position, &rest[..entries], &mut failures).await;
-                let failed = failures[before..].iter().map(|(at, _)| at - position).collect();
-                self.flood_by_entries(&rest[..entries], &failed).await;
-                self.guard_by_entries(&rest[..entries], &failed).await;
-                self.filter_after_entries(&rest[..entries], &failed);
-                self.follow_entries(&rest[..entries], &failed).await;
-                self.answer_waiting(&rest[..entries], &failed).await;
                 position += entries;
                 continue;
             }
@@ -165,23 +134,7 @@ impl Executor {
                 position += announced;
                 continue;
             }
-            self.precede(&ops[position]).await;
-            let mut done = self.apply_one(&ops[position]).await;
-            if done.is_ok() {
-                done = self.protect_after(&ops[position]).await;
-            }
-            if done.is_ok() {
-                done = self.flood(&ops[position]).await;
-            }
-            match done {
-                Ok(()) => {
-                    self.filter_after(&ops[position]).await;
-                    self.balance_after(&ops[position]).await;
-                    self.untrack(&ops[position]).await;
-                    self.follow(&ops[position]).await;
-                }
-                Err(error) => failures.push((position, error)),
-            }
+            failures.extend(self.apply_one(&ops[position]).await.err().map(|it| (position, it)));
             position += 1;
         }
         if failures.iter().any(|(_, error)| error.lost_responses()) {
@@ -216,6 +169,7 @@ impl Executor {
         ops: &[KernelOp],
         failures: &mut Vec<(usize, NetlinkError)>,
     ) {
+        let before = failures.len();
         let read = |op| Entry::of(op).map(|entry| (entry.namespace, entry));
         for (namespace, ops) in by_namespace(first, ops, read) {
             match self.connections.network(namespace).await {
@@ -223,9 +177,26 @@ impl Executor {
                 Err(error) => failures.extend(entries::unreachable(&ops, &error)),
             }
         }
+        let failed: BTreeSet<_> = failures[before..].iter().map(|(at, _)| at - first).collect();
+        self.flooding.after_entries(&mut self.connections, ops, &failed).await;
+        let mut done = BTreeMap::<_, Vec<_>>::new();
+        for (at, op) in ops.iter().enumerate() {
+            if let Some(entry) = Entry::of(op).filter(|_| !failed.contains(&at)) {
+                done.entry(entry.namespace).or_default().push(op);
+            }
+        }
+        self.filters.after_entries(&mut self.connections, &done).await;
     }
 
     async fn apply_one(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+        self.filters.before(&mut self.connections, op).await;
+        self.execute(op).await?;
+        self.netfilter.after(&mut self.connections, op).await;
+        self.filters.after(&mut self.connections, op).await;
+        self.flooding.after(&mut self.connections, op).await
+    }
+
+    async fn execute(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         match op {
             KernelOp::EnsureNamespace { name } => self.ensure_namespace(name).await,
             KernelOp::RemoveNamespace { name } => self.remove_namespace(name).await,
@@ -239,9 +210,18 @@ impl Executor {
             }
             KernelOp::EnsureVxlan { namespace, vxlan } => self.ensure_vxlan(namespace, vxlan).await,
             KernelOp::EnsureEndpoint { namespace, link } => {
-                self.ensure_endpoint(namespace, link).await
+                let sandbox = self.open_place(&link.sandbox)?;
+                let network = &mut self.connections.network(namespace).await?.connection;
+                let filters = self.filters.for_port(namespace, op);
+                endpoint::ensure_filtered(network, &sandbox, link, filters).await
             }
-            KernelOp::EnsureHanded { namespace, link } => self.ensure_handed(namespace, link).await,
+            KernelOp::EnsureHanded { namespace, link } => {
+                let both = self.connections.both(namespace).await?;
+                let (host, network) =
+                    ((both.host, both.host_namespace), &mut both.network.connection);
+                let filters = self.filters.for_port(namespace, op);
+                endpoint::ensure_filtered_for_engine(network, host, link, filters).await
+            }
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
                 let network = self.connections.network(namespace).await?;
                 qdisc::ensure_limits(&mut network.connection, port, shaper, limits).await
@@ -312,7 +292,7 @@ impl Executor {
             }
         }
         self.connections.forget(name);
-        outcome.and(self.forget_return_path(name)).and(namespace::unpin(path))
+        outcome.and(namespace::unpin(path))
     }
 
     async fn ensure_wireguard(
@@ -371,17 +351,17 @@ impl Executor {
             // An earlier operation failed to create the WireGuard device.
             (Origin::Wireguard, None) => return Err(NetlinkError::NoWireguard),
         };
-        let made =
-            vxlan::ensure_from(origin, &mut network.connection, &network.namespace, wanted).await;
+        let (inside, filters) = (&mut network.connection, self.filters.for_link(namespace));
+        let made = vxlan::ensure_from(origin, inside, &network.namespace, wanted, filters).await;
         match made {
-            Err(error) if error.is(Errno::EEXIST) => Err(self.name_holder(wanted).await),
+            Err(error) if error.is(Errno::EEXIST) => Err(self.vni_in_use(wanted).await),
             outcome => outcome,
         }
     }
 
     /// Builds the error for a VNI that is in use. The error names the leftover device that has the
     /// VNI, if the device is in the host's namespace or in one of Weft's.
-    async fn name_holder(&mut self, wanted: &Vxlan) -> NetlinkError {
+    async fn vni_in_use(&mut self, wanted: &Vxlan) -> NetlinkError {
         let holder = self.find_holder(wanted).await.ok().flatten();
         let unknown = || "a device in an unknown namespace".to_owned();
         NetlinkError::VniInUse {
@@ -411,27 +391,6 @@ impl Executor {
         Ok(None)
     }
 
-    async fn ensure_endpoint(
-        &mut self,
-        namespace: &str,
-        wanted: &EndpointLink,
-    ) -> Result<(), NetlinkError> {
-        let sandbox = self.open_place(&wanted.sandbox)?;
-        let filter = self.policy_filter_for(namespace).await?;
-        let network = self.connections.network(namespace).await?;
-        endpoint::ensure_filtered(&mut network.connection, &sandbox, wanted, filter).await
-    }
-
-    async fn ensure_handed(
-        &mut self,
-        namespace: &str,
-        wanted: &HandedLink,
-    ) -> Result<(), NetlinkError> {
-        let both = self.connections.both(namespace).await?;
-        let host = (both.host, both.host_namespace);
-        endpoint::ensure_handed(&mut both.network.connection, host, wanted).await
-    }
-
     /// Whether a network's namespace is pinned and contains this link.
     ///
     /// # Errors
@@ -449,12 +408,11 @@ impl Executor {
     }
 
     async fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), NetlinkError> {
-        let filter = self.policy_filter_for(namespace).await?;
         let both = self.connections.both(namespace).await?;
         let host = Side { connection: both.host, namespace: both.host_namespace };
         let network =
             Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
-        egress::ensure(host, network, both.firewall, way, filter).await
+        egress::ensure(host, network, both.firewall, way, self.filters.for_link(namespace)).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with
@@ -502,10 +460,9 @@ impl Executor {
         match &observed {
             Ok(observed) => {
                 self.adapt_to_host().await;
-                self.reconcile_floods(observed).await;
-                self.reconcile_notrack(observed).await;
-                self.reconcile_filter(observed).await;
-                self.reconcile_fast_path(observed).await;
+                self.flooding.verify(&mut self.connections, observed).await;
+                self.netfilter.verify(&mut self.connections, observed).await;
+                self.filters.verify(&mut self.connections, observed).await;
             }
             Err(error) if error.lost_responses() => self.connections.reset(),
             Err(_) => {}
@@ -529,9 +486,7 @@ impl Executor {
             observed.wireguard = wireguard::observe(place).await?;
             encrypted = Some(place.namespace.try_clone()?);
         }
-        let mut names = namespace::list_pinned(self.connections.pins())?;
-        names.retain(|name| name != NAMESPACE);
-        for name in names {
+        for name in self.connections.network_names()? {
             let network = self.connections.network(&name).await?;
             let connection = &mut network.connection;
             let read = observe::network(connection, &host, encrypted.as_ref()).await?;
@@ -554,11 +509,6 @@ fn by_namespace<'a, T>(
         }
     }
     grouped
-}
-
-fn ignore_missing_namespace(error: NetlinkError) -> Result<(), NetlinkError> {
-    let gone = matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
-    if gone { Ok(()) } else { Err(error) }
 }
 
 /// The sysctls of a network's namespace, which routes for its endpoints and sends no traffic of its

@@ -10,7 +10,9 @@
 
 mod bpf;
 mod compat;
+mod connections;
 pub mod executor;
+pub mod filters;
 pub mod firewall;
 pub mod kernel;
 mod observe;

@@ -260,8 +260,7 @@ impl OverlayTask {
             }
         }
         let failures = self.apply(operations).await;
-        self.executor.ensure_policies(&self.planner, false).await;
-        self.executor.ensure_services(&self.planner).await;
+        self.executor.sync_filters(&self.planner).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
         // A network's gateway also accepts the source addresses that its containers have in other
@@ -449,8 +448,7 @@ impl OverlayTask {
             return Vec::new();
         }
         self.is_access_outdated |= operations.iter().any(changes_links);
-        self.executor.note_addresses(&self.planner, &operations);
-        let failures = self.executor.apply(operations).await;
+        let failures = self.executor.apply_planned(&self.planner, operations).await;
         // Missing WireGuard support is returned to the requester, but does not count as a failed
         // kernel operation in the status.
         let refused = failures.iter().filter(|(_, e)| !matches!(e, NetlinkError::NoWireguard));
@@ -488,7 +486,7 @@ impl OverlayTask {
     /// Turns off the eBPF fast path and the per-peer counters. The next agent may be another
     /// release, which may not maintain them.
     async fn shut_down(&mut self) {
-        self.executor.rest_shortcut();
+        self.executor.filters_mut().disable_fast_path();
         self.executor.stop_counting().await;
     }
 }

@@ -8,8 +8,8 @@ use nix::errno::Errno;
 use weft_api::Mac;
 use weft_planner::op::KernelOp;
 
-use super::Executor;
-use super::connections::Network;
+use super::Flooding;
+use crate::connections::{Connections, Network};
 use crate::firewall::claims::Claims;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link, neigh};
@@ -18,12 +18,12 @@ use crate::kernel::{address, link, neigh};
 /// released.
 type Moved = BTreeMap<String, BTreeMap<IpAddr, Option<Mac>>>;
 
-impl Executor {
+impl Flooding {
     /// Installs the anti-spoofing rules of a network. Its containers can then announce, by ARP or
     /// neighbour discovery, only their own addresses and unallocated addresses.
-    pub(super) async fn guard(&mut self, namespace: &str) {
+    pub(super) async fn guard(&mut self, sockets: &mut Connections, namespace: &str) {
         let bridges = self.floods.bridges(namespace);
-        let guarded = match self.connections.network(namespace).await {
+        let guarded = match sockets.network(namespace).await {
             Ok(network) => guard(network, &bridges).await,
             Err(error) => Err(error),
         };
@@ -32,9 +32,14 @@ impl Executor {
 
     /// Updates the anti-spoofing rules with the address owners that these neighbour operations set
     /// or removed. Operations whose index is in `failed` are ignored.
-    pub(super) async fn guard_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
+    pub(super) async fn guard_by_entries(
+        &mut self,
+        sockets: &mut Connections,
+        ops: &[KernelOp],
+        failed: &BTreeSet<usize>,
+    ) {
         for (namespace, holders) in self.moved_holders(ops, failed) {
-            let followed = match self.connections.network(&namespace).await {
+            let followed = match sockets.network(&namespace).await {
                 Ok(network) => follow(network, holders).await,
                 Err(error) => Err(error),
             };

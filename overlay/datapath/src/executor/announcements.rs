@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_planner::op::KernelOp;
 
-use super::connections::Network;
+use crate::connections::Network;
 use crate::kernel::announce::{self, Announcement};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{link, neigh};

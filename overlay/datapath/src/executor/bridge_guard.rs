@@ -10,7 +10,8 @@ use weft_planner::Planner;
 use weft_planner::observed::Observed;
 use weft_planner::op::{Origin, Vxlan};
 
-use super::Executor;
+use super::{Executor, Netfilter};
+use crate::connections::Connections;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
 
@@ -32,30 +33,40 @@ impl Executor {
     /// tunnel.
     pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
         let port = planner.host().vxlan_port;
-        self.standing_guard = Some(Target { local: planner.local_address(), port });
-        self.restore_bridge_guard(&Observed::default()).await;
+        self.netfilter.standing_guard = Some(Target { local: planner.local_address(), port });
+        self.netfilter.restore_bridge_guard(&mut self.connections, &Observed::default()).await;
     }
 
     /// Undoes [`Self::keep_bridge_guard`]. The firewall rules stay while this host has networks.
     pub async fn release_bridge_guard(&mut self) {
-        self.standing_guard = None;
-        if let Err(error) = self.remove_unused_bridge_guard().await {
+        self.netfilter.standing_guard = None;
+        if let Err(error) = self.netfilter.remove_unused_bridge_guard(&mut self.connections).await {
             tracing::warn!(%error, "could not remove the table `weft-guard`");
         }
     }
+}
 
-    pub(super) async fn restore_bridge_guard(&mut self, observed: &Observed) {
+impl Netfilter {
+    pub(super) async fn restore_bridge_guard(
+        &mut self,
+        sockets: &mut Connections,
+        observed: &Observed,
+    ) {
         let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
         let in_use = || devices.find_map(|device| Target::of(&device.shape));
         if let Some(target) = self.standing_guard.or_else(in_use)
-            && let Err(error) = self.ensure_bridge_guard(target).await
+            && let Err(error) = self.ensure_bridge_guard(sockets, target).await
         {
             tracing::warn!(%error, "cannot block bridged containers from the VXLAN port");
         }
     }
 
-    pub(super) async fn ensure_bridge_guard(&mut self, target: Target) -> Result<(), NetlinkError> {
-        let (host, firewall) = self.connections.outside().await?;
+    pub(super) async fn ensure_bridge_guard(
+        &mut self,
+        sockets: &mut Connections,
+        target: Target,
+    ) -> Result<(), NetlinkError> {
+        let (host, firewall) = sockets.outside().await?;
         let (links, addresses) = (link::list(host).await?, address::list(host).await?);
         let local = addresses.iter().find(|(_, address)| address.ip() == target.local);
         let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
@@ -64,10 +75,13 @@ impl Executor {
         firewall.guard_engine_bridges(target.port, &names, uplink).await
     }
 
-    pub(super) async fn remove_unused_bridge_guard(&mut self) -> Result<(), NetlinkError> {
-        if self.standing_guard.is_some() || self.has_networks()? {
+    pub(super) async fn remove_unused_bridge_guard(
+        &mut self,
+        sockets: &mut Connections,
+    ) -> Result<(), NetlinkError> {
+        if self.standing_guard.is_some() || sockets.has_networks()? {
             return Ok(());
         }
-        self.connections.outside().await?.1.remove_guard().await
+        sockets.outside().await?.1.remove_guard().await
     }
 }

@@ -6,22 +6,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Vxlan};
 
-use super::Executor;
+use crate::connections::Connections;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::flood_lists::{self, Change};
+use crate::kernel::flood_lists::{self, Change, Floods};
 use crate::kernel::peer_hosts::HostChange;
 use crate::kernel::{bridge, link};
 
-impl Executor {
+#[derive(Debug, Default)]
+pub(super) struct Flooding {
+    pub(super) floods: Floods,
+    /// The kernel lacks nftables for bridges, and that has been logged.
+    pub(super) unguarded: bool,
+}
+
+impl Flooding {
     /// After a successful kernel operation, updates which hosts and bridge ports receive flooded
     /// (broadcast and unknown-unicast) frames.
-    pub(super) async fn flood(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+    pub(super) async fn after(
+        &mut self,
+        sockets: &mut Connections,
+        op: &KernelOp,
+    ) -> Result<(), NetlinkError> {
         let (namespace, port, bridge) = match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
-                let network = self.connections.network(namespace).await?;
+                let network = sockets.network(namespace).await?;
                 self.floods.ensure((namespace, &mut network.connection), vxlan).await?;
                 if vxlan.is_flooding() {
-                    self.guard(namespace).await;
+                    self.guard(sockets, namespace).await;
                 }
                 return Ok(());
             }
@@ -38,16 +49,21 @@ impl Executor {
         }
         // Flood unknown unicast to this port, because the container may have extra MACs that the
         // bridge does not know, for example from VRRP or macvlan.
-        let network = &mut self.connections.network(namespace).await?.connection;
+        let network = &mut sockets.network(namespace).await?.connection;
         let index = link::get(network, port).await?.index;
         bridge::set_open_port(network, port, index).await
     }
 
     /// After FDB operations, updates each VXLAN device's list of hosts that receive broadcasts.
     /// Operations whose index is in `failed` are ignored.
-    pub(super) async fn flood_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
+    pub(super) async fn after_entries(
+        &mut self,
+        sockets: &mut Connections,
+        ops: &[KernelOp],
+        failed: &BTreeSet<usize>,
+    ) {
         for ((namespace, device), hosts) in self.moved_floods(ops, failed) {
-            let flooded = match self.connections.network(&namespace).await {
+            let flooded = match sockets.network(&namespace).await {
                 Ok(network) => flood_lists::apply(&mut network.connection, &device, &hosts).await,
                 Err(error) => Err(error),
             };
@@ -55,6 +71,7 @@ impl Executor {
                 tracing::warn!(%error, device, "broadcast does not reach all hosts yet");
             }
         }
+        self.guard_by_entries(sockets, ops, failed).await;
     }
 
     /// Computes which hosts the FDB operations add to or remove from each VXLAN device's list of
@@ -83,16 +100,16 @@ impl Executor {
     }
 
     /// Reconciles the flood lists with the observed kernel state.
-    pub(super) async fn reconcile_floods(&mut self, observed: &Observed) {
+    pub(super) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
         for (name, vxlan) in flooding(observed) {
-            let compared = match self.connections.network(&name).await {
+            let compared = match sockets.network(&name).await {
                 Ok(network) => self.floods.ensure((&name, &mut network.connection), &vxlan).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = compared {
                 tracing::warn!(%error, device = vxlan.name, "broadcast may not reach all hosts");
             }
-            self.guard(&name).await;
+            self.guard(sockets, &name).await;
         }
     }
 }

@@ -3,42 +3,54 @@
 
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Origin};
-use weft_planner::wireguard::NAMESPACE;
 
-use super::Executor;
 use super::bridge_guard::Target;
+use crate::connections::Connections;
 use crate::firewall::Firewall;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace;
 
-impl Executor {
+#[derive(Debug, Default)]
+pub(super) struct Netfilter {
+    /// The VXLAN address and port from which containers on the host's bridges are blocked even
+    /// while this host has no endpoint. `None` if the block is needed only while the host has
+    /// networks.
+    pub(super) standing_guard: Option<Target>,
+    /// The VXLAN port that is exempt from conntrack.
+    untracked: Option<u16>,
+}
+
+impl Netfilter {
     /// Updates netfilter state after a successful operation.
-    pub(super) async fn untrack(&mut self, op: &KernelOp) {
-        if let Err(error) = self.guard_after(op).await {
+    pub(super) async fn after(&mut self, sockets: &mut Connections, op: &KernelOp) {
+        if let Err(error) = self.guard_after(sockets, op).await {
             tracing::warn!(%error, "cannot update the nftables rules");
         }
         let done = match op {
             KernelOp::EnsureVxlan { vxlan, .. } if vxlan.origin == Origin::Host => {
-                self.ensure_notrack(vxlan.port).await
+                self.ensure_notrack(sockets, vxlan.port).await
             }
-            KernelOp::RemoveNamespace { .. } => self.track_without_networks().await,
+            KernelOp::RemoveNamespace { .. } => self.track_without_networks(sockets).await,
             _ => return,
         };
         report(done);
     }
 
-    async fn guard_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+    async fn guard_after(
+        &mut self,
+        sockets: &mut Connections,
+        op: &KernelOp,
+    ) -> Result<(), NetlinkError> {
         match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
-                let network = self.connections.network(namespace).await?;
+                let network = sockets.network(namespace).await?;
                 Firewall::open(&network.namespace).await?.guard_vxlan_port(vxlan.port).await?;
                 if let Some(target) = Target::of(vxlan) {
-                    self.ensure_bridge_guard(target).await?;
+                    self.ensure_bridge_guard(sockets, target).await?;
                 }
             }
-            KernelOp::RemoveNamespace { .. } => self.remove_unused_bridge_guard().await?,
+            KernelOp::RemoveNamespace { .. } => self.remove_unused_bridge_guard(sockets).await?,
             KernelOp::EnsurePublished { ports, .. } => {
-                let (host, firewall) = self.connections.outside().await?;
+                let (host, firewall) = sockets.outside().await?;
                 firewall.redirect_flows(host, ports).await;
             }
             _ => {}
@@ -47,41 +59,47 @@ impl Executor {
     }
 
     /// Restores conntrack exemption rules that were deleted.
-    pub(super) async fn reconcile_notrack(&mut self, observed: &Observed) {
+    pub(super) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
         let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
         let unencrypted =
             devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
         if let Some(port) = unencrypted.map(|shape| shape.port) {
-            let compared = self.restore_notrack(port).await;
+            let compared = self.restore_notrack(sockets, port).await;
             report(compared);
         }
     }
 
-    async fn ensure_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
-        let host = self.connections.host.try_clone()?;
-        self.connections.outside().await?.1.ensure_notrack(&host, port).await?;
-        self.untracked =
-            self.connections.outside().await?.1.has_notrack(port).await?.then_some(port);
+    async fn ensure_notrack(
+        &mut self,
+        sockets: &mut Connections,
+        port: u16,
+    ) -> Result<(), NetlinkError> {
+        let host = sockets.host.try_clone()?;
+        sockets.outside().await?.1.ensure_notrack(&host, port).await?;
+        self.untracked = sockets.outside().await?.1.has_notrack(port).await?.then_some(port);
         Ok(())
     }
 
-    async fn restore_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
+    async fn restore_notrack(
+        &mut self,
+        sockets: &mut Connections,
+        port: u16,
+    ) -> Result<(), NetlinkError> {
         // If the VXLAN port is exempt from conntrack, check again that this is safe. The host may
         // have gained firewall rules that need conntrack, in which case the exemption is removed.
-        if self.untracked == Some(port) { self.ensure_notrack(port).await } else { Ok(()) }
+        if self.untracked == Some(port) { self.ensure_notrack(sockets, port).await } else { Ok(()) }
     }
 
-    pub(super) fn has_networks(&self) -> Result<bool, NetlinkError> {
-        Ok(namespace::list_pinned(self.connections.pins())?.iter().any(|name| name != NAMESPACE))
-    }
-
-    async fn track_without_networks(&mut self) -> Result<(), NetlinkError> {
-        if self.has_networks()? {
+    async fn track_without_networks(
+        &mut self,
+        sockets: &mut Connections,
+    ) -> Result<(), NetlinkError> {
+        if sockets.has_networks()? {
             return Ok(());
         }
-        self.stop_counting().await;
+        super::peer_counters::remove(sockets).await;
         self.untracked = None;
-        self.connections.outside().await?.1.track().await
+        sockets.outside().await?.1.track().await
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::Executor;
+use crate::connections::Connections;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::traffic::Traffic;
 
@@ -23,7 +24,7 @@ pub(super) struct Counts {
 impl Counts {
     /// Stores a reading of the nftables counters. Returns false, and stores nothing, if the
     /// counters were replaced since the previous reading.
-    fn follow(&mut self, read: BTreeMap<IpAddr, Traffic>) -> bool {
+    fn store(&mut self, read: BTreeMap<IpAddr, Traffic>) -> bool {
         let has_grown = |(now, last): (&Traffic, &Traffic)| {
             now.received.packets >= last.received.packets && now.sent.packets >= last.sent.packets
         };
@@ -65,7 +66,7 @@ impl Executor {
         self.counts.is_refused = refusal.is_some();
         self.counts.earlier.retain(|host, _| hosts.contains(host));
         let of = |host: &IpAddr| {
-            let mut all = self.shortcut_traffic(*host);
+            let mut all = self.filters.fast_path_traffic(*host);
             for counted in [&self.counts.earlier, &self.counts.present] {
                 all += counted.get(host).copied().unwrap_or_default();
             }
@@ -77,11 +78,11 @@ impl Executor {
     async fn count(&mut self, hosts: &BTreeSet<IpAddr>, port: u16) -> Result<(), NetlinkError> {
         // A host without Weft networks must have no Weft nftables rules, so install no counters
         // there.
-        if !self.has_networks()? {
+        if !self.connections.has_networks()? {
             return Ok(());
         }
         let (_, firewall) = self.connections.outside().await?;
-        let is_whole = self.counts.follow(firewall.counted_peers().await?);
+        let is_whole = self.counts.store(firewall.counted_peers().await?);
         if !is_whole || !self.counts.present.keys().eq(hosts) {
             firewall.count_peers(hosts, port).await?;
             self.counts.reset(hosts);
@@ -91,9 +92,13 @@ impl Executor {
 
     /// Removes the nftables counters for per-peer traffic. The next query installs them again.
     pub async fn stop_counting(&mut self) {
-        let stopped = async { self.connections.outside().await?.1.count_no_peers().await };
-        if let Err(error) = stopped.await {
-            tracing::warn!(%error, "cannot remove the per-peer traffic counters");
-        }
+        remove(&mut self.connections).await;
+    }
+}
+
+pub(super) async fn remove(sockets: &mut Connections) {
+    let stopped = async { sockets.outside().await?.1.count_no_peers().await };
+    if let Err(error) = stopped.await {
+        tracing::warn!(%error, "cannot remove the per-peer traffic counters");
     }
 }

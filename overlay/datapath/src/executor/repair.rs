@@ -59,7 +59,7 @@ impl Executor {
         observed: &Observed,
         mut ops: Vec<KernelOp>,
     ) -> Vec<KernelOp> {
-        self.restore_bridge_guard(observed).await;
+        self.netfilter.restore_bridge_guard(&mut self.connections, observed).await;
         let (mut ways, mut published) = (Vec::new(), BTreeMap::new());
         for op in &ops {
             match op {

@@ -9,7 +9,7 @@ use super::Executor;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace;
 use crate::kernel::traffic::{self, TunnelTraffic};
-use crate::programs::fast_path::{self, FastPath};
+use crate::programs::fast_path::{FastPath, transit};
 
 impl Executor {
     /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
@@ -50,8 +50,8 @@ impl Executor {
         let both = self.connections.both(namespace).await?;
         let network = &mut both.network.connection;
         sum.device += traffic::of(network, &names::vxlan(vni)).await?;
-        if let Some(own) = self.fast_path.as_ref().map(FastPath::address) {
-            let by_fast_path = fast_path::traffic(both.host, network, (own, vni)).await?;
+        if let Some(own) = self.filters.program().map(FastPath::address) {
+            let by_fast_path = transit::traffic(both.host, network, (own, vni)).await?;
             *sum.shortcut.get_or_insert_default() += by_fast_path;
         }
         Ok(())

@@ -37,8 +37,8 @@ pub(crate) struct Entries {
     /// All links by index. Those in `changed_links` may be outdated, deleted or missing.
     pub(crate) links: Option<BTreeMap<u32, Link>>,
     pub(crate) changed_links: BTreeSet<u32>,
-    /// The priorities of the attached filters, by link index and parent handle.
-    pub(crate) filters: BTreeMap<u32, BTreeMap<u32, Vec<u16>>>,
+    /// The attached programs, by link index and parent handle.
+    pub(crate) filters: BTreeMap<u32, BTreeMap<u32, super::tc::Programs>>,
 }
 
 /// The cache and its subscription, which keeps the namespace alive.
@@ -197,9 +197,10 @@ mod tests {
         let port = link::get(&mut connection, "p0").await.unwrap().index;
         tc::ensure_qdisc(&mut connection, port, Qdisc::Clsact).await.unwrap();
         let filter = format!("dev p0 ingress priority {}", tc::BALANCER.priority);
+        let slots = [(port, tc::BALANCER)];
         for is_overrun in [false, true] {
             run(&namespace, &format!("tc filter add {filter} bpf bytecode '1,6 0 0 0'"));
-            assert!(tc::is_attached(&mut connection, port, tc::BALANCER).await.unwrap());
+            assert_ne!(tc::programs_in(&mut connection, &slots).await.unwrap(), [None]);
             if is_overrun {
                 let change = "echo link set eth0 mtu $((1400 + n % 2))";
                 run(&namespace, &format!("for n in $(seq 5000); do {change}; done | ip -batch -"));
@@ -208,7 +209,7 @@ mod tests {
                 assert!(!cache.drain(10) && cache.is_overrun);
             }
             run(&namespace, &format!("tc filter delete {filter}"));
-            assert!(!tc::is_attached(&mut connection, port, tc::BALANCER).await.unwrap());
+            assert_eq!(tc::programs_in(&mut connection, &slots).await.unwrap(), [None]);
         }
     }
 }

@@ -12,11 +12,10 @@ use weft_planner::op::{EndpointLink, HandOver, HandedLink};
 
 use super::connection::Connection;
 use super::error::NetlinkError;
-use super::link::{self, Link};
+use super::link::{self, Link, PrepareLink};
 use super::namespace::Namespace;
 use super::sandbox::{self, Interface};
 use super::{bridge, fdb, veth};
-use crate::programs::policy::LinkFilter;
 
 /// The link group of veth ends that are handed to a container engine ("wh" in ASCII).
 ///
@@ -38,16 +37,16 @@ pub async fn ensure(
     sandbox: &Namespace,
     wanted: &EndpointLink,
 ) -> Result<(), NetlinkError> {
-    ensure_filtered(network, sandbox, wanted, None).await
+    ensure_filtered(network, sandbox, wanted, ()).await
 }
 
-/// Like [`ensure`]. A new port gets the policy filter while it is still down, because a program may
+/// Like [`ensure`]. A new port gets its filters while it is still down, because a program may
 /// already be running in the sandbox.
 pub(crate) async fn ensure_filtered(
     network: &mut Connection,
     sandbox: &Namespace,
     wanted: &EndpointLink,
-    filter: Option<LinkFilter>,
+    filters: impl PrepareLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
     // This socket is not cached, because an open socket would keep a deleted sandbox's namespace
@@ -80,9 +79,7 @@ pub(crate) async fn ensure_filtered(
         None => wanted.mtu,
     };
     let completed = async {
-        if let Some(filter) = filter.filter(|_| made == Created::Now) {
-            filter.attach_to(network, &wanted.port).await?;
-        }
+        filters.prepare(network, &wanted.port).await?;
         complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await
     };
     let completed = completed.await;
@@ -101,8 +98,17 @@ pub(crate) async fn ensure_filtered(
 /// [`NetlinkError::HandedGone`] when the pair to adopt does not exist. Nothing was changed.
 pub async fn ensure_handed(
     network: &mut Connection,
+    host: (&mut Connection, &Namespace),
+    wanted: &HandedLink,
+) -> Result<(), NetlinkError> {
+    ensure_filtered_for_engine(network, host, wanted, ()).await
+}
+
+pub(crate) async fn ensure_filtered_for_engine(
+    network: &mut Connection,
     (host, host_namespace): (&mut Connection, &Namespace),
     wanted: &HandedLink,
+    filters: impl PrepareLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
     let mut mtu = wanted.mtu;
@@ -136,7 +142,10 @@ pub async fn ensure_handed(
     }
     let port =
         Port { name: &wanted.port, bridge: (&wanted.bridge, bridge_index), mac: wanted.mac, mtu };
-    let completed = port.complete(network).await;
+    let mut completed = filters.prepare(network, &wanted.port).await;
+    if completed.is_ok() {
+        completed = port.complete(network).await;
+    }
     if completed.is_err() && made == Created::Now {
         // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;

@@ -54,6 +54,17 @@ pub struct Link {
     pub(crate) data: Option<InfoData>,
 }
 
+/// A step between the creation of a link and setting it up, which leaves the link down if it fails.
+pub(crate) trait PrepareLink {
+    async fn prepare(self, connection: &mut Connection, name: &str) -> Result<(), NetlinkError>;
+}
+
+impl PrepareLink for () {
+    async fn prepare(self, _: &mut Connection, _: &str) -> Result<(), NetlinkError> {
+        Ok(())
+    }
+}
+
 impl Link {
     /// Decodes a kernel message. It has only the attributes that `codec.rs` lists.
     fn decode(message: LinkMessage) -> Self {

@@ -5,7 +5,7 @@
 //! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
 //! change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{
@@ -17,7 +17,7 @@ use nix::errno::Errno;
 
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
-use super::message::find_attribute;
+use super::message::{find_attribute, number};
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
 const OPTIONS: u16 = 2;
@@ -170,48 +170,52 @@ pub(crate) fn is_in(filter: &TcMessage, slot: Slot) -> bool {
     filter.header.info >> 16 == u32::from(slot.priority)
 }
 
-pub(crate) async fn is_attached(
-    connection: &mut Connection,
-    link: u32,
-    slot: Slot,
-) -> Result<bool, NetlinkError> {
-    let parent = u32::from(slot.parent);
-    let cache = connection.cache.as_mut();
-    if let Some(known) = cache.and_then(|cache| cache.current().filters.get(&link)?.get(&parent)) {
-        return Ok(known.contains(&slot.priority));
-    }
-    let filters = filters_below(connection, link, slot.parent).await?;
-    if let Some(cache) = connection.cache.as_mut().filter(|_| !filters.is_empty()) {
-        let priorities = filters.iter().map(|one| (one.header.info >> 16) as u16).collect();
-        cache.entries_mut().filters.entry(link).or_default().insert(parent, priorities);
-    }
-    Ok(filters.iter().any(|one| is_in(one, slot)))
-}
-
 /// A program that is attached to a link.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Attached {
-    /// The kernel's id of the program.
+    /// The kernel's id of the program; 0 for classic BPF.
     pub(crate) id: u32,
     pub(crate) class: u16,
 }
 
-pub(crate) async fn program_in(
+/// The BPF filters below one parent, by priority and handle.
+pub(crate) type Programs = BTreeMap<(u16, u16), Attached>;
+
+/// Returns the program in each of these slots, which are given with their links.
+pub(crate) async fn programs_in(
     connection: &mut Connection,
-    link: u32,
-    slot: Slot,
-) -> Result<Option<Attached>, NetlinkError> {
-    let filters = filters_below(connection, link, slot.parent).await?;
-    Ok(filters.iter().filter(|filter| is_in(filter, slot)).find_map(|filter| {
-        let attributes = filter.attributes.as_slice();
-        let mut bytes = vec![0; attributes.buffer_len()];
-        attributes.emit(&mut bytes);
-        let options = find_attribute(&bytes, OPTIONS)?;
-        let number =
-            |kind| Some(u32::from_ne_bytes(*find_attribute(options, kind)?.first_chunk()?));
-        let class = number(CLASS).and_then(|class| class.try_into().ok()).unwrap_or(0);
-        Some(Attached { id: number(PROGRAM_ID)?, class })
-    }))
+    slots: &[(u32, Slot)],
+) -> Result<Vec<Option<Attached>>, NetlinkError> {
+    if let Some(cache) = &mut connection.cache {
+        cache.current();
+    }
+    let mut found = Vec::with_capacity(slots.len());
+    for (link, slot) in slots {
+        let (parent, key) = (u32::from(slot.parent), (slot.priority, slot.handle));
+        let cached = connection.cache.as_mut().and_then(|it| it.entries_mut().filters.get(link));
+        if let Some(programs) = cached.and_then(|parents| parents.get(&parent)) {
+            found.push(programs.get(&key).copied());
+            continue;
+        }
+        let filters = filters_below(connection, *link, slot.parent).await?;
+        let programs: Programs = filters.iter().filter_map(program_of).collect();
+        found.push(programs.get(&key).copied());
+        if let Some(cache) = &mut connection.cache {
+            cache.entries_mut().filters.entry(*link).or_default().insert(parent, programs);
+        }
+    }
+    Ok(found)
+}
+
+fn program_of(filter: &TcMessage) -> Option<((u16, u16), Attached)> {
+    let attributes = filter.attributes.as_slice();
+    let mut bytes = vec![0; attributes.buffer_len()];
+    attributes.emit(&mut bytes);
+    let is_bpf = attributes.contains(&TcAttribute::Kind("bpf".to_owned()));
+    let options = find_attribute(&bytes, OPTIONS).filter(|_| is_bpf)?;
+    let value = |kind| find_attribute(options, kind).and_then(|it| number(it, 0)).unwrap_or(0);
+    let attached = Attached { id: value(PROGRAM_ID), class: value(CLASS).try_into().unwrap_or(0) };
+    Some((((filter.header.info >> 16) as u16, filter.header.handle.minor), attached))
 }
 
 /// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`, if the filter exists.

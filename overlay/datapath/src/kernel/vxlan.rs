@@ -37,7 +37,7 @@ pub async fn ensure(
     namespace: &Namespace,
     wanted: &Vxlan,
 ) -> Result<(), NetlinkError> {
-    ensure_from((host, None), network, namespace, wanted).await
+    ensure_from((host, None), network, namespace, wanted, ()).await
 }
 
 /// Like `ensure`, but also for encrypted networks. `origin` is the connection to the namespace from
@@ -47,6 +47,7 @@ pub(crate) async fn ensure_from(
     network: &mut Connection,
     namespace: &Namespace,
     wanted: &Vxlan,
+    filters: impl link::PrepareLink,
 ) -> Result<(), NetlinkError> {
     let mut found = link::find(network, &wanted.name).await?;
     if let Some(present) = &found {
@@ -64,6 +65,7 @@ pub(crate) async fn ensure_from(
         let index = link::get(network, &wanted.name).await?.index;
         drop(super::tc::ensure_qdisc(network, index, super::tc::Qdisc::Clsact).await);
     }
+    filters.prepare(network, &wanted.name).await?;
     let bridge = link::get(network, &wanted.bridge).await?;
     if let Some(present) = found
         && present.up

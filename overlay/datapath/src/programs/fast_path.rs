@@ -6,50 +6,65 @@
 //! starting agent removes the previous fast path and builds a new one. While no agent runs, the
 //! programs and maps keep working.
 
-mod hook;
 mod host;
 mod maps;
-mod previous;
 mod route_check;
-mod traffic;
+pub(crate) mod transit;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::Mac;
-use weft_planner::op::{FdbEntry, Origin, Vxlan};
+use weft_planner::op::{FdbEntry, KernelOp, Origin, Vxlan};
 
-pub(crate) use self::hook::{LinkUsage, TransitFilter};
 pub use self::maps::Packets;
-use self::maps::{Maps, Place, Programs, Settings, Use};
-pub(crate) use self::previous::{detach_from_host, detach_from_network, remove_transit_veths};
-pub(crate) use self::traffic::traffic;
-use super::policy::LinkFilter;
+use self::maps::{Maps, Place, Settings, Use};
+use crate::bpf;
+use crate::bpf::attachments::{LinkRole, Placement, Target};
+pub use crate::bpf::desired::LocalVtep;
+use crate::bpf::desired::{Desired, Devices, FastPathMode, Port};
+use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec, next_number};
 pub use crate::compat::fast_path::*;
-use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 pub use crate::kernel::identifiers::TRANSIT_GROUP as GROUP;
+use crate::kernel::namespace::Namespace;
 use crate::kernel::peer_hosts::{EndpointKey, RemoteEndpoints};
-use crate::kernel::tc::{self, Program};
+use crate::kernel::tc;
 use crate::kernel::traffic::Traffic;
-use crate::kernel::{fdb, link, sysctl, veth};
 
-/// This host's tunnel endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LocalVtep {
-    /// The outer source address of this host's VXLAN packets.
-    pub address: IpAddr,
-    /// UDP port of the tunnels.
-    pub port: u16,
+pub(crate) static SPEC: Spec = Spec {
+    name: "fast_path",
+    object: aya::include_bytes_aligned!("fast_path/fast_path.o"),
+    hooks: &[
+        Hook::new(LinkRole::Transit, tc::FAST_PATH, "to_endpoint"),
+        Hook::new(LinkRole::HostTransit, tc::FAST_PATH, "to_host"),
+        Hook::new(LinkRole::Port, tc::FAST_PATH, "from_endpoint"),
+        Hook::new(LinkRole::Uplink, tc::UPLINK, "from_host"),
+        Hook::new(LinkRole::Uplink, tc::FAST_PATH, "enable"),
+    ],
+    reused: &[],
+    resumes: false,
+    is_resident: true,
+    number_max: u16::MAX,
+    need,
+    fails_closed: |_, _| false,
+    open: FastPath::open,
+};
+
+fn need(desired: &Desired, _: &str, devices: &Devices) -> Need {
+    let is_unencrypted = devices.tunnels.values().any(|vxlan| vxlan.origin == Origin::Host);
+    match desired.fast_path {
+        FastPathMode::Unknown => Need::Unknown,
+        FastPathMode::On(_) if is_unencrypted => Need::Yes,
+        FastPathMode::On(_) | FastPathMode::Removing(_) | FastPathMode::Off => Need::No,
+    }
 }
 
-/// Facts about the host that decide which packets may take the fast path. The executor collects
-/// them.
+/// Facts about the host that decide which packets may take the fast path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HostConditions {
     /// Whether the uplink already carries overlay traffic.
-    pub(crate) usage: LinkUsage,
+    pub(crate) is_busy: bool,
     /// The host's firewall has a rule that matches outgoing VXLAN packets.
     pub(crate) watched: bool,
     /// The host's firewall drops some outgoing packets.
@@ -85,17 +100,16 @@ pub enum Obstacle {
     Firewall,
 }
 
-/// The fast path's programs, maps and attachment points.
+/// The fast path's maps, and what it knows about the host.
 #[derive(Debug)]
 pub(crate) struct FastPath {
     own: LocalVtep,
-    programs: Programs,
     maps: Maps,
     uplink: Option<u32>,
     /// The uplink was replaced by another link, which has no eBPF program yet.
     uplink_changed: bool,
-    /// Whether the eBPF program for incoming tunnel packets is attached to the uplink.
-    attached: bool,
+    /// The uplink, if it can have the filters for incoming tunnel packets.
+    receiver: Option<u32>,
     /// Why packets from other hosts may not reach the program on the uplink.
     receive_restriction: Option<&'static str>,
     filters_output: bool,
@@ -116,52 +130,34 @@ pub(crate) struct FastPath {
     local_ports: BTreeMap<EndpointKey, u32>,
     /// The segments that use the fast path, by the name of their VXLAN device.
     segments: BTreeMap<String, Segment>,
-    /// The namespace and name of each port with bandwidth limits. These ports do not use the fast
-    /// path.
-    limited: BTreeSet<(String, String)>,
     /// The number most recently assigned to a VXLAN segment. The eBPF maps identify segments by
     /// these numbers.
     last: u16,
     repairs: u64,
-    /// The load balancer's filters for new transit veths, by namespace name.
-    pub(crate) transit_filters: BTreeMap<String, TransitFilter>,
-    /// The policy filters for new transit veths, by namespace name.
-    pub(crate) policy_filters: BTreeMap<String, LinkFilter>,
 }
 
 #[derive(Debug)]
 struct Segment {
     number: u16,
-    namespace: String,
+    /// The number of the segment's network.
+    network: u16,
     bridge: String,
     transit: maps::Segment,
-    /// MACs of endpoints, by port.
-    ports: BTreeMap<String, Mac>,
-}
-
-fn outer_name(vni: u32) -> String {
-    format!("ws{vni}")
-}
-
-fn inner_name(vni: u32) -> String {
-    format!("wt{vni}")
 }
 
 impl FastPath {
-    /// Loads the programs. No packet takes the fast path until a VXLAN segment is added.
-    pub(crate) async fn start(
-        own: LocalVtep,
-        host: &mut Side<'_>,
-        host_conditions: HostConditions,
-    ) -> Result<Self, NetlinkError> {
-        let (programs, maps) = maps::load()?;
-        let mut fast_path = Self {
+    /// No packet takes the fast path until a VXLAN segment has its transit veth.
+    fn open(maps: &mut bpf::Maps, desired: &Desired, _: &BTreeSet<u16>) -> Opened {
+        let FastPathMode::On(own) = desired.fast_path else {
+            unreachable!("the fast path is loaded only while it is on")
+        };
+        let maps = Maps::take(maps)?;
+        Ok(Box::new(Self {
             own,
-            programs,
             maps,
             uplink: None,
             uplink_changed: false,
-            attached: false,
+            receiver: None,
             receive_restriction: None,
             filters_output: false,
             has_blocked_peers: false,
@@ -173,14 +169,9 @@ impl FastPath {
             past_traffic: BTreeMap::new(),
             local_ports: BTreeMap::new(),
             segments: BTreeMap::new(),
-            limited: BTreeSet::new(),
             last: 0,
             repairs: 0,
-            transit_filters: BTreeMap::new(),
-            policy_filters: BTreeMap::new(),
-        };
-        fast_path.follow_host(host, host_conditions).await?;
-        Ok(fast_path)
+        }))
     }
 
     /// Disables the fast path, so that all packets use the bridge and the VXLAN device. This makes
@@ -191,246 +182,111 @@ impl FastPath {
         self.maps.set_host(&Settings { own, uplink: 0, port, used: Use::Nothing, has_rules: false })
     }
 
-    /// Adds a VXLAN segment to the fast path, including the remote endpoints that are already in
-    /// its VXLAN device's FDB.
-    pub(crate) async fn ensure_segment(
+    /// Adds a VXLAN segment with its remote endpoints.
+    fn set_segment(
         &mut self,
-        host: &mut Side<'_>,
-        (name, network): (&str, &mut Side<'_>),
+        network: u16,
         vxlan: &Vxlan,
+        fdb: &BTreeSet<FdbEntry>,
     ) -> Result<(), NetlinkError> {
-        if vxlan.origin != Origin::Host {
-            return Ok(());
+        if !self.has_segment(Some(network), vxlan) {
+            self.remove_segment(&vxlan.name)?;
+            let taken = self.segments.values().map(|segment| segment.number).collect();
+            self.last = next_number(self.last, maps::SEGMENTS - 1, &taken)?;
+            let transit = maps::Segment { vni: vxlan.vni.into(), ..maps::Segment::default() };
+            let segment =
+                Segment { number: self.last, network, bridge: vxlan.bridge.clone(), transit };
+            self.segments.insert(vxlan.name.clone(), segment);
         }
-        if self.segments.get(&vxlan.name).is_some_and(|before| before.namespace != name) {
-            self.remove_segment(host.connection, &vxlan.name).await?;
-        }
-        let before = self.segments.get(&vxlan.name).map(|before| before.number);
-        let number = match before {
-            Some(number) => number,
-            None => self.free_number()?,
-        };
-        let transit = match self.ensure_transit_veth(host, (name, network), (number, vxlan)).await {
-            Ok(transit) => transit,
-            Err(error) => {
-                // The veth pair that carries fast path packets to the host's namespace could not be
-                // set up. Clear its link indexes in the eBPF map, so that the segment's packets use
-                // the bridge and the VXLAN device in the meantime.
-                let (vni, none) = (vxlan.vni.into(), 0);
-                let closed = maps::Segment { vni, inner: none, outer: none, mtu: none };
-                self.maps.set_segment(number, &closed)?;
-                return Err(error);
-            }
-        };
-        self.maps.set_segment(number, &transit)?;
-        self.maps.set_transit_veth(number, host.namespace, transit.outer)?;
-        let segment = self.segments.entry(vxlan.name.clone()).or_insert_with(|| Segment {
-            number,
-            namespace: name.to_owned(),
-            bridge: vxlan.bridge.clone(),
-            transit,
-            ports: BTreeMap::new(),
-        });
-        segment.transit = transit;
-        segment.bridge.clone_from(&vxlan.bridge);
-        let device = link::get(network.connection, &vxlan.name).await?.index;
-        let peers = fdb::list(network.connection, device).await?;
-        self.mirror(number, &peers.into_iter().collect())
+        self.mirror(self.segments[&vxlan.name].number, fdb)
     }
 
-    /// The next unused segment number. Freed numbers are reused only after wrapping around.
-    fn free_number(&mut self) -> Result<u16, NetlinkError> {
-        let taken: BTreeSet<u16> = self.segments.values().map(|segment| segment.number).collect();
-        let mut numbers = (self.last + 1..maps::SEGMENTS).chain(1..=self.last);
-        let full = || std::io::Error::from(std::io::ErrorKind::StorageFull);
-        let doing = "add a VXLAN network to the eBPF fast path";
-        let free = numbers.find(|number| !taken.contains(number));
-        self.last = free.ok_or_else(|| NetlinkError::io(doing, full()))?;
-        Ok(self.last)
+    pub(crate) fn has_segment(&self, network: Option<u16>, vxlan: &Vxlan) -> bool {
+        self.segments.get(&vxlan.name).is_some_and(|segment| Some(segment.network) == network)
     }
 
-    async fn ensure_transit_veth(
-        &self,
-        host: &mut Side<'_>,
-        (namespace, network): (&str, &mut Side<'_>),
-        (number, vxlan): (u16, &Vxlan),
-    ) -> Result<maps::Segment, NetlinkError> {
-        let (vni, mtu) = (u32::from(vxlan.vni), vxlan.mtu);
-        let (outer, inner) = (outer_name(vni), inner_name(vni));
-        let there = link::find(host.connection, &outer).await?;
-        let inside = link::find(network.connection, &inner).await?;
-        let whole = matches!((&there, &inside), (Some(a), Some(b)) if crate::kernel::endpoint::are_pair(a, b));
-        if !whole {
-            link::remove(host.connection, &outer).await?;
-            link::remove(network.connection, &inner).await?;
-            let end = |name: &str| veth::End { group: GROUP, ..veth::End::named(name) };
-            let (near, far) = (end(&outer), end(&inner));
-            veth::create(host.connection, &near, &far, network.namespace, mtu).await?;
-        }
-        // Disable IPv6, so that the transit veth sends no traffic of its own. Enable forwarding on
-        // its host end, which the eBPF programs' route lookups need.
-        let silent = |name: &str| (format!("ipv6/conf/{name}/disable_ipv6"), "1");
-        let forwards = |family| (format!("{family}/conf/{outer}/forwarding"), "1");
-        let mut settings = vec![silent(&outer), forwards("ipv4")];
-        if self.own.address.is_ipv6() {
-            settings.push(forwards("ipv6"));
-        }
-        sysctl::write_all(host.namespace, &settings)?;
-        sysctl::write_all(network.namespace, &[silent(&inner)])?;
-        let index = link::get(host.connection, &outer).await?.index;
-        let program = Program { name: "to_host", program: &self.programs.to_host, class: 0 };
-        hook::attach(host.connection, (index, LinkUsage::Nothing), tc::FAST_PATH, &program).await?;
-        let inner_index = link::get(network.connection, &inner).await?.index;
-        let program =
-            Program { name: "to_endpoint", program: &self.programs.to_endpoint, class: number };
-        hook::attach(
-            network.connection,
-            (inner_index, LinkUsage::Nothing),
-            tc::FAST_PATH,
-            &program,
-        )
-        .await?;
-        if let Some(filter) = self.transit_filters.get(namespace) {
-            filter.attach(network.connection, inner_index).await?;
-        }
-        if let Some(filter) = self.policy_filters.get(namespace) {
-            filter.attach_to(network.connection, &inner).await?;
-        }
-        link::set_up(host.connection, &outer).await?;
-        link::set_up(network.connection, &inner).await?;
-        Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })
+    /// Sets the indexes of a transit veth's ends in the host's and in the network's namespace.
+    /// Without them, the segment's packets take the bridge path.
+    pub(crate) fn set_transit(
+        &mut self,
+        host: &Namespace,
+        vxlan: &Vxlan,
+        ends: Option<(u32, u32)>,
+    ) -> Result<(), NetlinkError> {
+        let Some(segment) = self.segments.get_mut(&vxlan.name) else { return Ok(()) };
+        let (outer, inner) = ends.unwrap_or_default();
+        self.repairs += u64::from(![0, inner].contains(&segment.transit.inner));
+        let mtu = ends.map_or(0, |_| vxlan.mtu.min(self.mtu));
+        segment.transit = maps::Segment { vni: vxlan.vni.into(), inner, outer, mtu };
+        self.maps.set_segment(segment.number, &segment.transit)?;
+        ends.map_or(Ok(()), |_| self.maps.set_transit_veth(segment.number, host, outer))
     }
 
-    /// Stops using the fast path for a segment whose VXLAN device is being deleted. The segment
-    /// stays registered, because the device may be recreated.
-    pub(crate) fn close_segment(&mut self, device: &str) -> Result<(), NetlinkError> {
+    /// Stops using a segment. It stays registered, because its VXLAN device may be recreated.
+    fn close_segment(&mut self, device: &str) -> Result<(), NetlinkError> {
         let Some(segment) = self.segments.get(device) else { return Ok(()) };
         let (number, vni) = (segment.number, segment.transit.vni);
-        self.maps.set_segment(number, &maps::Segment { vni, inner: 0, outer: 0, mtu: 0 })?;
+        self.maps.set_segment(number, &maps::Segment { vni, ..maps::Segment::default() })?;
         self.mirror(number, &BTreeSet::new())
     }
 
-    /// Removes a VXLAN segment and its endpoints before its namespace is deleted.
-    pub(crate) async fn remove_segment(
-        &mut self,
-        host: &mut Connection,
-        device: &str,
-    ) -> Result<(), NetlinkError> {
+    fn remove_segment(&mut self, device: &str) -> Result<(), NetlinkError> {
         self.close_segment(device)?;
         let Some(segment) = self.segments.remove(device) else { return Ok(()) };
-        self.maps.remove_segment(segment.transit.vni)?;
-        for mac in segment.ports.values() {
-            self.local_ports.remove(&(segment.number, *mac));
-            self.maps.remove_station((segment.number, *mac))?;
+        for (endpoint, _) in self.local_ports.extract_if(.., |key, _| key.0 == segment.number) {
+            self.maps.set_location(endpoint, None)?;
         }
-        link::remove(host, &outer_name(segment.transit.vni)).await
+        self.maps.remove_segment(segment.transit.vni)
     }
 
-    /// The names of the VXLAN devices in a namespace that are registered with the fast path.
-    pub(crate) fn devices_in(&self, namespace: &str) -> Vec<String> {
-        let inside = self.segments.iter().filter(|(_, segment)| segment.namespace == namespace);
-        inside.map(|(device, _)| device.clone()).collect()
+    /// The number of a network's first segment that `matches`.
+    fn find_segment(
+        &self,
+        network: Context<'_>,
+        matches: impl Fn(&Segment) -> bool,
+    ) -> Option<u16> {
+        let mut own = network.devices.tunnels.keys().filter_map(|name| self.segments.get(name));
+        own.find(|it| it.network == network.number && matches(it)).map(|it| it.number)
     }
 
-    fn segment_of(&mut self, namespace: &str, bridge: &str) -> Option<&mut Segment> {
-        self.segments.values_mut().find(|s| s.namespace == namespace && s.bridge == bridge)
-    }
-
-    /// Adds a local endpoint to the fast path, unless it has bandwidth limits.
-    pub(crate) async fn ensure_port(
+    fn set_port(
         &mut self,
-        (namespace, network): (&str, &mut Connection),
-        (bridge, name, usage): (&str, &str, LinkUsage),
-        mac: Mac,
+        network: Context<'_>,
+        port: &Port,
+        is_used: bool,
     ) -> Result<(), NetlinkError> {
-        let Some(number) = self.segment_of(namespace, bridge).map(|segment| segment.number) else {
+        let segment = self.find_segment(network, |it| it.bridge == port.container.bridge);
+        let Some(endpoint) = segment.zip(Some(port.container.mac)) else { return Ok(()) };
+        if is_used {
+            self.local_ports.insert(endpoint, port.index);
+        } else if self.local_ports.get(&endpoint) == Some(&port.index) {
+            self.local_ports.remove(&endpoint);
+        }
+        self.write_location(endpoint)
+    }
+
+    fn mirror_operation(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+        let (KernelOp::ReplaceFdb { device, entry, .. }
+        | KernelOp::RemoveFdb { device, entry, .. }) = op
+        else {
             return Ok(());
         };
-        if self.limited.contains(&(namespace.to_owned(), name.to_owned())) {
-            return Ok(());
+        match (self.segments.get(device), op) {
+            (Some(segment), KernelOp::ReplaceFdb { .. }) => self.add_peer(segment.number, entry),
+            (Some(segment), _) => self.remove_peer(segment.number, entry),
+            (None, _) => Ok(()),
         }
-        let index = link::get(network, name).await?.index;
-        let program =
-            Program { name: "from_endpoint", program: &self.programs.from_endpoint, class: number };
-        if !hook::attach(network, (index, usage), tc::FAST_PATH, &program).await? {
-            return Ok(());
-        }
-        self.local_ports.insert((number, mac), index);
-        self.copy((number, mac))?;
-        let before =
-            self.segment_of(namespace, bridge).and_then(|s| s.ports.insert(name.to_owned(), mac));
-        match before.filter(|before| *before != mac) {
-            Some(before) => self.remove_local((number, before)),
-            None => Ok(()),
-        }
-    }
-
-    /// Removes an endpoint's bridge port from the fast path, so that the eBPF programs stop
-    /// redirecting packets to it.
-    pub(crate) fn remove_port(&mut self, namespace: &str, name: &str) -> Result<(), NetlinkError> {
-        self.limited.remove(&(namespace.to_owned(), name.to_owned()));
-        let inside = self.segments.values_mut().filter(|s| s.namespace == namespace);
-        let found = inside.filter_map(|s| Some((s.number, s.ports.remove(name)?, &s.ports))).next();
-        // Keep the map entry if another port of the VXLAN segment already uses the same MAC.
-        let found = found.filter(|(_, mac, others)| !others.values().any(|other| other == mac));
-        let Some((number, mac, _)) = found else { return Ok(()) };
-        self.remove_local((number, mac))
-    }
-
-    /// Removes a local endpoint from the map. If a remote endpoint has the same MAC, the map entry
-    /// points to that endpoint's host instead.
-    fn remove_local(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
-        self.local_ports.remove(&station);
-        self.copy(station)
     }
 
     /// Writes an endpoint's location (its local bridge port or its remote host) to the eBPF map.
     /// Removes the entry if the fast path cannot reach the endpoint.
-    fn copy(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
-        let port = self.local_ports.get(&station).map(|port| Place::Port(*port));
-        let host = self.remotes.host_of(station).filter(|host| self.verified.contains(host));
-        match port.or(host.map(Place::Host)) {
-            Some(place) => self.maps.set_station(station, place),
-            None => self.maps.remove_station(station),
-        }
+    fn write_location(&mut self, endpoint: EndpointKey) -> Result<(), NetlinkError> {
+        let port = self.local_ports.get(&endpoint).map(|port| Place::Port(*port));
+        let host = self.remotes.host_of(endpoint).filter(|host| self.verified.contains(host));
+        self.maps.set_location(endpoint, port.or(host.map(Place::Host)))
     }
 
-    /// Takes a port off the fast path before the port gets bandwidth limits, which the fast path
-    /// would bypass.
-    pub(crate) async fn release_port(
-        &mut self,
-        (namespace, network): (&str, &mut Connection),
-        name: &str,
-    ) -> Result<(), NetlinkError> {
-        self.remove_port(namespace, name)?;
-        self.limited.insert((namespace.to_owned(), name.to_owned()));
-        match link::find(network, name).await? {
-            Some(port) => tc::detach(network, port.index, tc::FAST_PATH).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Copies a new FDB entry of a VXLAN device into the eBPF maps.
-    pub(crate) fn set_peer(&mut self, device: &str, peer: &FdbEntry) -> Result<(), NetlinkError> {
-        match self.segments.get(device).map(|segment| segment.number) {
-            Some(number) => self.place(number, peer),
-            None => Ok(()),
-        }
-    }
-
-    /// Removes a VXLAN device's deleted FDB entry from the eBPF maps.
-    pub(crate) fn remove_peer(
-        &mut self,
-        device: &str,
-        peer: &FdbEntry,
-    ) -> Result<(), NetlinkError> {
-        match self.segments.get(device).map(|segment| segment.number) {
-            Some(number) => self.displace(number, peer),
-            None => Ok(()),
-        }
-    }
-
-    fn place(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
+    fn add_peer(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
         let hosts = self.remotes.set((segment, peer.mac), peer.vtep);
         if let Some(host) = hosts.added {
             self.unverified.insert(host);
@@ -439,17 +295,17 @@ impl FastPath {
         if let Some(host) = hosts.removed {
             self.forget_host(host)?;
         }
-        self.copy((segment, peer.mac))
+        self.write_location((segment, peer.mac))
     }
 
-    fn displace(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
+    fn remove_peer(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
         let Some(hosts) = self.remotes.remove((segment, peer.mac), peer.vtep) else {
             return Ok(());
         };
         if let Some(host) = hosts.removed {
             self.forget_host(host)?;
         }
-        self.copy((segment, peer.mac))
+        self.write_location((segment, peer.mac))
     }
 
     fn forget_host(&mut self, host: IpAddr) -> Result<(), NetlinkError> {
@@ -465,10 +321,10 @@ impl FastPath {
         let entry = |(mac, vtep)| FdbEntry { mac, vtep };
         let known: BTreeSet<FdbEntry> = self.remotes.of_segment(segment).map(entry).collect();
         for peer in known.difference(peers) {
-            self.displace(segment, peer)?;
+            self.remove_peer(segment, peer)?;
         }
         for peer in peers.difference(&known) {
-            self.place(segment, peer)?;
+            self.add_peer(segment, peer)?;
         }
         Ok(())
     }
@@ -478,69 +334,28 @@ impl FastPath {
         self.own.address
     }
 
-    /// The UDP port of tunnels.
-    pub(crate) fn port(&self) -> u16 {
-        self.own.port
-    }
-
     /// Whether the route to some host has not been checked yet.
     pub(crate) fn has_unverified(&self) -> bool {
         !self.unverified.is_empty()
     }
 
-    /// The namespace and name of each VXLAN device that is registered with the fast path.
-    pub(crate) fn devices(&self) -> Vec<(String, String)> {
-        self.segments.iter().map(|(device, s)| (s.namespace.clone(), device.clone())).collect()
-    }
-
-    /// Repairs the eBPF map `stations`, which holds the port or host of each endpoint.
+    /// Repairs the eBPF map `locations`, which holds the port or host of each endpoint.
     pub(crate) fn reconcile_map(&mut self) -> Result<(), NetlinkError> {
         let verified = self.remotes.iter().filter(|(_, host)| self.verified.contains(host));
         let mut wanted: BTreeMap<EndpointKey, Place> =
-            verified.map(|(station, host)| (station, Place::Host(host))).collect();
-        wanted
-            .extend(self.local_ports.iter().map(|(station, port)| (*station, Place::Port(*port))));
-        let there = self.maps.stations();
+            verified.map(|(endpoint, host)| (endpoint, Place::Host(host))).collect();
+        wanted.extend(
+            self.local_ports.iter().map(|(endpoint, port)| (*endpoint, Place::Port(*port))),
+        );
+        let there = self.maps.locations();
         let mut outcome = Ok(());
-        for station in there.keys().filter(|station| !wanted.contains_key(station)) {
-            outcome = outcome.and(self.maps.remove_station(*station));
+        for endpoint in there.keys().filter(|endpoint| !wanted.contains_key(endpoint)) {
+            outcome = outcome.and(self.maps.set_location(*endpoint, None));
         }
-        for (station, place) in wanted.iter().filter(|(at, place)| there.get(at) != Some(place)) {
-            outcome = outcome.and(self.maps.set_station(*station, *place));
+        for (endpoint, place) in wanted.iter().filter(|(at, place)| there.get(at) != Some(place)) {
+            outcome = outcome.and(self.maps.set_location(*endpoint, Some(*place)));
         }
         outcome
-    }
-
-    /// Repairs the fast path of one VXLAN segment and of its endpoints' bridge ports.
-    pub(crate) async fn repair_segment(
-        &mut self,
-        host: &mut Side<'_>,
-        (name, network): (&str, &mut Side<'_>),
-        vxlan: &Vxlan,
-    ) -> Result<(), NetlinkError> {
-        let Some(segment) = self.segments.get(&vxlan.name) else { return Ok(()) };
-        let ports = segment.ports.clone();
-        let transit = segment.transit.inner;
-        self.ensure_segment(host, (name, &mut *network), vxlan).await?;
-        let now = self.segments.get(&vxlan.name).map(|segment| segment.transit.inner);
-        self.repairs += u64::from(now != Some(transit));
-        let links = link::list_cached(network.connection).await?;
-        let links: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link)).collect();
-        for (port, mac) in ports {
-            if let Some(found) = links.get(&port)
-                && tc::is_attached(network.connection, found.index, tc::FAST_PATH).await?
-            {
-                continue;
-            }
-            if link::find(network.connection, &port).await?.is_none() {
-                self.remove_port(name, &port)?;
-                continue;
-            }
-            self.repairs += 1;
-            let port = (vxlan.bridge.as_str(), port.as_str(), LinkUsage::Nothing);
-            self.ensure_port((name, &mut *network.connection), port, mac).await?;
-        }
-        Ok(())
     }
 
     /// The traffic to and from a host since the agent started.
@@ -553,10 +368,48 @@ impl FastPath {
     pub(crate) fn status(&self) -> Status {
         Status {
             packets: self.maps.packets(),
-            ports: self.segments.values().map(|segment| segment.ports.len()).sum(),
+            ports: self.local_ports.len(),
             peers: self.remotes.len(),
             obstacle: self.obstacle,
             repairs: self.repairs,
         }
+    }
+}
+
+/// The fast path would bypass bandwidth limits, and a port's qdisc is never replaced.
+fn is_eligible(port: &Port) -> bool {
+    !port.is_limited && port.qdisc == Some(tc::Qdisc::Clsact)
+}
+
+impl Program for FastPath {
+    fn apply(&mut self, network: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
+        match change {
+            Change::Tunnel(vxlan, fdb, _) => self.set_segment(network.number, vxlan, fdb),
+            Change::TunnelDown(device) => self.close_segment(device),
+            Change::Port(port) => self.set_port(network, port, is_eligible(port)),
+            Change::PortRemoved(port) => self.set_port(network, port, false),
+            Change::Entries(ops) => {
+                ops.iter().map(|op| self.mirror_operation(op)).fold(Ok(()), Result::and)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
+        let own = self.segments.iter().filter(|(_, segment)| segment.network == number);
+        let devices: Vec<_> = own.map(|(device, _)| device.clone()).collect();
+        devices.iter().try_for_each(|device| self.remove_segment(device))
+    }
+
+    /// The class id of these filters is the number of the segment.
+    fn placement(&self, network: Context<'_>, link: &Target) -> Placement<u16> {
+        let segment = match network.devices.ports.get(&link.name) {
+            Some(port) if !is_eligible(port) => None,
+            Some(port) => self.find_segment(network, |it| it.bridge == port.container.bridge),
+            None => {
+                self.find_segment(network, |it| transit::inner_name(it.transit.vni) == link.name)
+            }
+        };
+        segment.map_or(Placement::Remove, Placement::Attach)
     }
 }

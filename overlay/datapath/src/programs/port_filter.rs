@@ -4,23 +4,37 @@
 //! The tc filters stay attached when the agent exits. The next agent fills its own eBPF map and
 //! then replaces each filter atomically, so no port is ever unfiltered.
 
-mod program;
+mod maps;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Mac;
-use weft_planner::observed::ObservedNamespace;
-use weft_planner::op::{Bridge, KernelOp, Neighbour, Vxlan};
+use weft_planner::op::KernelOp;
 
-use self::program::Program;
+use self::maps::SourceMaps;
 use self::sources::{Owner, Sources};
+use crate::bpf::Maps;
+use crate::bpf::attachments::{LinkRole, Placement, Target};
+use crate::bpf::desired::Desired;
+use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec};
 use crate::kernel::announce::Announcement;
-use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::tc::{self, Qdisc};
-use crate::kernel::{fdb, link, neigh};
+use crate::kernel::tc;
+
+pub(crate) static SPEC: Spec = Spec {
+    name: "port_filter",
+    object: aya::include_bytes_aligned!("port_filter/port_filter.o"),
+    hooks: &[Hook::new(LinkRole::Port, tc::PORT_FILTER, "port_filter")],
+    reused: &[],
+    resumes: false,
+    is_resident: true,
+    number_max: u16::MAX,
+    need: |_, _, devices| if devices.bridges.is_empty() { Need::Unknown } else { Need::Yes },
+    fails_closed: |_, _| false,
+    open: PortFilter::open,
+};
 
 /// A MAC or IP address that a frame can carry as its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,249 +43,97 @@ enum Source {
     Ip(IpAddr),
 }
 
-/// The filter's program and map, shared by all networks of a host.
 #[derive(Debug)]
 pub(crate) struct PortFilter {
-    program: Program,
-    /// The qdisc to add to a port that has none.
-    qdisc: Qdisc,
-    /// The filter's state for each network, by namespace name.
-    networks: BTreeMap<String, Network>,
-}
-
-#[derive(Debug)]
-struct Network {
-    sources: Sources,
-    ports: BTreeMap<String, Port>,
-    /// Ports that the previous agent created, and whose addresses are not in this agent's eBPF map
-    /// yet.
-    unadopted: BTreeSet<String>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Port {
-    index: u32,
-    state: State,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// The port keeps the previous agent's filter until the addresses of all the network's ports
-    /// are in this agent's eBPF map.
-    Inherited,
-    /// The port is ready for this agent's filter, which is not attached yet.
-    Pending,
-    Filtered,
-    /// The port stays unfiltered. An earlier release created it without a qdisc, which the filter
-    /// needs, and adding a qdisc to a port in use would drop packets.
-    Unfiltered,
+    maps: SourceMaps,
+    networks: BTreeMap<u16, Sources>,
+    awaited: Vec<Announcement>,
 }
 
 impl PortFilter {
-    pub(crate) fn load(qdisc: Qdisc) -> Result<Self, NetlinkError> {
-        Ok(Self { program: Program::load()?, qdisc, networks: BTreeMap::new() })
+    fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
+        let maps = SourceMaps::take(maps)?;
+        Ok(Box::new(Self { maps, networks: BTreeMap::new(), awaited: Vec::new() }))
     }
 
-    /// Marks a gateway's addresses as allocated, so that endpoints cannot send from them. The first
-    /// call for a namespace also registers the network.
-    pub(crate) async fn ensure_bridge(
-        &mut self,
-        (namespace, connection): (&str, &mut Connection),
-        bridge: &Bridge,
-    ) -> Result<(), NetlinkError> {
-        if !self.networks.contains_key(namespace) {
-            let links = link::list(connection).await?.into_iter();
-            let ports = links.filter(|link| link.kind == "veth" && link.master.is_some());
-            let network = Network {
-                sources: Sources::new(self.free_number()?),
-                ports: BTreeMap::new(),
-                unadopted: ports.map(|port| port.name).collect(),
-            };
-            self.networks.insert(namespace.to_owned(), network);
-        }
-        let ips = bridge.addresses.iter().map(|address| Source::Ip(address.ip()));
-        let owner = Owner::Gateway(bridge.name.clone());
-        self.set(namespace, &owner, ips.chain([Source::Mac(bridge.mac)]))
+    /// Returns the new neighbours that local endpoints are waiting for.
+    pub(crate) fn take_awaited(&mut self) -> Vec<Announcement> {
+        std::mem::take(&mut self.awaited)
     }
 
-    fn free_number(&self) -> Result<u16, NetlinkError> {
-        let taken: BTreeSet<_> = self.networks.values().map(|n| n.sources.network).collect();
-        let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
-        let free = (1..=u16::MAX).find(|number| !taken.contains(number));
-        free.ok_or_else(|| NetlinkError::io("add a network to the port filter", full))
-    }
-
-    fn set(
-        &mut self,
-        namespace: &str,
-        owner: &Owner,
-        sources: impl IntoIterator<Item = Source>,
-    ) -> Result<(), NetlinkError> {
-        let Some(network) = self.networks.get_mut(namespace) else { return Ok(()) };
-        network.sources.set(&mut self.program, owner, sources)
-    }
-
-    /// Marks the addresses in a VXLAN device's FDB and neighbour entries as allocated, so that
-    /// local endpoints cannot send from them. The entries are read from the kernel, because a
-    /// restarted agent has not received the remote endpoints' records yet.
-    pub(crate) async fn ensure_vxlan(
-        &mut self,
-        (namespace, connection): (&str, &mut Connection),
-        vxlan: &Vxlan,
-    ) -> Result<(), NetlinkError> {
-        let device = link::get(connection, &vxlan.name).await?.index;
-        let fdb = fdb::list(connection, device).await?;
-        let device = link::get(connection, vxlan.neighbours_on()).await?.index;
-        let neighbours = neigh::list(connection, device).await?;
-        self.set_remote(
-            namespace,
-            vxlan,
-            fdb.iter().map(|e| e.mac),
-            neighbours.iter().map(|e| e.ip),
-        )
-    }
-
-    fn set_remote(
-        &mut self,
-        namespace: &str,
-        vxlan: &Vxlan,
-        macs: impl Iterator<Item = Mac>,
-        ips: impl Iterator<Item = IpAddr>,
-    ) -> Result<(), NetlinkError> {
-        self.set(namespace, &Owner::Fdb(vxlan.name.clone()), macs.map(Source::Mac))?;
-        let owner = Owner::Neighbours(vxlan.neighbours_on().to_owned());
-        self.set(namespace, &owner, ips.map(Source::Ip))
-    }
-
-    /// Applies an FDB or neighbour operation to the filter's map of allocated addresses.
-    pub(crate) fn follow_entry(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
-        let (namespace, owner, source) = match op {
-            KernelOp::ReplaceFdb { namespace, device, entry }
-            | KernelOp::RemoveFdb { namespace, device, entry } => {
-                (namespace, Owner::Fdb(device.clone()), Source::Mac(entry.mac))
+    fn mirror(&mut self, network: Context<'_>, op: &KernelOp) -> Result<(), NetlinkError> {
+        let Self { maps, networks, awaited } = self;
+        let Some(sources) = networks.get_mut(&network.number) else { return Ok(()) };
+        match op {
+            KernelOp::ReplaceFdb { device, entry, .. } => {
+                sources.add(maps, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
             }
-            KernelOp::ReplaceNeighbour { namespace, device, entry }
-            | KernelOp::RemoveNeighbour { namespace, device, entry } => {
-                (namespace, Owner::Neighbours(device.clone()), Source::Ip(entry.ip))
+            KernelOp::RemoveFdb { device, entry, .. } => {
+                sources.remove(maps, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
             }
-            _ => return Ok(()),
-        };
-        let Some(network) = self.networks.get_mut(namespace) else { return Ok(()) };
-        if matches!(op, KernelOp::RemoveFdb { .. } | KernelOp::RemoveNeighbour { .. }) {
-            network.sources.remove(&mut self.program, &owner, source)
-        } else {
-            network.sources.add(&mut self.program, &owner, source)
-        }
-    }
-
-    /// Reserves a local endpoint's addresses for its port, and attaches the filter to the port.
-    pub(crate) async fn ensure_port(
-        &mut self,
-        (namespace, connection): (&str, &mut Connection),
-        name: &str,
-        (mac, ips): (Mac, Vec<IpAddr>),
-    ) -> Result<(), NetlinkError> {
-        let Some(network) = self.networks.get_mut(namespace) else { return Ok(()) };
-        let index = link::get(connection, name).await?.index;
-        if network.ports.get(name).is_some_and(|port| port.index != index) {
-            network.remove_port(&mut self.program, name)?;
-        }
-        let state = if network.unadopted.remove(name) { State::Inherited } else { State::Pending };
-        network.ports.entry(name.to_owned()).or_insert(Port { index, state });
-        let sources = ips.into_iter().map(Source::Ip).chain([Source::Mac(mac)]);
-        network.sources.set(&mut self.program, &Owner::Port(index), sources)?;
-        network.attach(connection, &self.program, self.qdisc).await
-    }
-
-    /// Returns the announcement of a new neighbour entry, if a local endpoint is waiting for it.
-    pub(crate) fn awaited(&mut self, namespace: &str, entry: Neighbour) -> Option<Announcement> {
-        let network = self.networks.get(namespace)?;
-        let is_awaited = self.program.take_unresolved(network.sources.network, entry.ip);
-        is_awaited.then(|| Announcement { ports: network.ports.keys().cloned().collect(), entry })
-    }
-
-    pub(crate) fn remove_port(&mut self, namespace: &str, name: &str) -> Result<(), NetlinkError> {
-        let network = self.networks.get_mut(namespace);
-        network.map_or(Ok(()), |network| network.remove_port(&mut self.program, name))
-    }
-
-    pub(crate) fn remove_network(&mut self, namespace: &str) -> Result<(), NetlinkError> {
-        let network = self.networks.remove(namespace);
-        network.map_or(Ok(()), |network| network.sources.clear(&mut self.program))
-    }
-
-    /// Reattaches missing filters, and updates the eBPF map from the kernel's FDB and neighbour
-    /// entries.
-    pub(crate) async fn reconcile(
-        &mut self,
-        (namespace, connection): (&str, &mut Connection),
-        observed: &ObservedNamespace,
-    ) -> Result<(), NetlinkError> {
-        let mut outcome = Ok(());
-        for vxlan in observed.vxlans.values() {
-            let macs = vxlan.fdb.iter().map(|entry| entry.mac);
-            let ips = vxlan.neighbours.iter().map(|entry| entry.ip);
-            outcome = outcome.and(self.set_remote(namespace, &vxlan.shape, macs, ips));
-        }
-        let Some(network) = self.networks.get_mut(namespace) else { return outcome };
-        network.unadopted.retain(|name| observed.ports.contains_key(name));
-        let gone = network.ports.keys().filter(|name| !observed.ports.contains_key(*name));
-        for name in gone.cloned().collect::<Vec<_>>() {
-            network.remove_port(&mut self.program, &name)?;
-        }
-        for port in network.ports.values_mut() {
-            if port.state == State::Filtered
-                && !tc::is_attached(connection, port.index, tc::PORT_FILTER).await?
-            {
-                port.state = State::Pending;
+            KernelOp::ReplaceNeighbour { device, entry, .. } => {
+                sources.add(maps, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))?;
+                if maps.take_unresolved(network.number, entry.ip) {
+                    let ports = network.devices.ports.keys().cloned().collect();
+                    awaited.push(Announcement { ports, entry: entry.clone() });
+                }
+                Ok(())
             }
+            KernelOp::RemoveNeighbour { device, entry, .. } => {
+                sources.remove(maps, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))
+            }
+            _ => Ok(()),
         }
-        outcome.and(network.attach(connection, &self.program, self.qdisc).await)
     }
 }
 
-impl Network {
-    fn remove_port(&mut self, program: &mut Program, name: &str) -> Result<(), NetlinkError> {
-        self.unadopted.remove(name);
-        let port = self.ports.remove(name);
-        port.map_or(Ok(()), |port| self.sources.set(program, &Owner::Port(port.index), []))
+impl Program for PortFilter {
+    fn apply(&mut self, network: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
+        let Self { maps, networks, .. } = self;
+        let sources = networks.entry(network.number).or_insert_with_key(|it| Sources::new(*it));
+        match change {
+            Change::Bridge(bridge) => {
+                let ips = bridge.addresses.iter().map(|address| Source::Ip(address.ip()));
+                let owner = Owner::Gateway(bridge.name.clone());
+                sources.set(maps, &owner, ips.chain([Source::Mac(bridge.mac)]))
+            }
+            Change::Tunnel(vxlan, fdb, neighbours) => {
+                let macs = fdb.iter().map(|entry| Source::Mac(entry.mac));
+                sources.set(maps, &Owner::Fdb(vxlan.name.clone()), macs)?;
+                let ips = neighbours.iter().map(|entry| Source::Ip(entry.ip));
+                sources.set(maps, &Owner::Neighbours(vxlan.neighbours_on().to_owned()), ips)
+            }
+            Change::Port(port) => {
+                if port.is_inherited && port.qdisc.is_none() {
+                    tracing::warn!(mac = %port.container.mac, "address spoofing is possible: no \
+                         port filter until this container is restarted");
+                }
+                let ips = port.container.addresses.iter().flatten().copied().map(Source::Ip);
+                let own = ips.chain([Source::Mac(port.container.mac)]);
+                sources.set(maps, &Owner::Port(port.index), own)
+            }
+            Change::PortRemoved(port) => sources.set(maps, &Owner::Port(port.index), []),
+            Change::Entries(ops) => {
+                ops.iter().map(|op| self.mirror(network, op)).fold(Ok(()), Result::and)
+            }
+            _ => Ok(()),
+        }
     }
 
-    /// Attaches the filter to all ports that are ready for it.
-    async fn attach(
-        &mut self,
-        connection: &mut Connection,
-        program: &Program,
-        qdisc: Qdisc,
-    ) -> Result<(), NetlinkError> {
-        let class = self.sources.network;
-        let program = tc::Program { name: "port_filter", program: &program.fd, class };
-        let mut outcome = Ok(());
-        for (name, port) in &mut self.ports {
-            if port.state == State::Inherited && self.unadopted.is_empty() {
-                if matches!(tc::qdisc(connection, port.index).await, Ok(None)) {
-                    tracing::warn!(
-                        port = name,
-                        "address spoofing is possible: no port filter until this container is \
-                         restarted"
-                    );
-                    port.state = State::Unfiltered;
-                } else {
-                    port.state = State::Pending;
-                }
-            }
-            if port.state != State::Pending {
-                continue;
-            }
-            let attached = async {
-                tc::ensure_qdisc(connection, port.index, qdisc).await?;
-                tc::attach(connection, port.index, tc::PORT_FILTER, &program).await
-            };
-            match attached.await {
-                Ok(()) => port.state = State::Filtered,
-                Err(error) => outcome = Err(error),
-            }
-        }
-        outcome
+    fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
+        self.networks.remove(&number).map_or(Ok(()), |sources| sources.clear(&mut self.maps))
+    }
+
+    /// A port keeps the previous agent's filter until the map has the addresses of all ports.
+    fn placement(
+        &self,
+        Context { number, devices, .. }: Context<'_>,
+        link: &Target,
+    ) -> Placement<u16> {
+        let is_ready = devices.ports.get(&link.name).is_some_and(|port| {
+            let is_replaceable = port.qdisc.is_some() && devices.unrestored.is_empty();
+            port.container.addresses.is_some() && (!port.is_inherited || is_replaceable)
+        });
+        if is_ready { Placement::Attach(number) } else { Placement::Keep }
     }
 }

@@ -35,7 +35,6 @@ use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::route::{self, Entry, MAIN, Onlink, everything};
 use crate::kernel::rule::{self, Lookup};
 use crate::kernel::{address, neigh, sysctl, veth};
-use crate::programs::policy::LinkFilter;
 
 /// IPv4 routes up to this prefix length count as default routes, because VPNs override the real
 /// default route with two /1 routes.
@@ -106,7 +105,7 @@ pub(crate) async fn ensure(
     mut network: Side<'_>,
     firewall: &mut Firewall,
     way: &Egress,
-    filter: Option<LinkFilter>,
+    filters: impl link::PrepareLink,
 ) -> Result<(), NetlinkError> {
     let outer = link::find(host.connection, &way.host_link).await?;
     let inner = link::find(network.connection, &way.network_link).await?;
@@ -123,9 +122,7 @@ pub(crate) async fn ensure(
         let far = end(&way.network_link, NETWORK_MAC);
         veth::create(host.connection, &near, &far, network.namespace, way.mtu).await?;
     }
-    if let Some(filter) = filter {
-        filter.attach_to(network.connection, &way.network_link).await?;
-    }
+    filters.prepare(network.connection, &way.network_link).await?;
     let completed = complete(&mut host, &mut network, firewall, way).await;
     if completed.is_err() && !whole {
         // Report the original error, not a cleanup error.

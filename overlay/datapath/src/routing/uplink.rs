@@ -170,7 +170,7 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         Ok(mut firewall) => {
             let host = Side { connection: &mut outside, namespace: &host };
             let network = Side { connection: &mut inside, namespace: &network };
-            egress::ensure(host, network, &mut firewall, &way, None).await
+            egress::ensure(host, network, &mut firewall, &way, ()).await
         }
         Err(error) => Err(error),
     };

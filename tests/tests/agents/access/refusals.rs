@@ -77,8 +77,7 @@ async fn a_node_without_ebpf_is_named_and_services_keep_working() {
     third.start(&[]);
     fixture.testbed.settled().await;
     for command in [PUBLISH, "expose blue"] {
-        // The text has no map's name, which would vary and make the agent repeat its warnings.
-        let cause = "cannot create a map: Function not implemented (os error 38)";
+        let cause = "refuses eBPF: Function not implemented (os error 38)";
         weft(&fixture.nodes()[0], command).refuses(&["node `h3`", "eBPF", cause]);
     }
     assert_nothing_exists(&fixture.nodes()[0]);

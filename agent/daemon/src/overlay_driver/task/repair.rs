@@ -77,10 +77,9 @@ impl OverlayTask {
         }
         let operations = self.executor.restore_rules(&observed, repair.ops).await;
         let failed = !self.apply(operations).await.is_empty();
-        self.executor.ensure_policies(&self.planner, true).await;
         self.allow_multihoming().await;
         self.executor.ensure_access(&self.planner, true).await;
-        self.executor.verify_services(&self.planner, start).await;
+        self.executor.filters_mut().maintain(&self.planner, start);
         self.note_conflicts();
         Scan { took, failed }
     }

@@ -18,8 +18,9 @@ impl OverlayTask {
         .map(|(name, count)| (name.to_owned(), count))
         .collect();
         status.conflicts = self.planner.conflicts();
-        status.shortcut = self.executor.shortcut();
-        status.shortcut_failure = self.executor.shortcut_failure().map(ToOwned::to_owned);
+        status.shortcut = self.executor.filters().fast_path_status();
+        status.shortcut_failure =
+            self.executor.filters().fast_path_failure().map(ToOwned::to_owned);
         status
     }
 }

@@ -3,28 +3,45 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData};
 use weft_planner::publish::Protocol;
 
-use super::program::ServiceKey;
-use crate::bpf::{self, decode_address, encode_address, field, joined};
+use super::maps::ServiceKey;
+use crate::bpf::Maps;
+use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
 
 /// The size of `established_v1`. A connection has two entries.
 const ENTRIES_MAX: usize = 262_144;
 
-/// `struct tuple` in `maps.h`.
-type Tuple = [u8; 40];
-/// `struct flow` in `maps.h`.
-type Flow = [u8; 64];
-type Table = HashMap<MapData, Tuple, Flow>;
+c_struct! {
+    struct Tuple {
+        from: Address,
+        to: Address,
+        from_port: Port,
+        to_port: Port,
+        network: u16,
+        protocol: u8,
+        is_fragment: u8,
+    }
+    struct Flow {
+        translated: Tuple,
+        seen_ns: u64,
+        sequence: u32,
+        next_hop: MacAddress,
+        delivery: u8,
+        is_reply: u8,
+        state: u8,
+        padding: [u8; 3],
+    }
+}
+type Table = Map<Tuple, Flow>;
 
+#[derive(Debug)]
 pub(super) struct Flows {
     established: Table,
     transient: Table,
     datagrams: Table,
-    overflows: Array<MapData, u64>,
+    overflows: Map<u32, u64>,
 }
 
 /// The result of a sweep of the TCP connections.
@@ -37,18 +54,18 @@ pub(super) struct Sweep {
 }
 
 impl Flows {
-    pub(super) fn take(loaded: &mut Ebpf) -> Result<Self, NetlinkError> {
+    pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
         Ok(Self {
-            established: bpf::take(loaded, "established_v1")?,
-            transient: bpf::take(loaded, "transient_v1")?,
-            datagrams: bpf::take(loaded, "datagrams_v1")?,
-            overflows: bpf::take(loaded, "overflows")?,
+            established: maps.take("established_v1")?,
+            transient: maps.take("transient_v1")?,
+            datagrams: maps.take("datagrams_v1")?,
+            overflows: maps.take("overflows")?,
         })
     }
 
     /// The number of packets whose connection found the table full.
     pub(super) fn overflows(&self) -> u64 {
-        self.overflows.get(&0, 0).unwrap_or_default()
+        self.overflows.get(&0).unwrap_or_default()
     }
 
     /// The address to which a flow's destination is translated.
@@ -58,17 +75,10 @@ impl Flows {
         protocol: Protocol,
         (from, to): (SocketAddr, SocketAddr),
     ) -> Option<IpAddr> {
-        let key: Tuple = joined(&[
-            &encode_address(from.ip()),
-            &encode_address(to.ip()),
-            &from.port().to_be_bytes(),
-            &to.port().to_be_bytes(),
-            &network.to_ne_bytes(),
-            &[protocol as u8, 0],
-        ]);
+        let key = tuple_of(network, protocol, (from, to));
         let tables = [&self.established, &self.transient, &self.datagrams];
-        let flow = tables.into_iter().find_map(|table| table.get(&key, 0).ok())?;
-        Some(decode_address(field(&flow, 16)))
+        let flow = tables.into_iter().find_map(|table| table.get(&key))?;
+        Some(flow.translated.to.into())
     }
 
     /// Deletes the connections whose client is gone, which `is_vacant` checks by network number and
@@ -80,20 +90,21 @@ impl Flows {
     ) -> Result<Sweep, NetlinkError> {
         let mut sweep = Sweep::default();
         // The iteration restarts if its current entry is deleted, so it needs a bound.
-        let entries = self.established.iter().take(2 * ENTRIES_MAX).flatten();
-        let requests: BTreeMap<Tuple, Flow> = entries.filter(|(_, flow)| !is_reply(flow)).collect();
+        let entries = self.established.entries();
+        let requests: BTreeMap<Tuple, Flow> =
+            entries.filter(|(_, flow)| flow.is_reply == 0).collect();
         let mut connections = Vec::new();
         for (key, flow) in &requests {
-            let number = u16::from_ne_bytes(field(key, 36));
+            let number = key.network;
             let [client, service, backend] =
-                [field(key, 0), field(key, 16), field(flow, 16)].map(decode_address);
+                [key.from, key.to, flow.translated.to].map(IpAddr::from);
             if is_vacant(number, client) {
                 self.remove(key, flow)?;
                 continue;
             }
             sweep.in_use.insert((number, service));
             let seems_open = !is_vacant(number, backend) && !has_seen_fin(flow);
-            connections.push((seems_open, seen_ns(flow), key, flow));
+            connections.push((seems_open, flow.seen_ns, key, flow));
         }
         if connections.len() * 2 < ENTRIES_MAX / 4 * 3 {
             return Ok(sweep);
@@ -107,26 +118,31 @@ impl Flows {
     }
 
     fn remove(&mut self, key: &Tuple, flow: &Flow) -> Result<(), NetlinkError> {
-        bpf::tolerate_absence(self.established.remove(key))?;
-        bpf::tolerate_absence(self.established.remove(&reply_key(flow)))
+        self.established.remove(key)?;
+        self.established.remove(&reply_key(flow)).map(drop)
     }
 }
 
 fn has_seen_fin(flow: &Flow) -> bool {
-    flow[60] & 1 != 0
+    flow.state & 1 != 0
 }
 
-fn seen_ns(flow: &Flow) -> u64 {
-    u64::from_ne_bytes(field(flow, 40))
-}
-
-fn is_reply(flow: &Flow) -> bool {
-    flow[59] != 0
+fn tuple_of(network: u16, protocol: Protocol, (from, to): (SocketAddr, SocketAddr)) -> Tuple {
+    Tuple {
+        from: from.ip().into(),
+        to: to.ip().into(),
+        from_port: from.port().into(),
+        to_port: to.port().into(),
+        network,
+        protocol: protocol as u8,
+        is_fragment: 0,
+    }
 }
 
 /// The key of the other direction, which is the inverse of the translated tuple.
 fn reply_key(flow: &Flow) -> Tuple {
-    joined(&[&flow[16..32], &flow[..16], &flow[34..36], &flow[32..34], &flow[36..40]])
+    let it = flow.translated;
+    Tuple { from: it.to, to: it.from, from_port: it.to_port, to_port: it.from_port, ..it }
 }
 
 #[cfg(test)]
@@ -134,7 +150,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::programs::balancer::program::Program;
+    use crate::programs::balancer::SPEC;
 
     const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
     const BACKEND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
@@ -145,10 +161,7 @@ mod tests {
     }
 
     fn tuple(from: (IpAddr, u16), to: (IpAddr, u16)) -> Tuple {
-        let (addresses, ports) = ([from.0, to.0].map(encode_address), [from.1, to.1]);
-        let ports = ports.map(u16::to_be_bytes);
-        let rest = joined::<4>(&[&1_u16.to_ne_bytes(), &[Protocol::Tcp as u8, 0]]);
-        joined(&[addresses.as_flattened(), ports.as_flattened(), &rest])
+        tuple_of(1, Protocol::Tcp, (from.into(), to.into()))
     }
 
     /// Stores both directions of a connection to the service, as `balancer.c` does.
@@ -157,9 +170,8 @@ mod tests {
         let request = (tuple(client, service), tuple(client, backend), 0);
         let reply = (tuple(backend, client), tuple(service, client), 1);
         for (key, translated, is_reply) in [request, reply] {
-            let tail = [is_reply, state, 0, 0, 0];
-            let flow: Flow = joined(&[&translated, &seen_ns.to_ne_bytes(), &[0; 11], &tail]);
-            flows.established.insert(key, flow, 0).unwrap();
+            let flow = Flow { translated, seen_ns, is_reply, state, ..Flow::default() };
+            flows.established.insert(&key, &flow).unwrap();
         }
     }
 
@@ -170,7 +182,9 @@ mod tests {
     #[test]
     fn sweep_keeps_idle_connections_until_the_table_is_nearly_full_as_root() {
         let scratch = tempfile::tempdir().unwrap();
-        let mut flows = Program::load(None, &scratch.path().join("bpf")).unwrap().flows;
+        let mut flows =
+            Flows::take(&mut Maps::create(&SPEC, (&BTreeSet::new(), scratch.path())).unwrap())
+                .unwrap();
         let is_vacant = |_, address| address == GONE;
         let limit = 98_304;
         for number in 3..limit {

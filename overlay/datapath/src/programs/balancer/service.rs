@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_api::Mac;
 use weft_planner::Network;
 
-use super::program::{Backend, Header, Program, ServiceKey};
+use super::maps::{Backend, Header, ServiceKey, ServiceMaps};
 use crate::firewall::services::BEHIND_MAX;
 use crate::kernel::error::NetlinkError;
 
@@ -33,7 +33,7 @@ impl Service {
     /// not in `wanted` stays if it `is_unconfirmed`.
     pub(super) fn update(
         &mut self,
-        program: &mut Program,
+        maps: &mut ServiceMaps,
         (key, network): (ServiceKey, &Network),
         wanted: Option<&BTreeSet<IpAddr>>,
         is_unconfirmed: impl Fn(IpAddr) -> bool,
@@ -48,13 +48,13 @@ impl Service {
         let located = of_family.filter_map(|ip| Some((*ip, network.next_hop(address, *ip)?)));
         next_hops.extend(located.take(BEHIND_MAX));
         let owner = network.next_hop(address, address).filter(|_| next_hops.is_empty());
-        self.write(program, key, next_hops, (network.mac, owner))
+        self.write(maps, key, next_hops, (network.mac, owner))
     }
 
     /// Every slot below the header's count holds a backend at all times.
     fn write(
         &mut self,
-        program: &mut Program,
+        maps: &mut ServiceMaps,
         key: ServiceKey,
         mut next_hops: BTreeMap<IpAddr, Mac>,
         (gateway, owner): (Mac, Option<Mac>),
@@ -70,27 +70,31 @@ impl Service {
             .extend(next_hops.into_iter().map(|(address, next_hop)| Backend { address, next_hop }));
         for (at, backend) in slots.iter().enumerate() {
             if self.slots.get(at) != Some(backend) {
-                program.set_backend(key, at, *backend)?;
+                maps.set_backend(key, at, *backend)?;
             }
         }
         let header = Header { backends: slots.len(), gateway, owner };
         if self.header != Some(header) {
-            program.set_header(key, header)?;
+            maps.set_header(key, header)?;
             self.header = Some(header);
         }
         let before = std::mem::replace(&mut self.slots, slots).len();
         self.is_unused &= self.slots.is_empty();
-        (self.slots.len()..before).try_for_each(|at| program.remove_slot(key, at))?;
+        (self.slots.len()..before).try_for_each(|at| maps.remove_slot(key, at))?;
         // An inherited list can contain a backend twice.
         removed.retain(|address| self.slots.iter().all(|one| one.address != *address));
-        removed.into_iter().try_for_each(|address| program.remove_backend(key, address))
+        removed.into_iter().try_for_each(|address| maps.remove_backend(key, address))
     }
 
-    pub(super) fn remove(self, program: &mut Program, key: ServiceKey) -> Result<(), NetlinkError> {
-        program.remove_header(key)?;
+    pub(super) fn remove(
+        self,
+        maps: &mut ServiceMaps,
+        key: ServiceKey,
+    ) -> Result<(), NetlinkError> {
+        maps.remove_header(key)?;
         for (at, backend) in self.slots.iter().enumerate() {
-            program.remove_slot(key, at)?;
-            program.remove_backend(key, backend.address)?;
+            maps.remove_slot(key, at)?;
+            maps.remove_backend(key, backend.address)?;
         }
         Ok(())
     }

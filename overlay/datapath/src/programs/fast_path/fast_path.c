@@ -7,7 +7,7 @@
 //                                    └─ transit ▸ to_host ─ uplink ─ ─   to another host
 //   ─ ─ uplink ▸ from_host ─ transit ▸ to_endpoint ─ port ─ endpoint
 //
-// Each program runs at the ingress (▸) of a link. A transit veth ("passage" in the code) connects a
+// Each program runs at the ingress (▸) of a link. A transit veth connects a
 // segment's namespace with the host's, because a program can redirect into another namespace only
 // across a veth pair. Programs in a segment's namespace read the segment from their tc class. A
 // class has only 16 bits, so it holds a host-local number instead of the VNI.
@@ -36,14 +36,14 @@ static long (*const load)(const struct __sk_buff *, __u32 at, void *to,
                           __u32 length) = (void *)BPF_FUNC_skb_load_bytes;
 static long (*const pull)(struct __sk_buff *, __u32 length) = (void *)BPF_FUNC_skb_pull_data;
 static __u32 (*const hash_of)(struct __sk_buff *) = (void *)BPF_FUNC_get_hash_recalc;
-static __u32 (*const chance)(void) = (void *)BPF_FUNC_get_prandom_u32;
+static __u32 (*const random)(void) = (void *)BPF_FUNC_get_prandom_u32;
 static long (*const retype)(struct __sk_buff *, __u32 type) = (void *)BPF_FUNC_skb_change_type;
 static long (*const verified)(struct __sk_buff *, __u64 change) = (void *)BPF_FUNC_csum_level;
 static long (*const make_room)(struct __sk_buff *, __s32 bytes, __u32 mode,
                                __u64 flags) = (void *)BPF_FUNC_skb_adjust_room;
 static long (*const route)(struct __sk_buff *, struct bpf_fib_lookup *, int length,
                            __u32 flags) = (void *)BPF_FUNC_fib_lookup;
-static long (*const lead_across)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
+static long (*const redirect_peer)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
 static long (*const send)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect;
 static __u64 (*const tick)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
@@ -54,7 +54,7 @@ static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
 #define BECOMES_IPV6 (1ULL << 8)
 
 // The verdict for the bridge path. Later tc filters still see the packet.
-#define PLAIN_WAY TC_ACT_UNSPEC
+#define BRIDGE_PATH TC_ACT_UNSPEC
 // The mark that `enable` leaves in a packet's control buffer: "weft" in ASCII.
 #define ENABLED 0x77656674
 #define FAMILY_IPV4 2
@@ -73,12 +73,12 @@ struct address {
   __u32 words[4]; // network byte order; IPv4 uses the first word
 };
 
-struct station_key {
+struct location_key {
   __u16 segment;
   __u8 mac[ETH_ALEN];
 };
 
-struct station {
+struct location {
   __u32 port;          // ifindex of the local port; 0 if remote
   struct address host; // the remote endpoint's host
 };
@@ -105,7 +105,7 @@ struct settings {
   struct address own;
   __u32 uplink;
   __u16 port;      // VXLAN port, in network byte order
-  __u8 use;
+  __u8 used;
   __u8 has_rules;  // the host has third-party routing rules
 };
 
@@ -134,9 +134,9 @@ enum counter { WITHIN_HOST, TO_HOST, FROM_HOST, COUNTERS };
     int (*map_flags)[how];                                \
   } name SECTION(".maps")
 
-MAP(stations, BPF_MAP_TYPE_HASH, struct station_key, struct station, 65536, BPF_F_NO_PREALLOC);
+MAP(locations, BPF_MAP_TYPE_HASH, struct location_key, struct location, 65536, BPF_F_NO_PREALLOC);
 MAP(segments, BPF_MAP_TYPE_ARRAY, __u32, struct segment, 4096, 0);
-MAP(passages, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
+MAP(transits, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
 MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // segment numbers by VNI
 MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct traffic, 8192, BPF_F_NO_PREALLOC);
 MAP(host, BPF_MAP_TYPE_ARRAY, __u32, struct settings, 1, 0);
@@ -216,16 +216,16 @@ INLINE int has_valid_source(const struct ethhdr *eth) {
   return !(mac[0] & 1) && (mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]);
 }
 
-INLINE struct station *station(__u32 segment, const __u8 *mac) {
-  struct station_key key = {.segment = segment};
+INLINE struct location *location(__u32 segment, const __u8 *mac) {
+  struct location_key key = {.segment = segment};
   __builtin_memcpy(key.mac, mac, ETH_ALEN);
-  return lookup(&stations, &key);
+  return lookup(&locations, &key);
 }
 
 // The kernel removes a deleted transit veth from the map. The segment then falls back to the bridge
 // path, even if no agent runs, or if an older release deleted the veth as an orphan.
 INLINE struct segment *standing(__u32 number) {
-  return lookup(&passages, &number) ? lookup(&segments, &number) : 0;
+  return lookup(&transits, &number) ? lookup(&segments, &number) : 0;
 }
 
 // Oversized packets take the bridge path, which notifies the sender. For a TCP or UDP GSO packet,
@@ -339,10 +339,10 @@ INLINE __u64 encapsulated_by(__u64 protocol) {
 }
 
 // Adds the outer IPv4 headers and redirects the packet to the host's namespace.
-INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct station *to,
+INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct location *to,
                    struct segment *segment, struct around *around) {
   struct ethhdr *inner = head(skb, ETH_HLEN);
-  if (!inner) return PLAIN_WAY;
+  if (!inner) return BRIDGE_PATH;
   struct outer outer = {
       .eth = {.h_proto = BIG16(ETH_P_IP)},
       .ip = {.version = 4, .ihl = 5, .tos = around->marks, .ttl = 64, .protocol = IPPROTO_UDP},
@@ -350,32 +350,32 @@ INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct station *
   __u16 length = skb->len + sizeof(struct udphdr) + 8;
   outer.tunnel = tunnel_of(around, own, segment->vni, inner, length);
   if (make_room(skb, ADDED_BY_IPV4, BPF_ADJ_ROOM_MAC, encapsulated_by(BPF_F_ADJ_ROOM_ENCAP_L3_IPV4)))
-    return PLAIN_WAY;
+    return BRIDGE_PATH;
   outer.ip.tot_len = BIG16(length + sizeof outer.ip);
-  outer.ip.id = chance();
+  outer.ip.id = random();
   __builtin_memcpy(&outer.ip.saddr, &own->own, sizeof outer.ip.saddr);
   __builtin_memcpy(&outer.ip.daddr, &to->host, sizeof outer.ip.daddr);
   outer.ip.check = ~folded(sum_of(&outer.ip, sizeof outer.ip));
   if (store(skb, 0, &outer.eth, ETH_HLEN + ADDED_BY_IPV4, 0)) return TC_ACT_SHOT;
   if (retype(skb, FOR_THIS_HOST)) return TC_ACT_SHOT;
   count(TO_HOST);
-  return lead_across(segment->inner, 0);
+  return redirect_peer(segment->inner, 0);
 }
 
 // The same for IPv6, where receivers require a UDP checksum. GSO packets are excluded, because each
 // segment would need its own.
-INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct station *to,
+INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct location *to,
                    struct segment *segment, struct around *around) {
   struct ethhdr *inner = head(skb, ETH_HLEN);
   __u32 sum;
-  if (!inner || skb->gso_size) return PLAIN_WAY;
+  if (!inner || skb->gso_size) return BRIDGE_PATH;
   __u16 length = skb->len + sizeof(struct udphdr) + 8;
   struct outer_ipv6 outer = {
       .eth = {.h_proto = BIG16(ETH_P_IPV6)},
       .ip = {.version = 6, .nexthdr = IPPROTO_UDP, .hop_limit = 64},
   };
   outer.tunnel = tunnel_of(around, own, segment->vni, inner, length);
-  if (!sum_of_covered(skb, &sum)) return PLAIN_WAY;
+  if (!sum_of_covered(skb, &sum)) return BRIDGE_PATH;
   outer.ip.flow_lbl[0] = around->marks << 4;
   outer.ip.payload_len = BIG16(length);
   __builtin_memcpy(&outer.ip.saddr, &own->own, sizeof outer.ip.saddr);
@@ -385,17 +385,17 @@ INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct station *
   // A checksum of 0 means "no checksum".
   outer.tunnel.udp.check = sum == 0xffff ? 0xffff : ~sum;
   if (make_room(skb, ADDED_BY_IPV6, BPF_ADJ_ROOM_MAC, encapsulated_by(BPF_F_ADJ_ROOM_ENCAP_L3_IPV6)))
-    return PLAIN_WAY;
+    return BRIDGE_PATH;
   if (store(skb, 0, &outer.eth, ETH_HLEN + ADDED_BY_IPV6, 0)) return TC_ACT_SHOT;
   if (retype(skb, FOR_THIS_HOST)) return TC_ACT_SHOT;
   count(TO_HOST);
-  return lead_across(segment->inner, 0);
+  return redirect_peer(segment->inner, 0);
 }
 
-INLINE int to_another_host(struct __sk_buff *skb, struct settings *own, struct station *to,
+INLINE int to_another_host(struct __sk_buff *skb, struct settings *own, struct location *to,
                            struct segment *segment) {
   __u8 *data = head(skb, ETH_HLEN + 2);
-  if (own->use != ALL || !data) return PLAIN_WAY;
+  if (own->used != ALL || !data) return BRIDGE_PATH;
   __u8 marks = skb->protocol == BIG16(ETH_P_IP) ? data[ETH_HLEN + 1] : data[ETH_HLEN + 1] >> 4;
   struct around around = {.hash = hash_of(skb), .marks = marks & 3};
   // An IPv4 address is the first word followed by zeros, which no IPv6 host address matches.
@@ -408,17 +408,17 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   __u32 number = skb->tc_classid;
   struct settings *own = settings();
   struct ethhdr *eth = head(skb, ETH_HLEN);
-  if (!own || own->use == NOTHING || !eth || skb->vlan_present) return PLAIN_WAY;
-  if (skb->protocol != BIG16(ETH_P_IP) && skb->protocol != BIG16(ETH_P_IPV6)) return PLAIN_WAY;
-  struct station *to = station(number, eth->h_dest);
-  if (!to || to->port == skb->ifindex || !has_valid_source(eth)) return PLAIN_WAY;
-  if (skb->protocol == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN)) return PLAIN_WAY;
+  if (!own || own->used == NOTHING || !eth || skb->vlan_present) return BRIDGE_PATH;
+  if (skb->protocol != BIG16(ETH_P_IP) && skb->protocol != BIG16(ETH_P_IPV6)) return BRIDGE_PATH;
+  struct location *to = location(number, eth->h_dest);
+  if (!to || to->port == skb->ifindex || !has_valid_source(eth)) return BRIDGE_PATH;
+  if (skb->protocol == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN)) return BRIDGE_PATH;
   struct segment *segment = standing(number);
-  if (!segment || !fits(skb, segment->mtu)) return PLAIN_WAY;
+  if (!segment || !fits(skb, segment->mtu)) return BRIDGE_PATH;
   if (!to->port) return to_another_host(skb, own, to, segment);
-  if (retype(skb, FOR_THIS_HOST)) return PLAIN_WAY;
+  if (retype(skb, FOR_THIS_HOST)) return BRIDGE_PATH;
   count(WITHIN_HOST);
-  return lead_across(to->port, 0);
+  return redirect_peer(to->port, 0);
 }
 
 // Sends an encapsulated packet, and stores its destination in `to`.
@@ -507,25 +507,25 @@ INLINE int is_merged_tcp(struct __sk_buff *skb, __u32 at, __u16 protocol) {
 // Removes the outer headers and redirects the packet to its segment's namespace.
 INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct address *from,
                       struct tunnel *tunnel, __s32 added) {
-  if (tunnel->udp.dest != own->port || tunnel->flags != HAS_VNI) return PLAIN_WAY;
+  if (tunnel->udp.dest != own->port || tunnel->flags != HAS_VNI) return BRIDGE_PATH;
   __u32 inner_length = skb->len - ETH_HLEN - added;
-  if (BIG16(tunnel->udp.len) != TUNNEL_BYTES + inner_length) return PLAIN_WAY;
-  if (tunnel->vni & RESERVED_AFTER_VNI || !has_valid_source(&tunnel->inner)) return PLAIN_WAY;
+  if (BIG16(tunnel->udp.len) != TUNNEL_BYTES + inner_length) return BRIDGE_PATH;
+  if (tunnel->vni & RESERVED_AFTER_VNI || !has_valid_source(&tunnel->inner)) return BRIDGE_PATH;
   // The return path's filter on the VXLAN device has to see the frames that hosts send.
-  if (tunnel->inner.h_source[0] == 0x0e && tunnel->inner.h_source[1] == 0x77) return PLAIN_WAY;
+  if (tunnel->inner.h_source[0] == 0x0e && tunnel->inner.h_source[1] == 0x77) return BRIDGE_PATH;
   __u32 vni = BIG32(tunnel->vni) >> 8;
   struct ethhdr inner = tunnel->inner;
   __u32 *number = lookup(&numbers, &vni);
-  if (!number) return PLAIN_WAY;
-  struct station *to = station(*number, inner.h_dest);
+  if (!number) return BRIDGE_PATH;
+  struct location *to = location(*number, inner.h_dest);
   struct traffic *member = lookup(&members, from);
-  if (!to || !to->port || !member) return PLAIN_WAY;
+  if (!to || !to->port || !member) return BRIDGE_PATH;
   struct segment *segment = standing(*number);
-  if (!segment || !segment->outer) return PLAIN_WAY;
+  if (!segment || !segment->outer) return BRIDGE_PATH;
   if (skb->gso_size ? !is_merged_tcp(skb, ETH_HLEN + added, inner.h_proto)
                     : inner_length > segment->mtu)
-    return PLAIN_WAY;
-  if (inner.h_proto == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN + added)) return PLAIN_WAY;
+    return BRIDGE_PATH;
+  if (inner.h_proto == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN + added)) return BRIDGE_PATH;
   __u64 how = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
   if (inner.h_proto != skb->protocol) {
     if (inner.h_proto == BIG16(ETH_P_IP)) {
@@ -533,15 +533,15 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
     } else if (inner.h_proto == BIG16(ETH_P_IPV6)) {
       how |= BECOMES_IPV6;
     } else {
-      return PLAIN_WAY;
+      return BRIDGE_PATH;
     }
   }
-  if (make_room(skb, -added, BPF_ADJ_ROOM_MAC, how)) return PLAIN_WAY;
+  if (make_room(skb, -added, BPF_ADJ_ROOM_MAC, how)) return BRIDGE_PATH;
   // The outermost checksum that the network card verified has been removed.
   verified(skb, BPF_CSUM_LEVEL_DEC);
   if (store(skb, 0, &inner, sizeof inner, 0)) return counted(&member->received, 0, TC_ACT_SHOT);
   count(FROM_HOST);
-  return counted(&member->received, skb->len, lead_across(segment->outer, 0));
+  return counted(&member->received, skb->len, redirect_peer(segment->outer, 0));
 }
 
 // Like `head`, but first pulls the data into the linear area if necessary.
@@ -557,49 +557,49 @@ INLINE void *gather(struct __sk_buff *skb, __u32 length) {
 // program has marked, and this program has the old priority.
 SECTION("classifier") int enable(struct __sk_buff *skb) {
   skb->cb[0] = ENABLED;
-  return PLAIN_WAY;
+  return BRIDGE_PATH;
 }
 
 SECTION("classifier") int from_host(struct __sk_buff *skb) {
-  if (skb->cb[0] != ENABLED) return PLAIN_WAY;
+  if (skb->cb[0] != ENABLED) return BRIDGE_PATH;
   skb->cb[0] = 0;
   struct settings *own = settings();
-  if (!own || own->use < ALL_BUT_TO_HOSTS || skb->vlan_present) return PLAIN_WAY;
-  if (skb->pkt_type != FOR_THIS_HOST) return PLAIN_WAY;
+  if (!own || own->used < ALL_BUT_TO_HOSTS || skb->vlan_present) return BRIDGE_PATH;
+  if (skb->pkt_type != FOR_THIS_HOST) return BRIDGE_PATH;
   struct address from = {}, to = {};
   if (skb->protocol == BIG16(ETH_P_IP)) {
     struct iphdr *ip = gather(skb, ETH_HLEN + ADDED_BY_IPV4);
-    if (!ip) return PLAIN_WAY;
+    if (!ip) return BRIDGE_PATH;
     ip = (void *)ip + ETH_HLEN;
-    if (ip->protocol != IPPROTO_UDP || ip->ihl != 5 || ip->frag_off & FRAGMENTED) return PLAIN_WAY;
-    if (ip->version != 4 || folded(sum_of(ip, sizeof *ip)) != 0xffff) return PLAIN_WAY;
-    if (BIG16(ip->tot_len) != skb->len - ETH_HLEN) return PLAIN_WAY;
+    if (ip->protocol != IPPROTO_UDP || ip->ihl != 5 || ip->frag_off & FRAGMENTED) return BRIDGE_PATH;
+    if (ip->version != 4 || folded(sum_of(ip, sizeof *ip)) != 0xffff) return BRIDGE_PATH;
+    if (BIG16(ip->tot_len) != skb->len - ETH_HLEN) return BRIDGE_PATH;
     // The bridge path copies the ECN congestion mark to the inner packet.
-    if ((ip->tos & 3) == CONGESTED) return PLAIN_WAY;
+    if ((ip->tos & 3) == CONGESTED) return BRIDGE_PATH;
     __builtin_memcpy(&from, &ip->saddr, sizeof ip->saddr);
     __builtin_memcpy(&to, &ip->daddr, sizeof ip->daddr);
-    if (!same(&to, &own->own)) return PLAIN_WAY;
+    if (!same(&to, &own->own)) return BRIDGE_PATH;
     return to_segment(skb, own, &from, (void *)(ip + 1), ADDED_BY_IPV4);
   }
   if (skb->protocol == BIG16(ETH_P_IPV6)) {
     struct ipv6hdr *ip = gather(skb, ETH_HLEN + ADDED_BY_IPV6);
-    if (!ip) return PLAIN_WAY;
+    if (!ip) return BRIDGE_PATH;
     ip = (void *)ip + ETH_HLEN;
-    if (ip->nexthdr != IPPROTO_UDP || (ip->flow_lbl[0] >> 4 & 3) == CONGESTED) return PLAIN_WAY;
+    if (ip->nexthdr != IPPROTO_UDP || (ip->flow_lbl[0] >> 4 & 3) == CONGESTED) return BRIDGE_PATH;
     if (ip->version != 6 || BIG16(ip->payload_len) != skb->len - ETH_HLEN - sizeof *ip)
-      return PLAIN_WAY;
+      return BRIDGE_PATH;
     __builtin_memcpy(&from, &ip->saddr, sizeof from);
     __builtin_memcpy(&to, &ip->daddr, sizeof to);
-    if (!same(&to, &own->own)) return PLAIN_WAY;
+    if (!same(&to, &own->own)) return BRIDGE_PATH;
     return to_segment(skb, own, &from, (void *)(ip + 1), ADDED_BY_IPV6);
   }
-  return PLAIN_WAY;
+  return BRIDGE_PATH;
 }
 
 SECTION("classifier") int to_endpoint(struct __sk_buff *skb) {
   struct ethhdr *eth = head(skb, ETH_HLEN);
-  struct station *to = eth ? station(skb->tc_classid, eth->h_dest) : 0;
-  return to && to->port ? lead_across(to->port, 0) : TC_ACT_SHOT;
+  struct location *to = eth ? location(skb->tc_classid, eth->h_dest) : 0;
+  return to && to->port ? redirect_peer(to->port, 0) : TC_ACT_SHOT;
 }
 
 // The route lookup helper requires a GPL-compatible licence.

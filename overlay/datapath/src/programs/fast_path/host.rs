@@ -76,7 +76,7 @@ pub(super) const fn used(obstacle: Option<Obstacle>) -> Use {
     }
 }
 
-pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, NetlinkError> {
+pub(super) async fn inspect(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, NetlinkError> {
     let link = uplink::find(host.connection, own).await?;
     // A dummy or loopback link cannot be the uplink, even if it has the host's address, because
     // packets from that address leave through other links.

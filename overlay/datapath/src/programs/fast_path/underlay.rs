@@ -7,11 +7,11 @@ use weft_planner::mtu;
 
 use super::host::{self, Uplink};
 use super::maps::Settings;
-use super::{FastPath, HostConditions, LinkUsage, hook, route_check};
+use super::{FastPath, HostConditions, route_check};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::peer_hosts::EndpointKey;
-use crate::kernel::tc::{self, Program, Slot};
+use crate::kernel::tc::{self, Qdisc, Slot};
 
 /// The positions of the fast path's two tc filters on the uplink.
 const SLOTS: [Slot; 2] = [tc::FAST_PATH, tc::UPLINK];
@@ -19,18 +19,15 @@ const SLOTS: [Slot; 2] = [tc::FAST_PATH, tc::UPLINK];
 impl FastPath {
     /// Checks again which link is the uplink, whether anything on the host prevents use of the fast
     /// path, and how other hosts are routed.
-    pub(crate) async fn follow_host(
+    pub(crate) async fn inspect_host(
         &mut self,
         host: &mut Side<'_>,
-        HostConditions { usage, watched, filters_output }: HostConditions,
+        HostConditions { is_busy, watched, filters_output }: HostConditions,
     ) -> Result<(), NetlinkError> {
-        let found = host::look(host, self.own.address).await?;
+        let found = host::inspect(host, self.own.address).await?;
         let uplink = found.uplink.map(|uplink| uplink.index);
-        if let Some(before) = self.uplink.filter(|before| Some(*before) != uplink) {
-            for slot in SLOTS {
-                tc::detach(host.connection, before, slot).await?;
-            }
-            (self.attached, self.uplink_changed) = (false, true);
+        if self.uplink.is_some_and(|before| Some(before) != uplink) {
+            (self.receiver, self.uplink_changed) = (None, true);
         }
         self.obstacle = found.obstacle(watched);
         let settings = Settings {
@@ -45,7 +42,7 @@ impl FastPath {
         self.mtu = fits.saturating_sub(mtu::overhead(self.own.address, false));
         self.uplink = uplink;
         self.receive_restriction = match found.uplink {
-            Some(uplink) => self.receive_on(host.connection, uplink, usage).await?,
+            Some(uplink) => self.receive_on(host.connection, uplink, !is_busy).await?,
             None => None,
         };
         (self.filters_output, self.has_blocked_peers) = (filters_output, false);
@@ -56,45 +53,44 @@ impl FastPath {
         Ok(())
     }
 
-    /// Attaches the eBPF program for incoming tunnel packets to the uplink, if that is safe.
+    /// Decides whether the uplink gets the program for incoming tunnel packets.
     /// Returns the reason, if any, why incoming packets may not reach the program.
     async fn receive_on(
         &mut self,
         host: &mut Connection,
         uplink: Uplink,
-        usage: LinkUsage,
+        may_pause: bool,
     ) -> Result<Option<&'static str>, NetlinkError> {
         if uplink.bridged {
             return Ok(Some(
                 "the fast path is not used for incoming packets, because the uplink is a bridge",
             ));
         }
-        let filters = tc::filters(host, uplink.index).await?;
-        let is_present = |slot| filters.iter().any(|filter| tc::is_in(filter, slot));
-        if !self.attached || !SLOTS.into_iter().all(is_present) {
-            // If the filters were attached before, another program deleted one. Count the
-            // reattachment as a repair.
-            self.repairs += u64::from(self.attached);
-            // Adding a qdisc pauses the link briefly. That is acceptable after a change of uplink,
-            // which has just interrupted the traffic anyway.
-            let may_stall = self.attached || std::mem::take(&mut self.uplink_changed);
-            let link = (uplink.index, if may_stall { LinkUsage::Nothing } else { usage });
-            let receive =
-                Program { name: "from_host", program: &self.programs.from_host, class: 0 };
-            let enable = Program { name: "enable", program: &self.programs.enable, class: 0 };
-            self.attached = hook::attach(host, link, tc::UPLINK, &receive).await?
-                && hook::attach(host, link, tc::FAST_PATH, &enable).await?;
-        }
-        if !self.attached {
+        // Adding a qdisc pauses the link briefly. That is acceptable after the loss of the qdisc or
+        // a change of uplink, which have just interrupted the traffic anyway.
+        let qdisc =
+            if std::mem::take(&mut self.uplink_changed) || may_pause || self.receiver.is_some() {
+                Some(tc::ensure_qdisc(host, uplink.index, Qdisc::Clsact).await?)
+            } else {
+                tc::qdisc(host, uplink.index).await?
+            };
+        self.receiver = (qdisc == Some(Qdisc::Clsact)).then_some(uplink.index);
+        if self.receiver.is_none() {
             return Ok(Some(
                 "the fast path is not used for incoming packets, because the uplink has no clsact \
                  qdisc",
             ));
         }
+        let filters = tc::filters(host, uplink.index).await?;
         let shared = filters.iter().any(|filter| !SLOTS.iter().any(|s| tc::is_in(filter, *s)));
         Ok(shared.then_some(
             "other tc filters on the uplink can divert incoming packets from the fast path",
         ))
+    }
+
+    /// The link that needs the filters for incoming tunnel packets.
+    pub(crate) const fn receiver(&self) -> Option<u32> {
+        self.receiver
     }
 
     /// Why some packets between hosts cannot take the fast path. Reasons that affect all outgoing
@@ -140,8 +136,8 @@ impl FastPath {
             return Ok(());
         }
         let reached = self.remotes.iter().filter(|(_, host)| found.contains(host));
-        let reached: Vec<EndpointKey> = reached.map(|(station, _)| station).collect();
+        let reached: Vec<EndpointKey> = reached.map(|(endpoint, _)| endpoint).collect();
         self.verified.extend(found);
-        reached.into_iter().map(|station| self.copy(station)).fold(Ok(()), Result::and)
+        reached.into_iter().map(|endpoint| self.write_location(endpoint)).fold(Ok(()), Result::and)
     }
 }

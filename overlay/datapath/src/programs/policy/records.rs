@@ -2,17 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData};
 use weft_api::{Mac, NetworkId};
 use weft_policy::{Port, Protocol, Verdict};
 
-use crate::bpf::{self, decode_address, failed, field};
+use crate::bpf::Maps;
+use crate::bpf::map::{self, Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
-
-/// The size of `records_v1`.
-const RECORDS_MAX: usize = 16_384;
 
 /// One end of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,54 +49,67 @@ pub struct Denials {
     pub audited: u64,
 }
 
+c_struct! {
+    /// The client comes first.
+    struct RecordKey {
+        network: u16,
+        protocol: u8,
+        verdict: u8,
+        port: map::Port,
+        padding: u16,
+        addresses: [Address; 2],
+        owners: [MacAddress; 2],
+    }
+    struct DenialCounters { dropped: u64, audited: u64 }
+}
+
+#[derive(Debug)]
 pub(super) struct Records {
-    /// The keys are `struct record_key` in `maps.h`.
-    flows: HashMap<MapData, [u8; 52], u64>,
-    denials: Array<MapData, [u64; 2]>,
+    flows: Arc<Mutex<Map<RecordKey, u64>>>,
+    denials: Map<u32, DenialCounters>,
 }
 
 impl Records {
-    pub(super) fn take(loaded: &mut Ebpf) -> Result<Self, NetlinkError> {
-        Ok(Self {
-            flows: bpf::take(loaded, "records_v1")?,
-            denials: bpf::take(loaded, "denials_v1")?,
-        })
+    pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
+        let flows = Arc::new(Mutex::new(maps.take("records_v1")?));
+        Ok(Self { flows, denials: maps.take("denials_v1")? })
     }
 
-    pub(super) fn drain(&mut self, networks: &BTreeMap<u16, NetworkId>) -> Vec<FlowRecord> {
-        let keys: Vec<_> = self.flows.keys().take(RECORDS_MAX).flatten().collect();
-        let records = keys.into_iter().filter_map(|key| {
-            let count = self.flows.get(&key, 0).ok()?;
-            self.flows.remove(&key).ok()?;
-            let end = |index: usize| FlowEnd {
-                address: decode_address(field(&key, 8 + 16 * index)),
-                owner: Some(field(&key, 40 + 6 * index))
-                    .filter(|it| *it != [0; 6])
-                    .map(Mac::from_bytes),
-            };
-            let verdicts = [Verdict::Allowed, Verdict::WouldDeny, Verdict::Denied];
-            Some(FlowRecord {
-                network: *networks.get(&u16::from_ne_bytes(field(&key, 0)))?,
-                from: end(0),
-                to: end(1),
-                port: Port {
-                    protocol: Protocol(key[2]),
-                    number: u16::from_be_bytes(field(&key, 4)),
-                },
-                verdict: *verdicts.get(usize::from(key[3]))?,
-                count,
-            })
-        });
-        records.collect()
+    /// Returns a function that takes the records of these networks, and deletes all others.
+    pub(super) fn reader(
+        &self,
+        networks: BTreeMap<u16, NetworkId>,
+    ) -> impl FnOnce() -> Vec<FlowRecord> + use<> {
+        let flows = self.flows.clone();
+        move || drain(&mut flows.lock().unwrap_or_else(PoisonError::into_inner), &networks)
     }
 
     pub(super) fn denials(&self, number: u16) -> Denials {
-        let [dropped, audited] = self.denials.get(&number.into(), 0).unwrap_or_default();
-        Denials { dropped, audited }
+        let counters = self.denials.get(&number.into()).unwrap_or_default();
+        Denials { dropped: counters.dropped, audited: counters.audited }
     }
 
     pub(super) fn reset(&mut self, number: u16) -> Result<(), NetlinkError> {
-        let reset = self.denials.set(number.into(), [0; 2], 0);
-        reset.map_err(|error| failed("reset the policy filter's counters", error))
+        self.denials.insert(&number.into(), &DenialCounters::default())
     }
+}
+
+fn drain(flows: &mut Map<RecordKey, u64>, networks: &BTreeMap<u16, NetworkId>) -> Vec<FlowRecord> {
+    let keys: Vec<_> = flows.keys().take(flows.capacity()).collect();
+    let records = keys.into_iter().filter_map(|key| {
+        let count = flows.get(&key)?;
+        flows.remove(&key).ok()?;
+        let end =
+            |at: usize| FlowEnd { address: key.addresses[at].into(), owner: key.owners[at].get() };
+        let verdicts = [Verdict::Allowed, Verdict::WouldDeny, Verdict::Denied];
+        Some(FlowRecord {
+            network: *networks.get(&key.network)?,
+            from: end(0),
+            to: end(1),
+            port: Port { protocol: Protocol(key.protocol), number: key.port.get() },
+            verdict: *verdicts.get(usize::from(key.verdict))?,
+            count,
+        })
+    });
+    records.collect()
 }

@@ -1,38 +1,56 @@
 //! Writes compiled policies into the eBPF maps. The layouts are those of `maps.h`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use aya::Ebpf;
 use weft_api::Mac;
 use weft_policy::{Class, Table};
 
-use super::mirror::{Entries, Mirror};
-use crate::bpf::{encode_address, field, joined};
+use super::mirror::Mirror;
+use crate::bpf::Maps;
+use crate::bpf::map::{Address, MacAddress, Port, c_struct};
 use crate::kernel::error::NetlinkError;
 
-/// Offsets in `struct network`.
-const VERSION_AT: usize = 16;
-const GENERATION_AT: usize = 20;
+c_struct! {
+    struct Party { class: u64, owner: MacAddress, zone: u8, isolation: u8 }
+    struct Network {
+        unknown: Party,
+        version: u32,
+        generation: u32,
+        gateway: MacAddress,
+        is_enforcing: u16,
+    }
+    struct LinkKey { network: u32, index: u32 }
+    struct MacKey { network: u32, version: u32, mac: MacAddress, padding: u16 }
+    struct AddressKey { length: u32, network: u32, version: u32, address: Address }
+    struct PairKey { network: u32, version: u32, from: u64, to: u64 }
+    struct Pair { port_set: u64, any_port: u64 }
+    struct PortKey { length: u32, network: u32, set: u64, protocol: u16, port: Port, padding: u32 }
+}
 
+#[derive(Debug)]
 pub(super) struct Tables {
-    networks: Mirror<4, 32>,
-    links: Mirror<8, 6>,
-    macs: Mirror<16, 16>,
-    addresses: Mirror<28, 16>,
-    pairs: Mirror<24, 16>,
-    ports: Mirror<24, 1>,
+    networks: Mirror<u32, Network>,
+    links: Mirror<LinkKey, MacAddress>,
+    macs: Mirror<MacKey, Party>,
+    addresses: Mirror<AddressKey, Party>,
+    pairs: Mirror<PairKey, Pair>,
+    ports: Mirror<PortKey, u8>,
 }
 
 impl Tables {
-    pub(super) fn take(loaded: &mut Ebpf) -> Result<Self, NetlinkError> {
+    pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
         Ok(Self {
-            networks: Mirror::take(loaded, "networks_v1")?,
-            links: Mirror::take(loaded, "links_v1")?,
-            macs: Mirror::take(loaded, "macs_v1")?,
-            addresses: Mirror::take(loaded, "addresses_v1")?,
-            pairs: Mirror::take(loaded, "pairs_v1")?,
-            ports: Mirror::take(loaded, "ports_v1")?,
+            networks: Mirror::new(maps.take("networks_v1")?, |key| *key),
+            links: Mirror::new(maps.take("links_v1")?, |key| key.network),
+            macs: Mirror::new(maps.take("macs_v1")?, |key| key.network),
+            addresses: Mirror::new(maps.take("addresses_v1")?, |key| key.network),
+            pairs: Mirror::new(maps.take("pairs_v1")?, |key| key.network),
+            ports: Mirror::new(maps.take("ports_v1")?, |key| key.network),
         })
+    }
+
+    pub(super) fn has(&self, number: u16) -> bool {
+        self.networks.get(number, &number.into()).is_some()
     }
 
     /// The numbers of the networks that have entries. `ports` and `pairs` are written first.
@@ -70,11 +88,10 @@ impl Tables {
 
     /// Deletes a partly written version, which would keep a map full for all networks.
     fn discard_unused_versions(&mut self, number: u16) -> Result<(), NetlinkError> {
-        let current = self.networks.get(number, &network(number));
-        let current: Option<[u8; 4]> = current.map(|value| field(value, VERSION_AT));
-        self.macs.retain(number, |key| Some(field(key, 4)) == current)?;
-        self.addresses.retain(number, |key| Some(field(key, 8)) == current)?;
-        self.pairs.retain(number, |key| Some(field(key, 4)) == current)
+        let current = self.networks.get(number, &number.into()).map(|network| network.version);
+        self.macs.retain(number, |key| Some(key.version) == current)?;
+        self.addresses.retain(number, |key| Some(key.version) == current)?;
+        self.pairs.retain(number, |key| Some(key.version) == current)
     }
 
     fn next_generation(
@@ -83,16 +100,15 @@ impl Tables {
         gateway: Mac,
         table: &Table,
     ) -> Result<(), NetlinkError> {
-        let key = network(number);
-        let before = self.networks.get(number, &key);
-        let before = before.map_or(0, |value| u32::from_ne_bytes(field(value, GENERATION_AT)));
-        let value = joined(&[
-            &party(table.unknown, None),
-            &table.version.to_ne_bytes(),
-            &before.wrapping_add(1).to_ne_bytes(),
-            &gateway.octets(),
-            &u16::from(table.is_enforcing).to_ne_bytes(),
-        ]);
+        let key = u32::from(number);
+        let before = self.networks.get(number, &key).map_or(0, |network| network.generation);
+        let value = Network {
+            unknown: party(table.unknown, None),
+            version: table.version,
+            generation: before.wrapping_add(1),
+            gateway: gateway.into(),
+            is_enforcing: table.is_enforcing.into(),
+        };
         self.networks.insert(number, &[(key, value)].into())
     }
 
@@ -102,8 +118,8 @@ impl Tables {
         index: u32,
         mac: Mac,
     ) -> Result<(), NetlinkError> {
-        let key = joined(&[&network(number), &index.to_ne_bytes()]);
-        self.links.insert(number, &[(key, mac.octets())].into())
+        let key = LinkKey { network: number.into(), index };
+        self.links.insert(number, &[(key, mac.into())].into())
     }
 
     pub(super) fn keep_links(
@@ -111,7 +127,7 @@ impl Tables {
         number: u16,
         links: &BTreeSet<u32>,
     ) -> Result<(), NetlinkError> {
-        self.links.retain(number, |key| links.contains(&u32::from_ne_bytes(field(key, 4))))
+        self.links.retain(number, |key| links.contains(&key.index))
     }
 
     pub(super) fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
@@ -124,53 +140,46 @@ impl Tables {
     }
 }
 
-fn network(number: u16) -> [u8; 4] {
-    u32::from(number).to_ne_bytes()
+fn party(class: Class, owner: Option<Mac>) -> Party {
+    let (zone, isolation) = (class.zone as u8, class.isolation);
+    Party { class: class.id, owner: owner.into(), zone, isolation }
 }
 
-fn versioned(number: u16, table: &Table) -> [u8; 8] {
-    joined(&[&network(number), &table.version.to_ne_bytes()])
+fn macs(number: u16, table: &Table) -> BTreeMap<MacKey, Party> {
+    let (network, version) = (number.into(), table.version);
+    let key = |mac: Mac| MacKey { network, version, mac: mac.into(), padding: 0 };
+    table.macs.iter().map(|(mac, class)| (key(*mac), party(*class, None))).collect()
 }
 
-fn party(class: Class, owner: Option<Mac>) -> [u8; 16] {
-    let owner = owner.map_or([0; 6], |mac| mac.octets());
-    joined(&[&class.id.to_ne_bytes(), &owner, &[class.zone as u8, class.isolation]])
-}
-
-fn macs(number: u16, table: &Table) -> Entries<16, 16> {
-    let key = |mac: &Mac| joined(&[&versioned(number, table), &mac.octets(), &[0; 2]]);
-    table.macs.iter().map(|(mac, class)| (key(mac), party(*class, None))).collect()
-}
-
-fn addresses(number: u16, table: &Table) -> Entries<28, 16> {
+fn addresses(number: u16, table: &Table) -> BTreeMap<AddressKey, Party> {
+    let (network, version) = (number.into(), table.version);
     let entries = table.addresses.iter().map(|(range, end)| {
         let length = 64 + u32::from(range.prefix()) + if range.is_ipv4() { 96 } else { 0 };
-        let address = encode_address(range.ip());
-        let key = joined(&[&length.to_ne_bytes(), &versioned(number, table), &address]);
+        let key = AddressKey { length, network, version, address: range.ip().into() };
         (key, party(end.class, end.owner))
     });
     entries.collect()
 }
 
-fn pairs(number: u16, table: &Table) -> Entries<24, 16> {
-    let entries = table.pairs().iter().map(|((from, to), pair)| {
-        let key = joined(&[&versioned(number, table), &from.to_ne_bytes(), &to.to_ne_bytes()]);
-        (key, joined(&[&pair.port_set.to_ne_bytes(), &u64::from(pair.any_port.0).to_ne_bytes()]))
+fn pairs(number: u16, table: &Table) -> BTreeMap<PairKey, Pair> {
+    let entries = table.pairs().iter().map(|(&(from, to), pair)| {
+        let key = PairKey { network: number.into(), version: table.version, from, to };
+        (key, Pair { port_set: pair.port_set, any_port: pair.any_port.0.into() })
     });
     entries.collect()
 }
 
-fn ports(number: u16, table: &Table) -> Entries<24, 1> {
+fn ports(number: u16, table: &Table) -> BTreeMap<PortKey, u8> {
     let entries = table.ports().iter().map(|(prefix, flags)| {
-        let key = joined(&[
-            &(112 + u32::from(prefix.length)).to_ne_bytes(),
-            &network(number),
-            &prefix.set.to_ne_bytes(),
-            &u16::from(prefix.protocol.0).to_ne_bytes(),
-            &prefix.first.to_be_bytes(),
-            &[0; 4],
-        ]);
-        (key, [flags.0])
+        let key = PortKey {
+            length: 112 + u32::from(prefix.length),
+            network: number.into(),
+            set: prefix.set,
+            protocol: prefix.protocol.0.into(),
+            port: prefix.first.into(),
+            padding: 0,
+        };
+        (key, flags.0)
     });
     entries.collect()
 }

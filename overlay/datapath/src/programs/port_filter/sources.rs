@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Source;
-use super::program::{ALLOCATED, Program};
+use super::maps::{ALLOCATED, SourceMaps};
 use crate::kernel::error::NetlinkError;
 
 /// The source from which the port filter knows that an address is allocated. An address can have
@@ -22,7 +22,7 @@ pub(super) enum Owner {
 
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    pub(super) network: u16,
+    network: u16,
     by_owner: BTreeMap<Owner, BTreeSet<Source>>,
     owner_counts: BTreeMap<Source, usize>,
 }
@@ -34,28 +34,28 @@ impl Sources {
 
     pub(super) fn add(
         &mut self,
-        program: &mut Program,
+        maps: &mut SourceMaps,
         owner: &Owner,
         source: Source,
     ) -> Result<(), NetlinkError> {
         // Allow the owner's port before marking the address as allocated, so that the filter never
         // drops the owner's packets.
         if let Owner::Port(port) = owner {
-            program.insert((self.network, *port, source))?;
+            maps.insert((self.network, *port, source))?;
         }
         if self.by_owner.entry(owner.clone()).or_default().insert(source) {
             *self.owner_counts.entry(source).or_default() += 1;
         }
-        let inserted = program.insert((self.network, ALLOCATED, source));
+        let inserted = maps.insert((self.network, ALLOCATED, source));
         if inserted.is_err() {
-            self.remove(program, owner, source)?;
+            self.remove(maps, owner, source)?;
         }
         inserted
     }
 
     pub(super) fn remove(
         &mut self,
-        program: &mut Program,
+        maps: &mut SourceMaps,
         owner: &Owner,
         source: Source,
     ) -> Result<(), NetlinkError> {
@@ -68,10 +68,10 @@ impl Sources {
         }
         match self.owner_counts.remove(&source) {
             Some(count @ 2..) => _ = self.owner_counts.insert(source, count - 1),
-            _ => program.remove((self.network, ALLOCATED, source))?,
+            _ => maps.remove((self.network, ALLOCATED, source))?,
         }
         if let Owner::Port(port) = owner {
-            program.remove((self.network, *port, source))?;
+            maps.remove((self.network, *port, source))?;
         }
         Ok(())
     }
@@ -80,18 +80,18 @@ impl Sources {
     /// gateway, or a device's FDB or neighbour entries.
     pub(super) fn set(
         &mut self,
-        program: &mut Program,
+        maps: &mut SourceMaps,
         owner: &Owner,
         sources: impl IntoIterator<Item = Source>,
     ) -> Result<(), NetlinkError> {
         let new: BTreeSet<_> = sources.into_iter().collect();
         let old = self.by_owner.get(owner).cloned().unwrap_or_default();
-        old.difference(&new).try_for_each(|source| self.remove(program, owner, *source))?;
-        new.difference(&old).try_for_each(|source| self.add(program, owner, *source))
+        old.difference(&new).try_for_each(|source| self.remove(maps, owner, *source))?;
+        new.difference(&old).try_for_each(|source| self.add(maps, owner, *source))
     }
 
-    pub(super) fn clear(mut self, program: &mut Program) -> Result<(), NetlinkError> {
+    pub(super) fn clear(mut self, maps: &mut SourceMaps) -> Result<(), NetlinkError> {
         let owners: Vec<_> = self.by_owner.keys().cloned().collect();
-        owners.iter().try_for_each(|owner| self.set(program, owner, []))
+        owners.iter().try_for_each(|owner| self.set(maps, owner, []))
     }
 }

@@ -19,8 +19,8 @@ use crate::watch::{Monitor, Notification, Scope};
 
 /// Sockets by namespace, opened on first use.
 #[derive(Debug)]
-pub(super) struct Connections {
-    pub(super) host: Namespace,
+pub(crate) struct Connections {
+    pub(crate) host: Namespace,
     pins: PathBuf,
     to_host: Option<Connection>,
     firewall: Option<Firewall>,
@@ -35,25 +35,25 @@ pub(super) struct Connections {
 
 /// A network's namespace, and an open netlink socket inside it.
 #[derive(Debug)]
-pub(super) struct Network {
-    pub(super) namespace: Namespace,
-    pub(super) connection: Connection,
+pub(crate) struct Network {
+    pub(crate) namespace: Namespace,
+    pub(crate) connection: Connection,
     /// The rules against ARP and NDP spoofing. Only networks that flood ARP and NDP have them.
-    pub(super) claims: Option<Claims>,
+    pub(crate) claims: Option<Claims>,
     monitor: Option<Monitor>,
 }
 
 /// The host's and one network's sockets, borrowed together.
-pub(super) struct HostAndNetwork<'a> {
-    pub(super) host: &'a mut Connection,
-    pub(super) host_namespace: &'a Namespace,
-    pub(super) firewall: &'a mut Firewall,
-    pub(super) network: &'a mut Network,
-    pub(super) wireguard: Option<&'a mut Place>,
+pub(crate) struct HostAndNetwork<'a> {
+    pub(crate) host: &'a mut Connection,
+    pub(crate) host_namespace: &'a Namespace,
+    pub(crate) firewall: &'a mut Firewall,
+    pub(crate) network: &'a mut Network,
+    pub(crate) wireguard: Option<&'a mut Place>,
 }
 
 impl Connections {
-    pub(super) fn new(host: Namespace, pins: PathBuf) -> Self {
+    pub(crate) fn new(host: Namespace, pins: PathBuf) -> Self {
         let networks = BTreeMap::new();
         Self {
             host,
@@ -69,7 +69,7 @@ impl Connections {
 
     /// Subscribes to kernel notifications in the host's namespace and in each network's namespace.
     /// A network's subscription lasts while its cached socket is open.
-    pub(super) fn subscribe(&mut self) -> Result<(), NetlinkError> {
+    pub(crate) fn subscribe(&mut self) -> Result<(), NetlinkError> {
         let open = |scope| Monitor::open(&self.host, scope);
         self.monitors = Some((open(Scope::Ruleset)?, open(Scope::Host)?));
         self.ipsec_monitor = open(Scope::Ipsec).ok();
@@ -79,7 +79,7 @@ impl Connections {
         Ok(())
     }
 
-    pub(super) fn poll_notification(&self, cx: &mut Context<'_>) -> Poll<Notification> {
+    pub(crate) fn poll_notification(&self, cx: &mut Context<'_>) -> Poll<Notification> {
         let Some((ruleset, routing)) = &self.monitors else { return Poll::Pending };
         let host = [
             (ruleset, self.firewall.as_ref().map(Firewall::port_id)),
@@ -95,15 +95,26 @@ impl Connections {
     }
 
     /// Where a network's namespace is pinned.
-    pub(super) fn pin_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn pin_path(&self, name: &str) -> PathBuf {
         self.pins.join(name)
     }
 
-    pub(super) fn pins(&self) -> &PathBuf {
+    pub(crate) fn pins(&self) -> &PathBuf {
         &self.pins
     }
 
-    pub(super) async fn host(&mut self) -> Result<&mut Connection, NetlinkError> {
+    /// The names of the networks' pinned namespaces.
+    pub(crate) fn network_names(&self) -> Result<Vec<String>, NetlinkError> {
+        let mut names = namespace::list_pinned(&self.pins)?;
+        names.retain(|name| name != NAMESPACE);
+        Ok(names)
+    }
+
+    pub(crate) fn has_networks(&self) -> Result<bool, NetlinkError> {
+        Ok(!self.network_names()?.is_empty())
+    }
+
+    pub(crate) async fn host(&mut self) -> Result<&mut Connection, NetlinkError> {
         if self.to_host.is_none() {
             self.to_host = Some(Connection::open(&self.host).await?);
         }
@@ -111,7 +122,7 @@ impl Connections {
     }
 
     /// The host's rtnetlink and nftables sockets.
-    pub(super) async fn outside(
+    pub(crate) async fn outside(
         &mut self,
     ) -> Result<(&mut Connection, &mut Firewall), NetlinkError> {
         if self.firewall.is_none() {
@@ -123,7 +134,7 @@ impl Connections {
     }
 
     /// The socket in a network's namespace. It is reopened if the namespace was replaced.
-    pub(super) async fn network(&mut self, name: &str) -> Result<&mut Network, NetlinkError> {
+    pub(crate) async fn network(&mut self, name: &str) -> Result<&mut Network, NetlinkError> {
         let path = self.pin_path(name);
         let kept = self.networks.get(name).is_some_and(|n| is_at(&n.namespace, &path));
         if !kept {
@@ -140,7 +151,7 @@ impl Connections {
     }
 
     /// The WireGuard namespace, if it is pinned.
-    pub(super) async fn wireguard(&mut self) -> Result<Option<&mut Place>, NetlinkError> {
+    pub(crate) async fn wireguard(&mut self) -> Result<Option<&mut Place>, NetlinkError> {
         let path = self.pin_path(NAMESPACE);
         if !self.wireguard.as_ref().is_some_and(|place| is_at(&place.namespace, &path)) {
             self.wireguard = None;
@@ -153,7 +164,7 @@ impl Connections {
 
     /// Returns the host's netlink socket, and the WireGuard namespace with its socket if that
     /// namespace exists.
-    pub(super) async fn host_and_wireguard(
+    pub(crate) async fn host_and_wireguard(
         &mut self,
     ) -> Result<(&mut Connection, Option<&mut Place>), NetlinkError> {
         self.host().await?;
@@ -164,7 +175,7 @@ impl Connections {
 
     /// Returns the netlink sockets of the host's namespace and of one network's namespace, so that
     /// both can be used at once.
-    pub(super) async fn both(&mut self, name: &str) -> Result<HostAndNetwork<'_>, NetlinkError> {
+    pub(crate) async fn both(&mut self, name: &str) -> Result<HostAndNetwork<'_>, NetlinkError> {
         self.outside().await?;
         self.network(name).await?;
         self.wireguard().await?;
@@ -178,18 +189,18 @@ impl Connections {
     }
 
     /// Closes the WireGuard namespace's socket, which would keep the namespace alive.
-    pub(super) fn forget_wireguard(&mut self) {
+    pub(crate) fn forget_wireguard(&mut self) {
         self.wireguard = None;
     }
 
     /// Closes a network's socket, which would keep its namespace alive.
-    pub(super) fn forget(&mut self, name: &str) {
+    pub(crate) fn forget(&mut self, name: &str) {
         self.networks.remove(name);
     }
 
     /// Closes all request sockets. Call it after responses were lost, because late responses may
     /// still be queued on the sockets.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.to_host = None;
         self.firewall = None;
         self.networks.clear();
@@ -199,4 +210,9 @@ impl Connections {
 
 fn is_at(namespace: &Namespace, path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.ino() == namespace.inode())
+}
+
+pub(crate) fn ignore_missing_namespace(error: NetlinkError) -> Result<(), NetlinkError> {
+    let gone = matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
+    if gone { Ok(()) } else { Err(error) }
 }

@@ -1,0 +1,128 @@
+//! The overlay driver's calls for the eBPF programs and for host access.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use weft_api::NetworkId;
+use weft_api::access::PortMapping;
+use weft_api::control::ControlError;
+use weft_api::driver::DriverError;
+use weft_overlay::access::Access;
+use weft_overlay::netlink::executor::{
+    AccessStatus, BalancerStatus, DesiredServices, FlowRecord, PolicyStatus,
+};
+use weft_overlay::netlink::filters::ProgramStatus;
+use weft_overlay::netlink::{Executor, NetlinkError};
+use weft_overlay::publish::Protocol;
+use weft_policy::Table;
+
+use super::{OverlayDriver, Request};
+
+impl OverlayDriver {
+    /// Sets the exposed networks and published services, and returns once the kernel has the new
+    /// state.
+    pub(crate) async fn set_access(&self, access: Access) -> Result<(), DriverError> {
+        self.plan(move |task| {
+            task.planner.set_access(access);
+            task.is_access_outdated = true;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Checks that this host can load the eBPF programs that route replies, and can open these
+    /// ports.
+    pub(crate) async fn check_access(&self, ports: Vec<PortMapping>) -> Result<(), ControlError> {
+        let checked = self.ask(|answer| Request::CheckAccess { ports, answer }).await;
+        checked.map_err(crate::errors::driver_error)?.map_err(|error| {
+            if matches!(error, NetlinkError::PortTaken { .. }) {
+                return ControlError::conflict(error.to_string())
+                    .with_hint("use another port; `ss -lntup` on that node shows the program");
+            }
+            ControlError::forbidden(error.to_string()).with_hint(
+                "exposed networks and published services need eBPF on every node, and the agent \
+                 needs permission to bind the published ports",
+            )
+        })
+    }
+
+    /// Returns the status, or `None` if the agent is stopping.
+    pub(crate) async fn access_status(&self) -> Option<AccessStatus> {
+        self.read(Executor::access_status).await
+    }
+
+    /// Sets the compiled policies, and returns once the kernel has them.
+    pub(crate) async fn set_policies(&self, tables: BTreeMap<NetworkId, Arc<Table>>) {
+        let planned = self.plan(move |task| {
+            task.executor.filters_mut().set_policies(tables);
+            Ok(())
+        });
+        // This fails only if the agent is stopping.
+        drop(planned.await);
+    }
+
+    /// Checks that this host can load the policy filter, unless it has no eBPF at all.
+    pub(crate) async fn check_policies(&self) -> Result<PolicyStatus, ControlError> {
+        let checked = self.ask(|answer| Request::CheckPolicies { answer }).await;
+        checked.map_err(crate::errors::driver_error)?.map_err(|error| {
+            ControlError::internal(error.to_string())
+                .with_hint("fix the cause and try again; policies need Linux 5.10 or later")
+        })
+    }
+
+    /// Returns the status, which is empty if the agent is stopping.
+    pub(crate) async fn policy_status(&self) -> PolicyStatus {
+        self.read(|executor| executor.filters().policy_status()).await.unwrap_or_default()
+    }
+
+    /// Returns the flows that were opened or denied since the last call.
+    pub(crate) async fn take_flow_records(&self) -> Vec<FlowRecord> {
+        let Some(take) = self.read(|executor| executor.filters().flow_records()).await.flatten()
+        else {
+            return Vec::new();
+        };
+        tokio::task::spawn_blocking(take).await.unwrap_or_default()
+    }
+
+    /// Sets the backends of all services, and returns once the kernel has them.
+    pub(crate) async fn set_services(&self, services: DesiredServices) {
+        let planned = self.plan(move |task| {
+            task.executor.filters_mut().set_services(services);
+            Ok(())
+        });
+        // This fails only if the agent is stopping.
+        drop(planned.await);
+    }
+
+    /// Returns the status, or `None` if the agent is stopping.
+    pub(crate) async fn balancer_status(&self) -> Option<BalancerStatus> {
+        self.read(|executor| executor.filters().balancer_status()).await
+    }
+
+    /// Returns the backend of the flow between a local client and a virtual IP.
+    pub(crate) async fn service_backend(
+        &self,
+        network: NetworkId,
+        protocol: Protocol,
+        ends: (SocketAddr, SocketAddr),
+    ) -> Option<IpAddr> {
+        self.read(move |it| it.filters().service_backend(network, protocol, ends)).await?
+    }
+
+    /// Returns the state of each eBPF program.
+    pub(crate) async fn programs(&self) -> Vec<ProgramStatus> {
+        self.read(|executor| executor.filters().status()).await.unwrap_or_default()
+    }
+
+    /// Returns `None` if the agent is stopping.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Executor) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (answer, result) = oneshot::channel();
+        self.submit(move |task| drop(answer.send(read(&task.executor)))).await;
+        result.await.ok()
+    }
+}

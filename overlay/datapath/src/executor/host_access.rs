@@ -1,0 +1,191 @@
+//! Applies the planner's [`Access`](weft_planner::access::Access) for exposed networks and published
+//! services.
+//!
+//! This covers the host's NAT rules, the routes of Kubernetes networks, and the reservations of
+//! published ports.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+use nix::errno::Errno;
+use weft_api::access::PortMapping;
+use weft_planner::Planner;
+use weft_planner::publish::Protocol;
+
+use crate::connections::Connections;
+use crate::firewall::access::AccessRules;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::{link, ports};
+use crate::routing::egress;
+
+/// The state of exposed networks and published services on this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AccessStatus {
+    /// Why the last update failed.
+    pub error: Option<String>,
+    /// The published ports that are closed here, because another program uses them.
+    pub busy_ports: BTreeSet<PortMapping>,
+    /// The errors of those `busy_ports` that are closed for another reason.
+    #[doc(hidden)]
+    pub port_errors: BTreeMap<PortMapping, String>,
+    /// The number of TCP segments whose connection had been evicted from the full eBPF flow table,
+    /// which records the host that replies must go through.
+    pub evicted_flows: u64,
+    /// SYNs that were dropped because a connection with the same client address and port had
+    /// already arrived through another host.
+    pub port_conflicts: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HostAccess {
+    /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
+    written: Option<(AccessRules, usize)>,
+    reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
+    pub(super) status: AccessStatus,
+}
+
+impl HostAccess {
+    /// With `verify`, also restores rules that other programs removed.
+    pub(super) async fn ensure(
+        &mut self,
+        sockets: &mut Connections,
+        planner: &Planner,
+        has_return_path: bool,
+        verify: bool,
+    ) {
+        let routed = route_pods_to_host(sockets, planner).await;
+        let outcome =
+            routed.and(self.ensure_access_rules(sockets, planner, has_return_path, verify).await);
+        if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
+            sockets.reset();
+        }
+        let error = outcome.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != self.status.error) {
+            tracing::warn!(error, "cannot set up exposed networks and published services");
+        }
+        self.status.error = error;
+    }
+
+    /// Checks that these ports are free to publish.
+    pub(super) fn check_ports(
+        &self,
+        host: &Namespace,
+        ports: &[PortMapping],
+    ) -> Result<(), NetlinkError> {
+        let is_ours = |port| self.reserved.keys().any(|other| other.overlaps(port));
+        let mut new = ports.iter().filter(|port| !is_ours(port));
+        new.try_for_each(|port| reserve(host, *port).map(drop))
+    }
+
+    async fn ensure_access_rules(
+        &mut self,
+        sockets: &mut Connections,
+        planner: &Planner,
+        has_return_path: bool,
+        verify: bool,
+    ) -> Result<(), NetlinkError> {
+        let mut rules = self.reserve_ports(&sockets.host, planner);
+        if !has_return_path {
+            // Without the eBPF programs, replies cannot reach clients. Remove the rules, so that
+            // connections are refused instead of timing out.
+            rules.networks.clear();
+        }
+        let (host, firewall) = sockets.outside().await?;
+        let before = self.written.as_ref();
+        match before {
+            Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
+                return Ok(());
+            }
+            Some((written, count)) if *written == rules => {
+                if firewall.access_rule_count().await? == *count {
+                    return Ok(());
+                }
+                tracing::warn!("restoring the rules of exposed networks and published services");
+            }
+            None if rules.networks.is_empty() && firewall.access_rule_count().await? == 0 => {
+                self.written = Some((rules, 0));
+                return Ok(());
+            }
+            Some(_) | None => {}
+        }
+        let count = firewall.set_access(&rules).await?;
+        let before = before.map(|(written, _)| written).filter(|written| **written != rules);
+        firewall.forget_stale_backends(host, before, &rules).await;
+        self.written = Some((rules, count));
+        Ok(())
+    }
+
+    /// Reserves the published host ports, and returns the NAT rules. Ports that another program or
+    /// service already uses are left out of the rules.
+    fn reserve_ports(&mut self, host: &Namespace, planner: &Planner) -> AccessRules {
+        let forwarding = planner.accessed_networks().filter(|(_, access)| access.forwards());
+        let networks = forwarding.filter_map(|(network, access)| {
+            let way = network.way.as_ref()?;
+            let mut access = access.clone();
+            // Clear the fields about other hosts, because the NAT rules do not depend on them.
+            (access.hosts, access.kubernetes_nodes) = Default::default();
+            Some((way.host_link.clone(), (way.pools.clone(), access)))
+        });
+        let mut rules = AccessRules { host: planner.local_address(), networks: networks.collect() };
+        let services = rules.networks.values_mut().flat_map(|(_, one)| one.published.values_mut());
+        let ports: Vec<_> = services.map(|service| &mut service.publication.ports).collect();
+        let Self { reserved, status, .. } = self;
+        reserved.retain(|port, _| ports.iter().any(|ports| ports.contains(port)));
+        status.busy_ports.clear();
+        status.port_errors.clear();
+        // After a network partition, two services may publish the same port. Every host gives the
+        // port to the first service in this list.
+        let mut used = BTreeSet::new();
+        for ports in ports {
+            ports.retain(|port| {
+                if let Entry::Vacant(entry) = reserved.entry(*port) {
+                    match reserve(host, *port) {
+                        Ok(sockets) => _ = entry.insert(sockets),
+                        Err(NetlinkError::PortTaken { .. }) => {}
+                        Err(error) => _ = status.port_errors.insert(*port, error.to_string()),
+                    }
+                }
+                let is_open = reserved.contains_key(port) && used.insert(*port);
+                status.busy_ports.extend((!is_open).then_some(*port));
+                is_open
+            });
+        }
+        rules
+    }
+}
+
+/// Routes the packets that the return path marks for kube-proxy to the host.
+async fn route_pods_to_host(
+    sockets: &mut Connections,
+    planner: &Planner,
+) -> Result<(), NetlinkError> {
+    for (network, _) in planner.accessed_networks().filter(|(_, access)| access.is_kubernetes) {
+        let connection = &mut sockets.network(&network.namespace).await?.connection;
+        if let Some(way) = &network.way
+            && let Some(link) = link::find(connection, &way.network_link).await?
+        {
+            egress::route_marked_to_host(connection, link.index, &way.pools).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Binds a port in each address family. An address that this host lacks needs no socket.
+fn reserve(host: &Namespace, port: PortMapping) -> Result<Vec<OwnedFd>, NetlinkError> {
+    let both = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
+    let addresses = port.address.map_or(both.to_vec(), |address| vec![address]);
+    let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
+    let mut sockets = Vec::new();
+    for address in addresses {
+        match run_in(host, || ports::bind_port(protocol, SocketAddr::new(address, port.port)))? {
+            Ok(socket) => sockets.extend(socket),
+            Err(Errno::EADDRNOTAVAIL | Errno::EAFNOSUPPORT) => {}
+            Err(errno) => return Err(ports::refusal(protocol, (address, port.port).into(), errno)),
+        }
+    }
+    Ok(sockets)
+}

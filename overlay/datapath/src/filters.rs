@@ -1,0 +1,376 @@
+//! The owner of all eBPF programs and their filters (ADR 46).
+//!
+//! A program's failure fails no kernel operation, unless a new link must stay down. It shows in the
+//! program's health, and each scan retries it.
+
+mod fast_path;
+mod operations;
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use weft_api::NetworkId;
+use weft_planner::observed::{Observed, ObservedNamespace};
+use weft_planner::op::{FdbEntry, Neighbour, Vxlan};
+use weft_planner::{Planner, names};
+use weft_policy::Table;
+
+pub use self::status::{BalancerStatus, PolicyStatus, ProgramStatus};
+use crate::bpf::attachments::{self, LinkRole, Placement, Target, Wanted};
+use crate::bpf::desired::{Desired, DesiredServices, Devices, FastPathMode};
+pub use crate::bpf::lifecycle::Health;
+use crate::bpf::lifecycle::Lifecycle;
+use crate::bpf::probe;
+use crate::bpf::program::{Change, Program, Spec};
+use crate::connections::{Connections, ignore_missing_namespace};
+use crate::kernel::connection::Connection;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::tc::{self, Qdisc};
+use crate::kernel::{fdb, link, neigh};
+use crate::programs::ALL;
+
+/// The eBPF programs of one host.
+#[derive(Debug)]
+pub struct Filters {
+    programs: Vec<Lifecycle>,
+    desired: Arc<Desired>,
+    /// By namespace.
+    networks: BTreeMap<String, Devices>,
+    /// The addresses behind the ports of the next `EnsureHanded` operations, which lack them.
+    engine_addresses: BTreeMap<(String, String), Vec<IpAddr>>,
+    /// The previous agent's filters have been read. No program loads before that, because it would
+    /// start with empty connection tables.
+    has_inherited: bool,
+    /// The networks in which a program has started without the planner's state.
+    awaiting_planner: BTreeSet<String>,
+    /// Something has changed since the last [`Self::sync`].
+    is_outdated: bool,
+}
+
+impl Filters {
+    /// `scratch` is an unused path for a temporary mount.
+    pub(crate) fn new(scratch: &Path) -> Self {
+        let unsupported = probe::missing_support();
+        if let Some(cause) = &unsupported {
+            tracing::warn!(cause, "no port filter: containers can use each other's addresses");
+        }
+        let program = |spec| Lifecycle::new(spec, unsupported.clone(), scratch.to_owned());
+        Self {
+            programs: ALL.iter().copied().map(program).collect(),
+            desired: Arc::default(),
+            networks: BTreeMap::new(),
+            engine_addresses: BTreeMap::new(),
+            has_inherited: false,
+            awaiting_planner: BTreeSet::new(),
+            is_outdated: true,
+        }
+    }
+
+    /// Sets the compiled policies. Set a network's table before its devices are created.
+    pub fn set_policies(&mut self, tables: BTreeMap<NetworkId, Arc<Table>>) {
+        let named = tables.into_iter().map(|(id, table)| (names::namespace(id), (id, table)));
+        self.desired_mut().policies = Some(named.collect());
+    }
+
+    /// Sets the backends of all services.
+    pub fn set_services(&mut self, services: DesiredServices) {
+        let desired = self.desired_mut();
+        desired.balanced = services.backends.keys().copied().map(names::namespace).collect();
+        desired.services = services;
+    }
+
+    pub(crate) fn desired_mut(&mut self) -> &mut Desired {
+        self.is_outdated = true;
+        Arc::make_mut(&mut self.desired)
+    }
+
+    /// Does the programs' periodic work, and drops the unused programs.
+    pub fn maintain(&mut self, planner: &Planner, now: Instant) {
+        self.programs.iter_mut().for_each(|program| program.maintain(planner, now));
+    }
+
+    /// Reads the filters that the previous agent left on all links, unless that is done.
+    pub(crate) async fn inherit(&mut self, sockets: &mut Connections) -> Result<(), NetlinkError> {
+        if self.has_inherited {
+            return Ok(());
+        }
+        for namespace in sockets.network_names()? {
+            let connection = match sockets.network(&namespace).await {
+                Ok(network) => &mut network.connection,
+                Err(error) => {
+                    ignore_missing_namespace(error)?;
+                    continue;
+                }
+            };
+            let devices = self.networks.entry(namespace.clone()).or_default();
+            for link in Target::list(connection).await? {
+                for program in &mut self.programs {
+                    for hook in program.hooks(link.role) {
+                        let found = tc::programs_in(connection, &[(link.index, hook.slot)]).await?;
+                        if let [Some(filter)] = found[..] {
+                            program.inherit(&namespace, hook, filter);
+                        }
+                    }
+                }
+                if link.role == LinkRole::Port && !devices.ports.contains_key(&link.name) {
+                    devices.unrestored.insert(link.name);
+                }
+            }
+        }
+        self.has_inherited = true;
+        Ok(())
+    }
+
+    /// Loads a program ahead of its first use.
+    pub(crate) async fn load(
+        &mut self,
+        sockets: &mut Connections,
+        spec: &Spec,
+    ) -> Result<(), NetlinkError> {
+        self.inherit(sockets).await?;
+        self.programs[position(spec)].load(&self.desired, true).await
+    }
+
+    /// Applies the changes of the desired state and of the planner's state.
+    pub(crate) async fn sync(&mut self, sockets: &mut Connections, planner: &Planner) {
+        if !std::mem::take(&mut self.is_outdated) {
+            return;
+        }
+        let built: BTreeMap<_, _> =
+            planner.built_networks().map(|it| (&it.namespace, it)).collect();
+        for namespace in self.networks.keys().cloned().collect::<Vec<_>>() {
+            let planned = built.get(&namespace).map(|network| Change::Planned(planner, network));
+            if !self.awaiting_planner.remove(&namespace) && self.is_settled(&namespace) {
+                self.configure(&namespace, planned).await;
+                continue;
+            }
+            let settled = async {
+                let connection = &mut sockets.network(&namespace).await?.connection;
+                self.settle((&namespace, connection), planned).await
+            };
+            let settled = settled.await;
+            self.report(sockets, &namespace, settled);
+        }
+    }
+
+    /// Repairs all maps and filters, and retries whatever has failed.
+    pub(crate) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
+        self.is_outdated = true;
+        for (namespace, found) in &observed.namespaces {
+            self.networks.entry(namespace.clone()).or_default();
+            let verified = async {
+                self.inherit(sockets).await?;
+                let connection = &mut sockets.network(namespace).await?.connection;
+                self.verify_network((namespace, connection), found).await
+            };
+            let verified = verified.await;
+            self.report(sockets, namespace, verified);
+        }
+        self.verify_fast_path(sockets, observed).await;
+    }
+
+    async fn verify_network(
+        &mut self,
+        (namespace, connection): (&str, &mut Connection),
+        found: &ObservedNamespace,
+    ) -> Result<(), NetlinkError> {
+        for name in self.networks[namespace].tunnels.keys().cloned().collect::<Vec<_>>() {
+            let tunnel = found.vxlans.get(&name);
+            let working = tunnel.map(|it| Change::Tunnel(&it.shape, &it.fdb, &it.neighbours));
+            self.apply(namespace, working.unwrap_or(Change::TunnelDown(&name)));
+        }
+        if !self.is_settled(namespace) || !self.networks[namespace].unrestored.is_empty() {
+            return self.settle((namespace, connection), None).await;
+        }
+        let links = self.list_links((namespace, connection)).await?;
+        let changed = self.attach((namespace, connection), &links).await?;
+        for index in changed.iter().collect::<BTreeSet<_>>() {
+            let program = &mut self.programs[*index];
+            program.repairs += changed.iter().filter(|other| *other == index).count() as u64;
+            tracing::warn!(program = program.spec.name, namespace, "eBPF filters repaired");
+        }
+        Ok(())
+    }
+
+    /// Whether exactly the programs that a network needs run there.
+    fn is_settled(&self, namespace: &str) -> bool {
+        let scope = (namespace, &self.networks[namespace], &self.desired);
+        !self.programs.iter().any(|program| program.must_start(scope) || program.must_stop(scope))
+    }
+
+    /// Starts and stops programs in a network. Map entries are written before their filters are
+    /// attached, and deleted after their filters are removed.
+    async fn settle(
+        &mut self,
+        (namespace, connection): (&str, &mut Connection),
+        planned: Option<Change<'_>>,
+    ) -> Result<(), NetlinkError> {
+        if !self.has_inherited {
+            return Err(NetlinkError::io("read the existing filters", nix::errno::Errno::EAGAIN));
+        }
+        let links = self.list_links((namespace, connection)).await?;
+        let scope @ (_, devices, _) = (namespace, &self.networks[namespace], &self.desired);
+        for program in &mut self.programs {
+            if program.must_stop(scope) {
+                program.clear_error(namespace);
+            } else if program.must_start(scope) && program.start(scope, planned.is_none()).await {
+                self.awaiting_planner.extend(planned.is_none().then(|| namespace.to_owned()));
+                devices.bridges.values().for_each(|it| program.apply(scope, Change::Bridge(it)));
+                for vxlan in devices.tunnels.values() {
+                    let (fdb, neighbours) = read_entries(connection, vxlan).await?;
+                    program.apply(scope, Change::Tunnel(vxlan, &fdb, &neighbours));
+                }
+                devices.ports.values().for_each(|it| program.apply(scope, Change::Port(it)));
+            }
+        }
+        self.configure(namespace, planned).await;
+        self.attach((namespace, connection), &links).await?;
+        let scope = (namespace, &self.networks[namespace], &self.desired);
+        for program in &mut self.programs {
+            if program.must_stop(scope) && !program.has_error(namespace) {
+                program.stop(namespace).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn configure(&mut self, namespace: &str, planned: Option<Change<'_>>) {
+        for program in &mut self.programs {
+            if !program.has_error(namespace) {
+                program.configure(namespace, &self.desired).await;
+            }
+        }
+        if let Some(planned) = planned {
+            self.apply(namespace, planned);
+        }
+    }
+
+    /// Lists a network's links, and forgets the ports that have disappeared.
+    async fn list_links(
+        &mut self,
+        (namespace, connection): (&str, &mut Connection),
+    ) -> Result<Vec<Target>, NetlinkError> {
+        let links = Target::list(connection).await?;
+        let indexes: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link.index)).collect();
+        let devices = self.networks.entry(namespace.to_owned()).or_default();
+        devices.gateway = links.iter().find(|it| it.role == LinkRole::Gateway).map(|it| it.index);
+        devices.unrestored.retain(|name| indexes.contains_key(name));
+        let gone = devices.ports.extract_if(.., |name, it| indexes.get(name) != Some(&it.index));
+        for (_, port) in gone.collect::<Vec<_>>() {
+            self.apply(namespace, Change::PortRemoved(&port));
+        }
+        self.apply(namespace, Change::Links(&links));
+        Ok(links)
+    }
+
+    /// Passes a change to the programs that run in a network.
+    fn apply(&mut self, namespace: &str, change: Change<'_>) {
+        let Some(devices) = self.networks.get(namespace) else { return };
+        for program in &mut self.programs {
+            program.apply((namespace, devices, &self.desired), change);
+        }
+    }
+
+    /// Reconciles the filters of a network's links. Returns the program of each changed filter.
+    async fn attach(
+        &mut self,
+        (namespace, connection): (&str, &mut Connection),
+        links: &[Target],
+    ) -> Result<Vec<usize>, NetlinkError> {
+        let scope = (namespace, &self.networks[namespace], &self.desired);
+        let mut placements = Vec::new();
+        for link in links {
+            let programs = self.programs.iter().enumerate();
+            placements.extend(programs.map(|(index, it)| (index, link, it.placement(scope, link))));
+        }
+        self.place((namespace, connection), placements).await
+    }
+
+    async fn place(
+        &mut self,
+        (namespace, connection): (&str, &mut Connection),
+        placements: Vec<(usize, &Target, Placement<u16>)>,
+    ) -> Result<Vec<usize>, NetlinkError> {
+        let mut wanted = Vec::new();
+        for (program, link, placement) in placements {
+            for hook in self.programs[program].hooks(link.role) {
+                let filter = match (placement, self.programs[program].entry(hook)) {
+                    (Placement::Attach(number), Some(it)) => Some((it, hook.first_class + number)),
+                    (Placement::Remove, _) => None,
+                    (Placement::Attach(_) | Placement::Keep, _) => continue,
+                };
+                wanted.push(Wanted { program, link: link.index, hook, filter });
+            }
+        }
+        let mut changed = Vec::new();
+        for (index, done) in attachments::reconcile(connection, wanted, self.port_qdisc()).await? {
+            changed.extend(done.is_ok().then_some(index));
+            self.programs[index].report_filter(namespace, done);
+        }
+        Ok(changed)
+    }
+
+    /// Only the fast path needs `clsact`. After a rollback, release 0.2.0 with its fast path off
+    /// could not limit the bandwidth of a port that has `clsact`.
+    fn port_qdisc(&self) -> Qdisc {
+        match self.desired.fast_path {
+            FastPathMode::On(_) | FastPathMode::Removing(Some(_)) => Qdisc::Clsact,
+            _ => Qdisc::Ingress,
+        }
+    }
+
+    /// Records an error that affects all programs of a network.
+    fn report(&mut self, sockets: &mut Connections, name: &str, done: Result<(), NetlinkError>) {
+        let Err(error) = done.or_else(ignore_missing_namespace) else { return };
+        if error.lost_responses() {
+            sockets.reset();
+        }
+        self.fail(name, &error);
+    }
+
+    fn fail(&mut self, namespace: &str, error: &NetlinkError) {
+        let Some(devices) = self.networks.get(namespace) else { return };
+        for program in &mut self.programs {
+            if program.is_needed((namespace, devices, &self.desired)) {
+                program.report(namespace, Err(error));
+            }
+        }
+    }
+
+    pub(crate) fn lifecycle(&self, spec: &Spec) -> &Lifecycle {
+        &self.programs[position(spec)]
+    }
+
+    /// The loaded program of this type.
+    pub(crate) fn program<P: Program>(&self) -> Option<&P> {
+        self.programs.iter().find_map(Lifecycle::program)
+    }
+
+    pub(crate) fn program_mut<P: Program>(&mut self) -> Option<&mut P> {
+        self.programs.iter_mut().find_map(Lifecycle::program_mut)
+    }
+}
+
+fn position(spec: &Spec) -> usize {
+    ALL.iter().position(|other| other.name == spec.name).expect("all programs are listed")
+}
+
+/// Reads a VXLAN device's entries from the kernel, because a restarted agent has not received the
+/// remote endpoints' records yet.
+async fn read_entries(
+    network: &mut Connection,
+    vxlan: &Vxlan,
+) -> Result<(BTreeSet<FdbEntry>, BTreeSet<Neighbour>), NetlinkError> {
+    let (mut entries, mut neighbours) = (BTreeSet::new(), BTreeSet::new());
+    if let Some(device) = link::find(network, &vxlan.name).await? {
+        entries.extend(fdb::list(network, device.index).await?);
+    }
+    if let Some(device) = link::find(network, vxlan.neighbours_on()).await? {
+        neighbours.extend(neigh::list(network, device.index).await?);
+    }
+    Ok((entries, neighbours))
+}

@@ -1,0 +1,140 @@
+//! The load balancer's maps of services and backends (`maps.h`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_api::Mac;
+
+use crate::bpf::Maps;
+use crate::bpf::map::{Address, MacAddress, Map, c_struct};
+use crate::kernel::error::NetlinkError;
+
+/// A network's number and a virtual IP.
+pub(super) type ServiceKey = (u16, IpAddr);
+
+/// `struct service` in `maps.h`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Header {
+    pub(super) backends: usize,
+    pub(super) gateway: Mac,
+    /// The container that received the address after the service was removed.
+    pub(super) owner: Option<Mac>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Backend {
+    pub(super) address: IpAddr,
+    pub(super) next_hop: Mac,
+}
+
+c_struct! {
+    struct HeaderKey { network: u32, address: Address }
+    struct HeaderValue {
+        first_rejected_ns: u64,
+        backends: u32,
+        gateway: MacAddress,
+        owner: MacAddress,
+    }
+    struct SlotKey { service: HeaderKey, index: u32 }
+    struct BackendKey { service: HeaderKey, address: Address }
+    struct BackendValue { address: Address, next_hop: MacAddress, padding: u16 }
+}
+
+#[derive(Debug)]
+pub(super) struct ServiceMaps {
+    services: Map<HeaderKey, HeaderValue>,
+    /// Each service's backends, numbered from 0 for the random choice.
+    slots: Map<SlotKey, BackendValue>,
+    /// The same backends by address.
+    backends: Map<BackendKey, BackendValue>,
+}
+
+impl ServiceMaps {
+    pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
+        Ok(Self {
+            services: maps.take("services_v1")?,
+            slots: maps.take("slots_v1")?,
+            backends: maps.take("backends_v1")?,
+        })
+    }
+
+    /// Reads the services that the previous agent wrote. Entries that no service refers to are
+    /// deleted; an agent leaves such entries if it is killed during an update.
+    pub(super) fn adopt(&mut self) -> Result<BTreeMap<ServiceKey, Vec<Backend>>, NetlinkError> {
+        let mut all = BTreeMap::new();
+        for (service, header) in self.services.entries() {
+            let backends = (0..header.backends).map_while(|index| {
+                let slot = self.slots.get(&SlotKey { service, index })?;
+                Some(Backend { address: slot.address.into(), next_hop: slot.next_hop.get()? })
+            });
+            all.insert(decode_key(service), backends.collect::<Vec<_>>());
+        }
+        for key in self.backends.keys().collect::<Vec<_>>() {
+            let (service, address) = (decode_key(key.service), IpAddr::from(key.address));
+            if !all.get(&service).is_some_and(|all| all.iter().any(|one| one.address == address)) {
+                self.backends.remove(&key)?;
+            }
+        }
+        Ok(all)
+    }
+
+    pub(super) fn set_header(
+        &mut self,
+        service: ServiceKey,
+        header: Header,
+    ) -> Result<(), NetlinkError> {
+        let value = HeaderValue {
+            first_rejected_ns: 0,
+            backends: header.backends.try_into().unwrap_or(u32::MAX),
+            gateway: header.gateway.into(),
+            owner: header.owner.into(),
+        };
+        self.services.insert(&encode_key(service), &value)
+    }
+
+    pub(super) fn remove_header(&mut self, service: ServiceKey) -> Result<(), NetlinkError> {
+        self.services.remove(&encode_key(service)).map(drop)
+    }
+
+    /// Writes a backend into a slot, and into the map by address.
+    pub(super) fn set_backend(
+        &mut self,
+        service: ServiceKey,
+        slot: usize,
+        backend: Backend,
+    ) -> Result<(), NetlinkError> {
+        let address = backend.address.into();
+        let value = BackendValue { address, next_hop: backend.next_hop.into(), padding: 0 };
+        self.backends.insert(&BackendKey { service: encode_key(service), address }, &value)?;
+        self.slots.insert(&slot_key(service, slot), &value)
+    }
+
+    pub(super) fn remove_slot(
+        &mut self,
+        service: ServiceKey,
+        slot: usize,
+    ) -> Result<(), NetlinkError> {
+        self.slots.remove(&slot_key(service, slot)).map(drop)
+    }
+
+    pub(super) fn remove_backend(
+        &mut self,
+        service: ServiceKey,
+        address: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let key = BackendKey { service: encode_key(service), address: address.into() };
+        self.backends.remove(&key).map(drop)
+    }
+}
+
+fn encode_key((network, address): ServiceKey) -> HeaderKey {
+    HeaderKey { network: network.into(), address: address.into() }
+}
+
+fn decode_key(key: HeaderKey) -> ServiceKey {
+    (key.network.try_into().unwrap_or(0), key.address.into())
+}
+
+fn slot_key(service: ServiceKey, slot: usize) -> SlotKey {
+    SlotKey { service: encode_key(service), index: slot.try_into().unwrap_or(u32::MAX) }
+}
