@@ -9,6 +9,7 @@ mod agent;
 mod browser;
 pub mod caller;
 mod clock;
+pub mod connections;
 mod container;
 mod containerd;
 mod crowd;

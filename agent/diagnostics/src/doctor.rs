@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod compose;
+pub mod connection_tables;
 pub mod encryption;
 pub mod endpoints;
 pub mod engine;

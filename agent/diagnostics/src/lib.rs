@@ -6,6 +6,7 @@
 pub mod compat;
 pub mod doctor;
 pub mod health;
+pub mod host_probe;
 pub mod other_clusters;
 pub mod peer_messages;
 pub mod ping;

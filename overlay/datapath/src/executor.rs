@@ -41,6 +41,8 @@ use crate::kernel::ports::Ports;
 use crate::kernel::wireguard::{self, PeerState};
 use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan};
 use crate::observe;
+#[doc(hidden)]
+pub use crate::programs::connection_table::{Eviction, TableKind};
 pub use crate::programs::policy::{Denials, FlowEnd, FlowRecord};
 use crate::routing::egress;
 

@@ -45,6 +45,7 @@ mod effect;
 mod expression;
 pub mod firewalld;
 pub mod forward_policy;
+pub(crate) mod forwarded_backends;
 mod guard;
 mod half_closed;
 mod maps;

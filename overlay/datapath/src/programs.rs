@@ -1,6 +1,7 @@
 //! The eBPF programs. Each has a folder with its C source and its maps.
 
 pub(crate) mod balancer;
+pub(crate) mod connection_table;
 pub mod fast_path;
 pub(crate) mod policy;
 pub(crate) mod port_filter;

@@ -29,6 +29,7 @@ pub use error::{PlanError, Refusal};
 pub use network::{Network, gateway_mac};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};
+pub use planner::presence::{FailedHosts, Presence};
 pub use planner::{Counters, Event, Host, LocalEndpoint, Planner};
 pub use reconcile::{Drift, Kind, Knowledge, Repair};
 pub use record::{PEER_TABLE, PeerRecord, RECORD_BYTES_MAX, RecordError, decode_table_entry};

@@ -301,6 +301,11 @@ impl PeerDb {
         self.addresses.get(&key).map(|holders| holders.winner().target)
     }
 
+    /// The tunnel address of the host of an address's owner.
+    pub(crate) fn host(&self, key: (SegmentIndex, IpAddr)) -> Option<IpAddr> {
+        self.addresses.get(&key).map(|holders| holders.winner().vtep)
+    }
+
     fn enter(&mut self, endpoint: EndpointId, origin: Origin, peer: &Peer) {
         Holders::enter(self.macs.entry((peer.segment, peer.mac)), peer.claim(endpoint, origin, ()));
         for ip in peer.addresses() {

@@ -1,6 +1,7 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
 mod hosts;
+pub(crate) mod presence;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -104,6 +105,10 @@ pub struct Planner {
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
     access: Access,
+    failed_hosts: presence::FailedHosts,
+    /// The hosts of the addresses that have kernel entries but no record. `None` until the records
+    /// of all reachable hosts have arrived.
+    unrecorded: Option<BTreeMap<(NetworkId, IpAddr), IpAddr>>,
 }
 
 impl Planner {
@@ -120,6 +125,8 @@ impl Planner {
             has_wireguard: false,
             local: None,
             access: Access::default(),
+            failed_hosts: presence::FailedHosts::default(),
+            unrecorded: None,
         }
     }
 

@@ -32,6 +32,8 @@ pub enum Cut {
     Longer(usize, u32),
     /// Drops all packets to this UDP port of any host.
     Port(u16),
+    /// Drops the VXLAN packets to a host. Gossip still passes.
+    Tunnel(usize),
 }
 
 impl Cut {
@@ -60,6 +62,7 @@ impl Cut {
                     .concat()
             }
             Self::Port(port) => format!("udp dport {port} drop;"),
+            Self::Tunnel(host) => format!("oifname \"{}\" udp dport 4789 drop;", port(host + 1)),
             Self::Loss(percent) => format!("numgen random mod 100 < {percent} drop;"),
         }
     }

@@ -2,6 +2,7 @@
 //! services.
 
 mod expose;
+mod failures;
 mod fixture;
 mod flows;
 mod publish;

@@ -106,12 +106,21 @@ impl Diagnostics {
         checks.extend(doctor::services(&self.dns.service_errors()));
         let balancer = self.overlay.balancer_status().await;
         checks.extend(balancer.as_ref().and_then(doctor::load_balancer));
-        let health = self.core.with_node(|node, _| {
+        let evictions = self.overlay.evictions().await;
+        let health = self.core.with_node(move |node, _| {
             let local = Directory::local(node);
             let attached = node.db().own_attachments().into_iter();
             let networks = attached.filter_map(|id| node.db().definition(id));
             let pools = networks.flat_map(|network| pool_usage(node, network, &local.containers));
-            [doctor::service_health(&local.services), doctor::pools(&pools.collect::<Vec<_>>())]
+            let evictions = evictions.into_iter().filter_map(|eviction| {
+                let containers = local.containers.iter().map(|view| &view.container);
+                doctor::connection_tables::eviction(eviction, containers, Instant::now())
+            });
+            [
+                evictions.collect(),
+                doctor::service_health(&local.services),
+                doctor::pools(&pools.collect::<Vec<_>>()),
+            ]
         });
         checks.extend(health.await?.concat());
         checks.extend(self.access_checks().await?);

@@ -1,17 +1,18 @@
 //! Background checks, which record events and feed the metrics. Their cost does not depend on the
 //! size of the cluster: [`tunnels`] sends one probe per second, and [`networks`] limits its own
-//! share of CPU time.
+//! share of CPU time. [`failed_hosts`] probes only the peers that do not respond to gossip.
 
+mod failed_hosts;
 mod networks;
 mod tunnels;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
-use weft_api::control::Check;
+use weft_api::control::{Check, CheckStatus};
 
 use super::{Diagnostics, locked};
 use crate::metrics::Page;
@@ -27,6 +28,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Monitor {
     tunnels: Mutex<BTreeMap<(NodeId, tunnels::Kind), tunnels::Status>>,
     networks: Mutex<networks::Gauges>,
+    /// The peers whose hosts have stopped answering all probes.
+    lost: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Monitor {
@@ -35,6 +38,19 @@ impl Monitor {
         let all = locked(&self.tunnels);
         let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
         vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
+    }
+
+    /// Returns the peers whose tunnel of this kind passes no packets.
+    fn down(&self, kind: tunnels::Kind) -> BTreeSet<NodeId> {
+        let is_down = |status: &tunnels::Status| {
+            !status.is_narrow
+                && status.problem.as_ref().is_some_and(|check| check.status == CheckStatus::Fail)
+        };
+        let all = locked(&self.tunnels);
+        all.iter()
+            .filter(|(key, status)| key.1 == kind && is_down(status))
+            .map(|(key, _)| key.0)
+            .collect()
     }
 
     /// Adds the background checks' metrics to `page`. `peers` maps each peer to the value of its
@@ -66,6 +82,8 @@ impl Diagnostics {
             () = stop.cancelled() => {}
             () = self.monitor_vxlan() => {}
             () = self.monitor_wireguard() => {}
+            () = self.monitor_failed_peers() => {}
+            () = self.report_failed_hosts() => {}
             () = self.monitor_networks() => {}
             () = expire => {}
         }

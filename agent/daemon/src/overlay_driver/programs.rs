@@ -9,9 +9,10 @@ use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
+use weft_overlay::FailedHosts;
 use weft_overlay::access::Access;
 use weft_overlay::netlink::executor::{
-    AccessStatus, BalancerStatus, DesiredServices, FlowRecord, PolicyStatus,
+    AccessStatus, BalancerStatus, DesiredServices, Eviction, FlowRecord, PolicyStatus, TableKind,
 };
 use weft_overlay::netlink::filters::ProgramStatus;
 use weft_overlay::netlink::{Executor, NetlinkError};
@@ -46,6 +47,20 @@ impl OverlayDriver {
                  needs permission to bind the published ports",
             )
         })
+    }
+
+    /// Sets the hosts whose backends cannot be reached.
+    pub(crate) async fn set_failed_hosts(&self, hosts: FailedHosts) {
+        self.submit(move |task| {
+            task.planner.set_failed_hosts(hosts);
+            task.is_access_outdated = true;
+        })
+        .await;
+    }
+
+    /// Returns the last eviction from each connection table.
+    pub(crate) async fn evictions(&self) -> Vec<(TableKind, Eviction)> {
+        self.read(|executor| executor.filters().evictions()).await.unwrap_or_default()
     }
 
     /// Returns the status, or `None` if the agent is stopping.

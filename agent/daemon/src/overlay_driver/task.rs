@@ -38,6 +38,8 @@ pub use super::status::DataPathStatus;
 
 /// Maximum number of requests planned per batch of kernel operations.
 const REQUESTS_PER_ROUND: usize = 512;
+/// The interval at which the connection tables are checked.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An endpoint whose sandbox is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -206,6 +208,7 @@ impl OverlayTask {
         }
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
+        let mut maintain_at = Instant::now();
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
@@ -232,6 +235,10 @@ impl OverlayTask {
                     self.executor.adapt_to_host().await;
                     self.executor.refresh_fast_path().await;
                     refresh.ran(start, Instant::now());
+                }
+                () = tokio::time::sleep_until(maintain_at.into()), if restored => {
+                    self.executor.maintain(&self.planner, Instant::now()).await;
+                    maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
                 }
                 () = sleep_until(announce_at) => self.announce().await,
             }

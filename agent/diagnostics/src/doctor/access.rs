@@ -32,17 +32,6 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
         let detail = format!("published port `{port}` is closed here: {cause}");
         checks.push(Check::fail("host-access", detail, hint));
     }
-    if status.evicted_flows > 0 {
-        checks.push(Check::warn(
-            "host-access",
-            format!(
-                "{} TCP segments belonged to connections that were missing from the flow table, \
-                 which holds 65536; replies were lost until the client sent again",
-                status.evicted_flows
-            ),
-            "spread the backends over more hosts, or enable TCP keepalive in the clients",
-        ));
-    }
     if checks.is_empty() && is_used {
         let detail = match status.port_conflicts {
             0 => "all exposed networks and all published ports are set up".to_owned(),

@@ -71,18 +71,9 @@ pub fn load_balancer(status: &BalancerStatus) -> Option<Check> {
         let detail = format!("the load balancer cannot be updated: {error}");
         return Some(Check::warn("services", detail, "the agent retries; check its log"));
     }
-    if let Some(cause) = &status.unavailable {
-        let detail = format!("services use nftables in each container instead of eBPF: {cause}");
-        return Some(Check::ok("services", detail));
-    }
-    let (evicted, overflows) = (status.evicted_connections, status.overflows);
-    (evicted + overflows > 0).then(|| {
-        let detail = format!(
-            "the table of TCP connections to services was full: {evicted} idle connections were \
-             deleted, and {overflows} packets found no room for their connection"
-        );
-        Check::warn("services", detail, "spread the clients of services over more hosts")
-    })
+    let cause = status.unavailable.as_ref()?;
+    let detail = format!("services use nftables in each container instead of eBPF: {cause}");
+    Some(Check::ok("services", detail))
 }
 
 /// Reports services without a healthy backend.

@@ -283,7 +283,7 @@ impl Lifecycle {
         let built = planner.built_networks();
         let networks = built.filter_map(|one| Some((self.number(&one.namespace)?, one))).collect();
         if let Some(loaded) = &mut self.loaded
-            && let Err(error) = loaded.program.maintain(&networks, now)
+            && let Err(error) = loaded.program.maintain(planner, &networks, now)
         {
             tracing::warn!(%error, program = self.spec.name, "cannot sweep an eBPF map");
         }

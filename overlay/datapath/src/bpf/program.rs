@@ -126,9 +126,10 @@ pub(crate) trait Program: Any + Debug + Send + Sync {
         false
     }
 
-    /// Does periodic work, given the planner's networks by number.
+    /// Does periodic work about once a second, given the planner's networks by number.
     fn maintain(
         &mut self,
+        _planner: &Planner,
         _networks: &BTreeMap<u16, &Network>,
         _now: Instant,
     ) -> Result<(), NetlinkError> {

@@ -16,6 +16,7 @@ use weft_planner::publish::Protocol;
 
 use crate::connections::Connections;
 use crate::firewall::access::AccessRules;
+use crate::firewall::forwarded_backends::ForwardedBackends;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::{link, ports};
@@ -32,7 +33,7 @@ pub struct AccessStatus {
     /// The errors of those `busy_ports` that are closed for another reason.
     #[doc(hidden)]
     pub port_errors: BTreeMap<PortMapping, String>,
-    /// The number of TCP segments whose connection had been evicted from the full eBPF flow table,
+    /// The number of TCP connections that were evicted from the nearly full eBPF flow table,
     /// which records the host that replies must go through.
     pub evicted_flows: u64,
     /// SYNs that were dropped because a connection with the same client address and port had
@@ -45,6 +46,7 @@ pub(super) struct HostAccess {
     /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
     written: Option<(AccessRules, usize)>,
     reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
+    backends: ForwardedBackends,
     pub(super) status: AccessStatus,
 }
 
@@ -68,6 +70,20 @@ impl HostAccess {
             tracing::warn!(error, "cannot set up exposed networks and published services");
         }
         self.status.error = error;
+    }
+
+    /// Ends the forwarded connections whose backend no longer exists.
+    pub(super) async fn maintain(&mut self, sockets: &mut Connections, planner: &Planner) {
+        if self.written.as_ref().is_none_or(|(rules, _)| rules.networks.is_empty()) {
+            return;
+        }
+        let ended = async { self.backends.maintain(planner, sockets.outside().await?.1).await };
+        if let Err(error) = ended.await {
+            tracing::warn!(%error, "cannot end the connections to removed backends");
+            if error.lost_responses() {
+                sockets.reset();
+            }
+        }
     }
 
     /// Checks that these ports are free to publish.
@@ -126,6 +142,7 @@ impl HostAccess {
         let networks = forwarding.filter_map(|(network, access)| {
             let way = network.way.as_ref()?;
             let mut access = access.clone();
+            planner.remove_failed_backends(network, &mut access);
             // Clear the fields about other hosts, because the NAT rules do not depend on them.
             (access.hosts, access.kubernetes_nodes) = Default::default();
             Some((way.host_link.clone(), (way.pools.clone(), access)))

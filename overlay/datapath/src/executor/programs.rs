@@ -1,5 +1,7 @@
 //! The calls to the eBPF programs that need the executor's sockets.
 
+use std::time::Instant;
+
 use weft_api::access::PortMapping;
 use weft_planner::Planner;
 use weft_planner::op::KernelOp;
@@ -37,6 +39,14 @@ impl Executor {
     #[doc(hidden)]
     pub async fn sync_filters(&mut self, planner: &Planner) {
         self.filters.sync(&mut self.connections, planner).await;
+    }
+
+    /// Keeps room in the connection tables, and ends the connections to backends that no longer
+    /// exist. Call it about once a second.
+    #[doc(hidden)]
+    pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
+        self.filters.maintain(planner, now);
+        self.access.maintain(&mut self.connections, planner).await;
     }
 
     /// Starts the fast path, or disables it if `own` is `None`. Call it before the first operation:

@@ -11,9 +11,11 @@ use super::{Filters, Health};
 use crate::bpf::lifecycle::Lifecycle;
 use crate::kernel::traffic::Traffic;
 use crate::programs::balancer::{self, Balancer};
+use crate::programs::connection_table::{Eviction, TableKind};
 use crate::programs::fast_path::{self, FastPath};
 use crate::programs::policy::{self, Denials, FlowRecord, PolicyFilter};
 use crate::programs::return_path;
+use crate::programs::return_path::ReturnPath;
 
 /// The state of one eBPF program on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,6 +92,16 @@ impl Filters {
         let counters = self.program().map(Balancer::counters);
         let [evicted_connections, overflows] = counters.unwrap_or_default();
         BalancerStatus { unavailable: unavailable.cloned(), error, evicted_connections, overflows }
+    }
+
+    /// Returns the last eviction from each connection table.
+    pub fn evictions(&self) -> Vec<(TableKind, Eviction)> {
+        let tables = [
+            (TableKind::Services, self.program().and_then(Balancer::last_eviction)),
+            (TableKind::Policies, self.program().and_then(PolicyFilter::last_eviction)),
+            (TableKind::ReturnPath, self.program().and_then(ReturnPath::last_eviction)),
+        ];
+        tables.into_iter().filter_map(|(kind, last)| Some((kind, last?))).collect()
     }
 
     /// The backend that the load balancer chose for a flow from a local client to a virtual IP.

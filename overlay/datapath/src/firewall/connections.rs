@@ -137,6 +137,15 @@ impl Firewall {
         report(deleted.await);
     }
 
+    /// Deletes the conntrack entries of the flows that DNAT sends to a backend that `is_gone`.
+    pub(super) async fn forget_backends(
+        &mut self,
+        mut is_gone: impl FnMut(IpAddr) -> bool,
+    ) -> Result<(), NetlinkError> {
+        let is_stale = |flow: &Flow| flow.to != flow.backend && is_gone(flow.backend.ip());
+        self.delete_flows(Family::Any, is_stale).await
+    }
+
     /// Deletes the UDP flows through ports that are no longer published.
     pub(super) async fn forget_withdrawn(&mut self, ports: &BTreeSet<PublishedPort>) {
         let ports = UdpPorts::of(ports);
@@ -173,7 +182,7 @@ impl Firewall {
     async fn delete_flows(
         &mut self,
         family: Family,
-        is_stale: impl Fn(&Flow) -> bool,
+        mut is_stale: impl FnMut(&Flow) -> bool,
     ) -> Result<(), NetlinkError> {
         // Skip the dump if this namespace has no entries. Counting is cheap, whereas a dump walks
         // the entries of all namespaces.

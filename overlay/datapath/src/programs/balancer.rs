@@ -5,19 +5,22 @@
 //! agent reuses the maps, and replaces each filter atomically.
 
 mod flows;
+mod former_backends;
+mod keys;
 mod maps;
 mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use weft_planner::Network;
 use weft_planner::publish::Protocol;
+use weft_planner::{Network, Planner};
 
 use self::flows::Flows;
 use self::maps::ServiceMaps;
 use self::service::Service;
+use super::connection_table::{Eviction, Trigger};
 use crate::bpf::Maps;
 use crate::bpf::attachments::LinkRole;
 use crate::bpf::desired::Desired;
@@ -25,10 +28,6 @@ use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec};
 use crate::firewall::services::ServiceBackends;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::tc;
-
-/// The interval between sweeps of the table of connections. It exceeds the lifetime of an idle UDP
-/// flow, which needs its service's entry but does not show in a sweep.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 
 const fn hook(role: LinkRole, entry: &'static str, name: &'static str) -> Hook {
     Hook { name, ..Hook::new(role, tc::BALANCER, entry) }
@@ -68,8 +67,6 @@ pub(crate) struct Balancer {
     maps: ServiceMaps,
     flows: Flows,
     networks: BTreeMap<u16, Installed>,
-    swept: Option<Instant>,
-    evicted: u64,
 }
 
 /// The map entries of one network.
@@ -83,7 +80,7 @@ struct Installed {
 
 impl Balancer {
     fn open(maps: &mut Maps, _: &Desired, used: &BTreeSet<u16>) -> Opened {
-        let (flows, mut maps) = (Flows::take(maps)?, ServiceMaps::take(maps)?);
+        let (flows, mut maps) = (Flows::open(maps)?, ServiceMaps::take(maps)?);
         let mut networks: BTreeMap<_, _> =
             used.iter().map(|it| (*it, Installed::default())).collect();
         for (key @ (number, address), backends) in maps.adopt()? {
@@ -93,12 +90,16 @@ impl Balancer {
                 None => service.remove(&mut maps, key)?,
             }
         }
-        Ok(Box::new(Self { maps, flows, networks, swept: None, evicted: 0 }))
+        Ok(Box::new(Self { maps, flows, networks }))
     }
 
     /// The number of connections that were evicted, and of packets that found the table full.
     pub(crate) fn counters(&self) -> [u64; 2] {
-        [self.evicted, self.flows.overflows()]
+        [self.flows.connections.evicted, self.flows.connections.refusals()]
+    }
+
+    pub(crate) const fn last_eviction(&self) -> Option<Eviction> {
+        self.flows.connections.last_eviction
     }
 
     /// The backend of the flow between a client and a virtual IP.
@@ -114,7 +115,7 @@ impl Balancer {
 
 impl Program for Balancer {
     fn apply(&mut self, context: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
-        let Change::Planned(_, network) = change else { return Ok(()) };
+        let Change::Planned(planner, network) = change else { return Ok(()) };
         let (desired, none) = (&context.desired.services, ServiceBackends::new());
         let wanted = desired.backends.get(&network.id).unwrap_or(&none);
         let is_unconfirmed =
@@ -128,7 +129,7 @@ impl Program for Balancer {
             installed.services.entry(*address).or_default();
         }
         let updates = installed.services.iter_mut().map(|(address, service)| {
-            let place = ((context.number, *address), network);
+            let place = ((context.number, *address), network, planner);
             service.update(&mut self.maps, place, wanted.get(address), is_unconfirmed)
         });
         updates.fold(Ok(()), Result::and)
@@ -144,24 +145,26 @@ impl Program for Balancer {
         self.networks.get(&number).is_some_and(|it| it.is_idle && it.services.is_empty())
     }
 
-    /// Frees room in the table of connections, and deletes the services that two successive sweeps
-    /// found without backends and connections.
+    /// Keeps room in the table of connections, marks the backends that no longer exist, and deletes
+    /// the services that two successive sweeps found without backends and connections.
     fn maintain(
         &mut self,
+        planner: &Planner,
         networks: &BTreeMap<u16, &Network>,
         now: Instant,
     ) -> Result<(), NetlinkError> {
-        if now.saturating_duration_since(*self.swept.get_or_insert(now)) < SWEEP_INTERVAL {
-            return Ok(());
-        }
-        self.swept = Some(now);
-        let is_vacant = |number, ip| networks.get(&number).is_none_or(|one| one.is_vacant(ip));
-        let sweep = self.flows.sweep(is_vacant)?;
-        self.evicted += sweep.evicted;
-        let busy: BTreeSet<u16> = sweep.in_use.iter().map(|(number, _)| *number).collect();
+        let network_of = |number| networks.get(&number).copied();
+        let swept =
+            self.flows.connections.maintain(planner, |user| network_of(user.network), now)?;
+        let Some((Trigger::Interval, targets)) = swept else {
+            return self.maps.former_backends.update(planner, network_of);
+        };
+        self.maps.set_in_use(&targets)?;
+        let in_use: BTreeSet<_> = targets.iter().map(|one| (one.network, one.service)).collect();
+        let busy: BTreeSet<u16> = in_use.iter().map(|(number, _)| *number).collect();
         for (number, Installed { services, is_idle }) in &mut self.networks {
             let is_over = |address: &IpAddr, service: &mut Service| {
-                let is_unused = service.is_empty() && !sweep.in_use.contains(&(*number, *address));
+                let is_unused = service.is_empty() && !in_use.contains(&(*number, *address));
                 std::mem::replace(&mut service.is_unused, is_unused) && is_unused
             };
             for (address, service) in services.extract_if(.., is_over) {

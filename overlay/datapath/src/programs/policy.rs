@@ -4,20 +4,23 @@
 //! Only networks with a policy get the filters. They stay attached when the agent exits. The next
 //! agent reuses the maps, and replaces each filter atomically.
 
+mod flows;
 mod mirror;
 mod records;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use weft_api::NetworkId;
-use weft_planner::gateway_mac;
+use weft_planner::{Network, Planner, gateway_mac};
 use weft_policy::Table;
 
 use self::records::Records;
 pub use self::records::{Denials, FlowEnd, FlowRecord};
 use self::tables::Tables;
+use super::connection_table::{ConnectionTable, Eviction, User};
 use crate::bpf::Maps;
 use crate::bpf::attachments::{LinkRole, Placement, Target};
 use crate::bpf::desired::Desired;
@@ -57,6 +60,7 @@ pub(crate) static SPEC: Spec = Spec {
         "addresses_v1",
         "pairs_v1",
         "ports_v1",
+        "established_v1",
         "tcp_flows_v1",
         "other_flows_v1",
         "records_v1",
@@ -82,6 +86,7 @@ fn table<'a>(desired: &'a Desired, namespace: &str) -> Option<&'a (NetworkId, Ar
 pub(crate) struct PolicyFilter {
     tables: Tables,
     records: Records,
+    connections: ConnectionTable<flows::Established>,
     /// What this agent last wrote for each network. The others have the previous agent's entries.
     written: BTreeMap<u16, (NetworkId, Arc<Table>)>,
 }
@@ -90,12 +95,17 @@ impl PolicyFilter {
     fn open(maps: &mut Maps, _: &Desired, used: &BTreeSet<u16>) -> Opened {
         let (mut tables, records) = (Tables::take(maps)?, Records::take(maps)?);
         tables.numbers().difference(used).try_for_each(|number| tables.remove(*number))?;
-        Ok(Box::new(Self { tables, records, written: BTreeMap::new() }))
+        let connections = flows::open(maps)?;
+        Ok(Box::new(Self { tables, records, connections, written: BTreeMap::new() }))
     }
 
     /// Returns a function that takes the records of the flows that were opened since its last use.
     pub(crate) fn records(&self) -> impl FnOnce() -> Vec<FlowRecord> + use<> {
         self.records.reader(self.written.iter().map(|(number, (id, _))| (*number, *id)).collect())
+    }
+
+    pub(crate) const fn last_eviction(&self) -> Option<Eviction> {
+        self.connections.last_eviction
     }
 
     pub(crate) fn denials(&self) -> BTreeMap<NetworkId, Denials> {
@@ -132,6 +142,16 @@ impl Program for PolicyFilter {
         } else {
             Placement::Keep
         }
+    }
+
+    fn maintain(
+        &mut self,
+        planner: &Planner,
+        networks: &BTreeMap<u16, &Network>,
+        now: Instant,
+    ) -> Result<(), NetlinkError> {
+        let network_of = |user: User| networks.get(&user.network).copied();
+        self.connections.maintain(planner, network_of, now).map(drop)
     }
 
     fn is_outdated(&self, desired: &Desired, (namespace, number): (&str, u16)) -> bool {

@@ -5,6 +5,7 @@
 //! filters stay attached when the agent exits. The next agent reuses their flow tables and replaces
 //! each filter atomically.
 
+mod flows;
 mod maps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +13,11 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
-use weft_planner::Network;
 use weft_planner::access::{NetworkAccess, host_mac};
+use weft_planner::{Network, Planner};
 
 use self::maps::{AddressInfo, RoutingMaps, Settings};
+use super::connection_table::{ConnectionTable, Eviction, User};
 use crate::bpf::Maps;
 use crate::bpf::attachments::{LinkRole, Placement, Target};
 use crate::bpf::desired::Desired;
@@ -32,7 +34,7 @@ pub(crate) static SPEC: Spec = Spec {
         Hook::new(LinkRole::Gateway, tc::RETURN_PATH, "from_host"),
         Hook::new(LinkRole::Port, tc::RETURN_PATH, "from_port"),
     ],
-    reused: &["connections_v1", "transient_v1"],
+    reused: &["established_v1", "connections_v1", "transient_v1"],
     resumes: false,
     is_resident: false,
     number_max: u16::MAX,
@@ -49,9 +51,7 @@ pub(crate) static SPEC: Spec = Spec {
 pub(crate) struct ReturnPath {
     maps: RoutingMaps,
     networks: BTreeMap<u16, Installed>,
-    /// The last reading of the counter of TCP segments that matched no flow.
-    unknown_flows: u64,
-    evicted_flows: u64,
+    connections: ConnectionTable<flows::Established>,
 }
 
 /// The map entries of one network.
@@ -65,26 +65,18 @@ struct Installed {
 
 impl ReturnPath {
     fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
-        let maps = RoutingMaps::take(maps)?;
-        Ok(Box::new(Self { maps, networks: BTreeMap::new(), unknown_flows: 0, evicted_flows: 0 }))
+        let (connections, maps) = (flows::open(maps)?, RoutingMaps::take(maps)?);
+        Ok(Box::new(Self { maps, networks: BTreeMap::new(), connections }))
     }
 
-    /// Updates the estimate of flows that were evicted from the eBPF flow table. TCP segments that
-    /// matched no flow since the last call count as evictions, but only if the table is full.
-    /// Otherwise such segments come from port scans, or from connections that are older than the
-    /// filters.
-    pub(crate) fn count_evictions(&mut self) {
-        let [unknown, _] = self.maps.counters();
-        let new = unknown - std::mem::replace(&mut self.unknown_flows, unknown);
-        if new > 0 && self.maps.is_full() {
-            self.evicted_flows += new;
-        }
+    pub(crate) const fn last_eviction(&self) -> Option<Eviction> {
+        self.connections.last_eviction
     }
 
     /// Returns two counts: flows that were evicted from the full flow table, and SYNs that were
     /// dropped because a connection through another host already uses the same addresses and ports.
     pub(crate) fn counters(&self) -> [u64; 2] {
-        [self.evicted_flows, self.maps.counters()[1]]
+        [self.connections.evicted, self.maps.port_conflicts()]
     }
 }
 
@@ -125,9 +117,16 @@ impl Program for ReturnPath {
         settings.map_or(Placement::Keep, |_| Placement::Attach(network.number))
     }
 
-    fn maintain(&mut self, _: &BTreeMap<u16, &Network>, _: Instant) -> Result<(), NetlinkError> {
-        self.count_evictions();
-        Ok(())
+    fn maintain(
+        &mut self,
+        planner: &Planner,
+        networks: &BTreeMap<u16, &Network>,
+        now: Instant,
+    ) -> Result<(), NetlinkError> {
+        // An address outside all pools is behind a container that routes. Any network keeps it.
+        let network_of =
+            |user: User| networks.values().copied().max_by_key(|it| it.contains(user.address));
+        self.connections.maintain(planner, network_of, now).map(drop)
     }
 }
 

@@ -8,7 +8,7 @@ use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{PATIENCE, eventually, weft_binary};
+use weft_tests::testbed::{PATIENCE, Release, Testbed, connections, eventually, weft_binary};
 
 use super::fixture::{Fixture, NODES, PUBLISHED, sh, weft};
 
@@ -60,22 +60,36 @@ async fn no_connection_is_lost_in_a_rolling_restart_of_the_agents() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_connection_outlives_more_short_flows_than_the_tables_hold() {
-    let fixture = Fixture::new().await;
+async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold() {
+    let mut testbed = Testbed::cluster(NODES).await;
+    testbed.upgrade_to(&Release::Last.binary()).await;
+    let mut fixture = Fixture::on(testbed).await;
     let mut idle = idle_connection(&fixture).await;
-    let outside = &fixture.outside().namespace;
-    let entrances = fixture.entrances();
-    // Create many short UDP flows, each with its own source port, to the first node's IPv4 and IPv6
-    // addresses.
-    let flood = || {
-        for port in 20_000..60_000 {
-            if let Ok(socket) = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)) {
-                entrances[..2].iter().for_each(|to| drop(socket.send_to(b"", to)));
-            }
-        }
+    fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");
+    let host = &mut fixture.testbed.hosts[1];
+    host.stop();
+    host.install(&weft_binary());
+    host.start(&[]);
+    fixture.testbed.settled().await;
+    // Make the backend drop the test's packets, so that it sends no TCP resets.
+    let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
+                   tcp dport 83-85 drop; }; }'";
+    sh(fixture.web.sandbox.namespace(), silence);
+    let outside = fixture.outside();
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (outside.address(), fixture.nodes()[0].address())
+    else {
+        panic!("an IPv4 underlay");
     };
-    run_in(outside, flood).unwrap();
+    let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
+    let raw = run_in(&outside.namespace, open).unwrap().unwrap();
+    for (source, port) in (20_000..60_000).flat_map(|one| [8083, 8084, 8085].map(|to| (one, to))) {
+        let mut header = TcpHeader::new(source, port, 1, 1000);
+        header.ack = true;
+        header.checksum = header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).unwrap();
+        raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).unwrap();
+    }
     assert_server_can_speak_first(&mut idle);
+    fixture.nodes()[1].finds_well("host-access").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,35 +115,21 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_flow_table_is_reported_and_a_client_restores_its_connection() {
+async fn a_full_flow_table_costs_only_the_heaviest_client_its_connections() {
     let fixture = Fixture::new().await;
-    let (client, server) = idle_connection(&fixture).await;
-    // Make the backend drop the test's packets, so that it sends no TCP resets. Each bare ACK
-    // packet then occupies an entry of the flow table, as an open connection would.
-    let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
-                   tcp dport 83-84 drop; }; }'";
-    fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84");
-    sh(fixture.web.sandbox.namespace(), silence);
-    let (outside, doctor) = (fixture.outside(), || weft(&fixture.nodes()[1], "doctor").stdout);
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (outside.address(), fixture.nodes()[0].address())
-    else {
-        panic!("an IPv4 underlay");
-    };
-    let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
-    let raw = run_in(&outside.namespace, open).unwrap().unwrap();
-    eventually("doctor reports the full table", async || {
-        for (source, port) in (20_000..60_000).flat_map(|source| [(source, 8083), (source, 8084)]) {
-            let mut header = TcpHeader::new(source, port, 1, 1000);
-            header.ack = true;
-            header.checksum =
-                header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).ok()?;
-            raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).ok()?;
-        }
-        tokio::time::sleep(PATIENCE / 8).await;
-        doctor().contains("missing from the flow table").then_some(())
-    })
-    .await;
-    let mut connection = (client, server);
-    connection.0.write_all(b"ping").unwrap();
-    assert_server_can_speak_first(&mut connection);
+    let (mut idle, nodes) = (idle_connection(&fixture).await, fixture.nodes());
+    let ports = connections::PORTS.map(|port| format!("-p {port}:{port}")).join(" ");
+    fixture.create_service(&format!("-p 8082:82 -p 8081:80 {ports}"));
+    let (heavy, server) = (&nodes[2], fixture.web.sandbox.namespace());
+    let entrance = nodes[0].address();
+    reporter::reaches(&heavy.namespace, (entrance, 8081).into()).await;
+    let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
+    let client = reporter::open(&heavy.namespace, 0, (entrance, 8082).into(), PATIENCE).unwrap();
+    let mut evicted = (client, listener.unwrap().unwrap().accept().unwrap().0);
+    connections::hold(&heavy.namespace, connections::TOO_MANY, entrance, server);
+    nodes[1].finds("host-access", "container `web` in `blue`").await;
+    assert_server_can_speak_first(&mut idle);
+    // A segment from the client restores an evicted connection.
+    evicted.0.write_all(b"ping").unwrap();
+    assert_server_can_speak_first(&mut evicted);
 }

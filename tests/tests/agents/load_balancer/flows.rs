@@ -1,17 +1,13 @@
 //! Flows keep their backend, and do not disturb each other.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use socket2::SockRef;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{PATIENCE, eventually};
+use weft_tests::testbed::{PATIENCE, connections, eventually};
 
 use super::fixture::{Container, Fixture, PORT, sh};
-
-/// More entries than any of the load balancer's LRU tables has, at two entries per flow.
-const FLOOD: usize = 40_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_port_reaches_a_backend_directly_and_through_its_service() {
@@ -71,25 +67,36 @@ async fn a_connecting_client_reaches_another_backend_when_it_retransmits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_outlive_a_flood_of_other_flows() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
     let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
     let service = fixture.service()[0];
     client.reaches(service, &["far"]).await;
-    let idle = client.connect(0, service);
-    let bind = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT + 1));
-    let listener = run_in(backend.sandbox.namespace(), bind).unwrap().expect("a free port");
-    let flood = || {
-        let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-        for number in 0..FLOOD {
-            socket.send_to(b"", (service.ip(), 1000 + number as u16)).expect("a route");
-            let to = SocketAddr::new(service.ip(), PORT + 1);
-            let stream = TcpStream::connect_timeout(&to, PATIENCE).expect("a connection");
-            drop(listener.accept().expect("a connection"));
-            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("a socket option");
-        }
+    let server = backend.sandbox.namespace();
+    let listener = run_in(server, || TcpListener::bind(("0.0.0.0", PORT + 1))).unwrap().unwrap();
+    let connect = || {
+        let to = (service.ip(), PORT + 1).into();
+        let stream = reporter::open(client.sandbox.namespace(), 0, to, PATIENCE).unwrap();
+        (stream, listener.accept().unwrap().0)
     };
-    run_in(client.sandbox.namespace(), flood).expect("the namespace");
-    reporter::assert_echoes(&idle, 3000);
+    // The server sends first, because the client's segment would restore an evicted flow.
+    let assert_open = |(client, server): &mut (TcpStream, TcpStream)| {
+        server.write_all(b"push").expect("the connection is open");
+        client.read_exact(&mut [0; 4]).expect("the data arrives");
+    };
+    let mut idle = connect();
+    let heavy = fixture.testbed.container(0, "heavy", "blue");
+    reporter::reaches(heavy.namespace(), service).await;
+    let hold = |ports| connections::hold(heavy.namespace(), ports, service.ip(), server);
+    // Even without an agent, more connections than the table holds leave room for other clients.
+    fixture.testbed.hosts[0].freeze();
+    hold(2000..35_000);
+    let mut late = connect();
+    hold(35_000..41_000);
+    assert_open(&mut late);
+    fixture.testbed.hosts[0].thaw();
+    fixture.testbed.hosts[0].finds("services", "container `heavy` in `blue`").await;
+    assert_open(&mut idle);
+    assert_open(&mut late);
 }
 
 #[tokio::test(flavor = "multi_thread")]

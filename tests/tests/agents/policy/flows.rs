@@ -3,14 +3,13 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use socket2::{Domain, Socket, Type};
 use weft_api::control::ServiceResource;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 use weft_tests::policy_model;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{PATIENCE, Testbed, Underlay, eventually};
+use weft_tests::testbed::{PATIENCE, Testbed, Underlay, connections, eventually};
 
 use super::fixture::{Fixture, POLICY, PORT, weft};
 
@@ -40,16 +39,18 @@ fn passes(mut from: &TcpStream, mut to: &TcpStream, timeout: std::time::Duration
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revoked_connections_stay_ended_and_idle_ones_outlive_200_000_other_flows() {
+async fn revoked_connections_stay_ended_and_idle_ones_outlive_100_000_other_flows() {
     let fixture = Fixture::new().await;
     let Fixture { web, intruder, db, .. } = &fixture;
     let policy = POLICY.replace("[5432,", "[5432, 50000,");
     // These are older than the policy filter. The high ports do not show which end is the server.
-    let kept = [connect(web, db, PORT), connect(web, db, 50_000), connect(db, web, 80)];
+    let mut kept = vec![connect(web, db, PORT), connect(web, db, 50_000), connect(db, web, 80)];
     let mut revoked = vec![connect(intruder, db, 81), connect(intruder, db, 32_769)];
     fixture.host().enforce(&policy.replace("[5432,", "[5432, 82, 61001,"));
     revoked.extend([connect(web, db, 82), connect(web, db, 61_001)]);
     fixture.host().enforce(&policy);
+    // Only the flow table shows that `db` is the client of this connection.
+    kept.push(connect(db, web, 61_002));
     let check =
         || {
             assert!(kept.iter().all(|[client, server]| passes(server, client, PATIENCE)
@@ -62,14 +63,13 @@ async fn revoked_connections_stay_ended_and_idle_ones_outlive_200_000_other_flow
             }
         };
     check();
-    let flood = || {
-        for number in 0..200_000_u32 {
-            let to: SocketAddr = web.at(1000 + u16::try_from(number % 20_000).unwrap());
-            let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None).unwrap();
-            drop(socket.connect(&to.into()));
-        }
-    };
-    run_in(db.namespace(), flood).unwrap();
+    let heavy = fixture.testbed.container(1, "heavy", "blue");
+    heavy.sandbox.reaches(&web.addresses).await;
+    connections::hold(heavy.namespace(), connections::TOO_MANY, web.addresses[0], web.namespace());
+    check();
+    for host in &fixture.testbed.hosts {
+        host.finds("policy", "container `heavy` in `blue`").await;
+    }
     check();
 }
 

@@ -22,7 +22,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_MIN: Duration = Duration::from_secs(5);
 /// The size of most probes. Full-size probes are sent so rarely that they use no more bandwidth
 /// than the small ones.
-const SMALL_BYTES: u32 = 128;
+pub(super) const SMALL_BYTES: u32 = 128;
 /// Time limit for finding out why a probe failed.
 const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
@@ -52,7 +52,7 @@ pub(super) struct Status {
     pub(super) problem: Option<Check>,
     /// The tunnel drops only large packets, so only a full-size probe can show that it has
     /// recovered.
-    is_narrow: bool,
+    pub(super) is_narrow: bool,
     /// In the last round, the peer's agent responded neither to the probe nor to a request.
     was_silent: bool,
 }

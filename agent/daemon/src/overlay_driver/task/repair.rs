@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
 use weft_overlay::netlink::watch::Notification;
-use weft_overlay::{Drift, names};
+use weft_overlay::{Drift, Knowledge, names};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
@@ -51,8 +51,11 @@ impl OverlayTask {
         };
         let took = start.elapsed();
         self.leave_vanished(&observed, GracePeriod::Full).await;
-        let repair =
-            self.planner.reconcile_without(&observed, self.knowledge, &self.unreachable.all());
+        let unreachable = self.unreachable.all();
+        if self.knowledge == Knowledge::Complete {
+            self.planner.note_synced(&observed, &unreachable);
+        }
+        let repair = self.planner.reconcile_without(&observed, self.knowledge, &unreachable);
         for (kind, drift) in &repair.drift {
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
@@ -79,7 +82,6 @@ impl OverlayTask {
         let failed = !self.apply(operations).await.is_empty();
         self.allow_multihoming().await;
         self.executor.ensure_access(&self.planner, true).await;
-        self.executor.filters_mut().maintain(&self.planner, start);
         self.note_conflicts();
         Scan { took, failed }
     }

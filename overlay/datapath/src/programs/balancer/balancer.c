@@ -113,7 +113,7 @@ INLINE void redirect_to_owner(struct __sk_buff *skb, const struct service *servi
 }
 
 // Results that leave a packet to another stage, in addition to tc's verdicts.
-enum next_stage { DISCOVERY = 100, ERROR, NO_BACKEND };
+enum next_stage { DISCOVERY = 100, ERROR, NO_BACKEND, SEND_RESET };
 
 INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   if (skb->vlan_present) return CONTINUE;
@@ -145,10 +145,17 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   if (!entry && !is_from_port) return leave_untranslated(skb, &packet, kind, &key, &scratch);
   __u32 sequence = 0;
   if (is_from_port && is_syn(&packet)) load(skb, packet.transport_at + 4, &sequence, 4);
-  if (is_from_port && entry && !flow.is_reply &&
-      !continues(&key, &flow, is_established, &packet, sequence, &scratch)) {
-    forget(&key, &flow, &scratch);
-    entry = 0;
+  if (is_from_port && entry && !flow.is_reply) {
+    enum continuation next =
+        continuation_of(&key, &flow, is_established, &packet, sequence, &scratch);
+    if (next == BACKEND_GONE) {
+      advance(&key, entry, &flow, is_established, TCP_RST, &scratch);
+      return SEND_RESET;
+    }
+    if (next == NEW_FLOW) {
+      forget(&key, &flow, &scratch);
+      entry = 0;
+    }
   }
   if (entry) {
     advance(&key, entry, &flow, is_established, packet.tcp_flags, &scratch);
@@ -182,6 +189,7 @@ SECTION("classifier") int from_port(struct __sk_buff *skb) {
   int verdict = handle_from_port(skb);
   if (verdict == DISCOVERY) return answer_solicitation(skb);
   if (verdict == NO_BACKEND) return reject(skb);
+  if (verdict == SEND_RESET) return reset_connection(skb);
   return verdict == ERROR ? translate_error(skb) : verdict;
 }
 

@@ -12,6 +12,20 @@
 #define PORT_ATTEMPTS 16
 #define FIRST_UNPRIVILEGED_PORT 1024
 
+// A connection is counted by the entry of its request direction.
+FUNCTION void establish(const struct tuple *key, const struct flow *flow,
+                        const struct tuple *reply_key, const struct flow *reply) {
+  if (update(&established_v1, reply_key, reply, BPF_ANY)) {
+    add_usage(REFUSALS, 1);
+  } else if (!admit(&established_v1, key, flow, &key->from)) {
+    delete(&established_v1, reply_key);
+  }
+}
+
+FUNCTION void release_request(const struct tuple *key) {
+  release(&established_v1, key, &key->from);
+}
+
 // Updates a flow's state with a packet. `entry` is the packet's direction, and `flow` its copy.
 INLINE void advance(const struct tuple *key, struct flow *entry, struct flow *flow,
                     int is_established, __u8 tcp_flags, struct tuple *other_key) {
@@ -31,19 +45,15 @@ INLINE void advance(const struct tuple *key, struct flow *entry, struct flow *fl
     flow->state = entry->state;
     update(&transient_v1, key, flow, BPF_ANY);
     if (other) update(&transient_v1, other_key, other, BPF_ANY);
-    delete(&established_v1, key);
-    delete(&established_v1, other_key);
-  } else if (!is_established && other && !flow->is_reply && !(tcp_flags & TCP_SYN)) {
+    release_request(flow->is_reply ? other_key : key);
+    delete(&established_v1, flow->is_reply ? key : other_key);
+  } else if (flow->is_reply) {
+    if (entry->state & UNANSWERED) entry->state &= ~UNANSWERED;
+  } else if (!is_established && other && !(other->state & UNANSWERED) && !(tcp_flags & TCP_SYN)) {
     // The client has completed the handshake, or has ignored a reset that was out of window.
     other->state &= ~RESET;
     flow->state = entry->state &= ~RESET;
-    if (update(&established_v1, other_key, other, BPF_ANY) ||
-        update(&established_v1, key, flow, BPF_ANY)) {
-      delete(&established_v1, other_key);
-      __u32 only = 0;
-      __u64 *counter = lookup(&overflows, &only);
-      if (counter) __sync_fetch_and_add(counter, 1);
-    }
+    if (has_room_for(&key->from)) establish(key, flow, other_key, other);
   }
 }
 
@@ -56,7 +66,7 @@ INLINE void forget(const struct tuple *key, const struct flow *flow, struct tupl
     delete(&established_v1, reply_key);
     delete(lru_table(key), reply_key);
   }
-  delete(&established_v1, key);
+  release_request(key);
   delete(lru_table(key), key);
 }
 
@@ -125,8 +135,8 @@ INLINE int choose_port(const struct tuple *key, struct tuple *translated, struct
 
 FUNCTION void store_reply(const struct tuple *key, const struct flow *flow,
                           const struct packet *packet, struct tuple *reply_key) {
-  struct flow reply = {.seen_ns = flow->seen_ns, .is_reply = 1};
-  if (is_syn(packet)) reply.state = AWAITS_SYN;
+  struct flow reply = {.seen_ns = flow->seen_ns, .is_reply = 1, .state = UNANSWERED};
+  if (is_syn(packet)) reply.state |= AWAITS_SYN;
   if (flow->delivery == TO_SENDER) reply.delivery = TO_SENDER;
   invert(key, &reply.translated);
   invert(&flow->translated, reply_key);
@@ -134,24 +144,32 @@ FUNCTION void store_reply(const struct tuple *key, const struct flow *flow,
   set_bypass(reply_key, 0);
 }
 
+enum continuation { NEW_FLOW, SAME_FLOW, BACKEND_GONE };
+
 // Whether a client's packet continues the flow that has its tuple. Also follows a backend whose MAC
 // has changed, and restores a reply direction that was evicted.
-INLINE int continues(const struct tuple *key, struct flow *flow, int is_established,
-                     const struct packet *packet, __u32 sequence, struct tuple *reply_key) {
+INLINE enum continuation continuation_of(const struct tuple *key, struct flow *flow,
+                                         int is_established, const struct packet *packet,
+                                         __u32 sequence, struct tuple *reply_key) {
   struct backend_key backend_key = {{key->network, key->to}, flow->translated.to};
   struct backend *backend = lookup(&backends_v1, &backend_key);
   if (backend && flow->delivery == TO_NEXT_HOP) flow->next_hop = backend->next_hop;
   int is_tcp = key->protocol == IPPROTO_TCP;
   if (!is_tcp || is_syn(packet)) {
-    if (!backend && !same_address(&key->to, &flow->translated.to)) return 0;
+    if (!backend && !same_address(&key->to, &flow->translated.to)) return NEW_FLOW;
     if (is_tcp ? is_established || flow->state || flow->sequence != sequence
                : flow->seen_ns + IDLE_TIMEOUT < now_ns())
-      return 0;
+      return NEW_FLOW;
+  } else if (!backend) {
+    const struct mac *next_hop = lookup(&former_backends, &backend_key);
+    if (next_hop && is_zero(next_hop)) return BACKEND_GONE;
+    // If another container has received the address, that container resets the connection.
+    if (next_hop) flow->next_hop = *next_hop;
   }
-  if (is_established || flow->state & CLOSED) return 1;
+  if (is_established || flow->state & CLOSED) return SAME_FLOW;
   invert(&flow->translated, reply_key);
   struct flow *reply = lookup(lru_table(key), reply_key);
-  if (reply) return belongs_to(reply, key);
+  if (reply) return belongs_to(reply, key) ? SAME_FLOW : NEW_FLOW;
   store_reply(key, flow, packet, reply_key);
-  return 1;
+  return SAME_FLOW;
 }

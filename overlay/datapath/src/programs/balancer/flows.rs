@@ -1,20 +1,21 @@
-//! Reads the load balancer's flow tables, and frees room in the table of TCP connections.
+//! The load balancer's flow tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use weft_planner::publish::Protocol;
 
-use super::maps::ServiceKey;
+use super::keys::Target;
 use crate::bpf::Maps;
 use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
+use crate::programs::connection_table::{Connection, ConnectionTable, Entries, User};
 
-/// The size of `established_v1`. A connection has two entries.
-const ENTRIES_MAX: usize = 262_144;
+/// `FIN_SEEN` in `maps.h`.
+const FIN_SEEN: u8 = 1;
 
 c_struct! {
-    struct Tuple {
+    pub(super) struct Tuple {
         from: Address,
         to: Address,
         from_port: Port,
@@ -23,6 +24,7 @@ c_struct! {
         protocol: u8,
         is_fragment: u8,
     }
+
     struct Flow {
         translated: Tuple,
         seen_ns: u64,
@@ -34,38 +36,19 @@ c_struct! {
         padding: [u8; 3],
     }
 }
-type Table = Map<Tuple, Flow>;
 
 #[derive(Debug)]
 pub(super) struct Flows {
-    established: Table,
-    transient: Table,
-    datagrams: Table,
-    overflows: Map<u32, u64>,
-}
-
-/// The result of a sweep of the TCP connections.
-#[derive(Debug, Default)]
-pub(super) struct Sweep {
-    /// The addresses to which connections are open.
-    pub(super) in_use: BTreeSet<ServiceKey>,
-    /// The number of connections that were deleted to make room.
-    pub(super) evicted: u64,
+    pub(super) connections: ConnectionTable<Established>,
+    tables: [Map<Tuple, Flow>; 3],
 }
 
 impl Flows {
-    pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
-        Ok(Self {
-            established: maps.take("established_v1")?,
-            transient: maps.take("transient_v1")?,
-            datagrams: maps.take("datagrams_v1")?,
-            overflows: maps.take("overflows")?,
-        })
-    }
-
-    /// The number of packets whose connection found the table full.
-    pub(super) fn overflows(&self) -> u64 {
-        self.overflows.get(&0).unwrap_or_default()
+    pub(super) fn open(maps: &mut Maps) -> Result<Self, NetlinkError> {
+        let tables =
+            [maps.take("established_v1")?, maps.take("transient_v1")?, maps.take("datagrams_v1")?];
+        let established = Established { map: tables[0].try_clone()?, in_use: BTreeSet::new() };
+        Ok(Self { connections: ConnectionTable::open(established, maps)?, tables })
     }
 
     /// The address to which a flow's destination is translated.
@@ -75,132 +58,91 @@ impl Flows {
         protocol: Protocol,
         (from, to): (SocketAddr, SocketAddr),
     ) -> Option<IpAddr> {
-        let key = tuple_of(network, protocol, (from, to));
-        let tables = [&self.established, &self.transient, &self.datagrams];
-        let flow = tables.into_iter().find_map(|table| table.get(&key))?;
-        Some(flow.translated.to.into())
+        let key = Tuple {
+            from: from.ip().into(),
+            to: to.ip().into(),
+            from_port: from.port().into(),
+            to_port: to.port().into(),
+            network,
+            protocol: protocol as u8,
+            is_fragment: 0,
+        };
+        Some(self.tables.iter().find_map(|table| table.get(&key))?.translated.to.into())
     }
+}
 
-    /// Deletes the connections whose client is gone, which `is_vacant` checks by network number and
-    /// address. Other connections can end without a FIN or reset too, so if the table is three
-    /// quarters full, the least valuable are deleted until it is half full.
-    pub(super) fn sweep(
-        &mut self,
-        is_vacant: impl Fn(u16, IpAddr) -> bool,
-    ) -> Result<Sweep, NetlinkError> {
-        let mut sweep = Sweep::default();
-        // The iteration restarts if its current entry is deleted, so it needs a bound.
-        let entries = self.established.entries();
-        let requests: BTreeMap<Tuple, Flow> =
-            entries.filter(|(_, flow)| flow.is_reply == 0).collect();
-        let mut connections = Vec::new();
-        for (key, flow) in &requests {
-            let number = key.network;
-            let [client, service, backend] =
-                [key.from, key.to, flow.translated.to].map(IpAddr::from);
-            if is_vacant(number, client) {
-                self.remove(key, flow)?;
-                continue;
+/// `established_v1`, which has an entry for each direction of a connection.
+#[derive(Debug)]
+pub(super) struct Established {
+    map: Map<Tuple, Flow>,
+    in_use: BTreeSet<Target>,
+}
+
+impl Entries for Established {
+    type Key = Tuple;
+    /// The targets of the open connections.
+    type Summary = BTreeSet<Target>;
+
+    fn connections(&mut self) -> Vec<Connection<Tuple>> {
+        let connection = |(key, flow): (Tuple, Flow)| {
+            let (network, service) = (key.network, key.to.into());
+            self.in_use.insert(Target { network, service, backend: flow.translated.to.into() });
+            Connection {
+                key,
+                user: User { network, address: key.from.into() },
+                peer: service,
+                seen_ns: flow.seen_ns,
+                is_half_closed: flow.state & FIN_SEEN != 0,
             }
-            sweep.in_use.insert((number, service));
-            let seems_open = !is_vacant(number, backend) && !has_seen_fin(flow);
-            connections.push((seems_open, flow.seen_ns, key, flow));
-        }
-        if connections.len() * 2 < ENTRIES_MAX / 4 * 3 {
-            return Ok(sweep);
-        }
-        connections.sort_unstable();
-        for (_, _, key, flow) in &connections[..connections.len() - ENTRIES_MAX / 4] {
-            self.remove(key, flow)?;
-            sweep.evicted += 1;
-        }
-        Ok(sweep)
+        };
+        self.map.entries().filter(|(_, flow)| flow.is_reply == 0).map(connection).collect()
     }
 
-    fn remove(&mut self, key: &Tuple, flow: &Flow) -> Result<(), NetlinkError> {
-        self.established.remove(key)?;
-        self.established.remove(&reply_key(flow)).map(drop)
+    fn remove(&mut self, key: &Tuple) -> Result<bool, NetlinkError> {
+        let Some(Flow { translated, .. }) = self.map.get(key) else { return Ok(false) };
+        let Tuple { from: to, to: from, from_port: to_port, to_port: from_port, .. } = translated;
+        // The request goes last, because its next packet then adds both directions again.
+        self.map.remove(&Tuple { from, to, from_port, to_port, ..translated })?;
+        self.map.remove(key)
     }
-}
 
-fn has_seen_fin(flow: &Flow) -> bool {
-    flow.state & 1 != 0
-}
-
-fn tuple_of(network: u16, protocol: Protocol, (from, to): (SocketAddr, SocketAddr)) -> Tuple {
-    Tuple {
-        from: from.ip().into(),
-        to: to.ip().into(),
-        from_port: from.port().into(),
-        to_port: to.port().into(),
-        network,
-        protocol: protocol as u8,
-        is_fragment: 0,
+    fn take_summary(&mut self) -> Self::Summary {
+        std::mem::take(&mut self.in_use)
     }
-}
-
-/// The key of the other direction, which is the inverse of the translated tuple.
-fn reply_key(flow: &Flow) -> Tuple {
-    let it = flow.translated;
-    Tuple { from: it.to, to: it.from, from_port: it.to_port, to_port: it.from_port, ..it }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
     use crate::programs::balancer::SPEC;
+    use crate::programs::connection_table::sweep::{Sweeper, Usage};
 
-    const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
-    const BACKEND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
-    const GONE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 3));
-
-    fn client(number: u32) -> IpAddr {
-        Ipv4Addr::from_bits(0x0a10_0000 + number).into()
+    fn ip(last: u8) -> IpAddr {
+        [10, 0, 0, last].into()
     }
 
-    fn tuple(from: (IpAddr, u16), to: (IpAddr, u16)) -> Tuple {
-        tuple_of(1, Protocol::Tcp, (from.into(), to.into()))
-    }
-
-    /// Stores both directions of a connection to the service, as `balancer.c` does.
-    fn connect(flows: &mut Flows, (client, backend): (IpAddr, IpAddr), seen_ns: u64, state: u8) {
-        let (client, service, backend) = ((client, 40_000), (SERVICE, 80), (backend, 80));
-        let request = (tuple(client, service), tuple(client, backend), 0);
-        let reply = (tuple(backend, client), tuple(service, client), 1);
-        for (key, translated, is_reply) in [request, reply] {
-            let flow = Flow { translated, seen_ns, is_reply, state, ..Flow::default() };
-            flows.established.insert(&key, &flow).unwrap();
-        }
-    }
-
-    fn is_kept(flows: &Flows, client: IpAddr) -> bool {
-        flows.backend(1, Protocol::Tcp, ((client, 40_000).into(), (SERVICE, 80).into())).is_some()
+    fn tuple(from: (u8, u16), to: (u8, u16)) -> Tuple {
+        let (from_port, to_port) = (from.1.into(), to.1.into());
+        let (from, to) = (ip(from.0).into(), ip(to.0).into());
+        Tuple { from, to, from_port, to_port, network: 1, ..Tuple::default() }
     }
 
     #[test]
-    fn sweep_keeps_idle_connections_until_the_table_is_nearly_full_as_root() {
-        let scratch = tempfile::tempdir().unwrap();
-        let mut flows =
-            Flows::take(&mut Maps::create(&SPEC, (&BTreeSet::new(), scratch.path())).unwrap())
-                .unwrap();
-        let is_vacant = |_, address| address == GONE;
-        let limit = 98_304;
-        for number in 3..limit {
-            connect(&mut flows, (client(number), BACKEND), number.into(), 0);
+    fn a_sweep_deletes_both_directions_of_only_a_removed_clients_connections_as_root() {
+        let mut maps = Maps::create(&SPEC, (&BTreeSet::new(), "unused".as_ref())).unwrap();
+        let mut map: Map<Tuple, Flow> = maps.take("established_v1").unwrap();
+        let (service, backend, kept, gone) = ((1, 80), (2, 80), (3, 40_000), (4, 40_000));
+        for client in [kept, gone] {
+            let request = (tuple(client, service), tuple(client, backend), 0);
+            let reply = (tuple(backend, client), tuple(service, client), 1);
+            for (key, translated, is_reply) in [request, reply] {
+                map.insert(&key, &Flow { translated, is_reply, ..Flow::default() }).unwrap();
+            }
         }
-        connect(&mut flows, (client(0), BACKEND), u64::MAX, 1);
-        connect(&mut flows, (client(1), GONE), u64::MAX, 0);
-        connect(&mut flows, (GONE, BACKEND), u64::MAX, 0);
-        let sweep = flows.sweep(is_vacant).unwrap();
-        assert_eq!((sweep.evicted, sweep.in_use), (0, [(1, SERVICE)].into()));
-        assert!(!is_kept(&flows, GONE) && [0, 1, 3].iter().all(|n| is_kept(&flows, client(*n))));
-
-        // Half-closed connections and those to deleted backends go first, and then the oldest.
-        connect(&mut flows, (client(2), BACKEND), 2, 0);
-        assert_eq!(flows.sweep(is_vacant).unwrap().evicted, 32_768);
-        assert!((0..limit).all(|number| is_kept(&flows, client(number)) == (number >= 32_768)));
-        assert_eq!(flows.established.keys().count(), 2 * 65_536, "no reply entry is left behind");
+        let entries = Established { map, in_use: BTreeSet::new() };
+        let mut sweeper = Sweeper { entries, usage: Usage(maps.take("table_usage").unwrap()) };
+        sweeper.sweep(&[User { network: 1, address: ip(gone.0) }].into()).unwrap();
+        let left: BTreeSet<_> = sweeper.entries.map.keys().collect();
+        assert_eq!(left, [tuple(kept, service), tuple(backend, kept)].into());
     }
 }

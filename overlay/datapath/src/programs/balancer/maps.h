@@ -4,6 +4,7 @@
 
 #pragma once
 #include "../packet.h"
+#include "../connection_table.h"
 
 static __u32 (*const random)(void) = (void *)BPF_FUNC_get_prandom_u32;
 static long (*const redirect)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect;
@@ -19,7 +20,7 @@ static long (*const update_transport_sum)(struct __sk_buff *, __u32 at, __u64 ol
 // The MAC address of all virtual IPs: 02:77:65:66:74:04.
 #define SERVICE_MAC ((struct mac){{BIG16(0x0277), BIG16(0x6566), BIG16(0x7404)}})
 
-// The next agent reuses all maps. If a layout changes, the map's name must change too.
+// The next agent reuses the `_v1` maps. If a layout changes, the map's name must change too.
 struct service_key {
   __u32 network;
   struct address address;
@@ -67,7 +68,9 @@ enum tcp_state {
   FINISHED = 2,
   RESET = 4,
   CLOSED = FINISHED | RESET,
-  AWAITS_SYN = 8, // only in the reply direction
+  // Only in the reply direction:
+  AWAITS_SYN = 8,
+  UNANSWERED = 16, // the backend has sent nothing but resets
 };
 
 // One direction of a flow. Its key is the tuple of its packets before translation, and the key of
@@ -84,16 +87,18 @@ struct flow {
 MAP(services_v1, BPF_MAP_TYPE_HASH, struct service_key, struct service, 65536, BPF_F_NO_PREALLOC);
 MAP(slots_v1, BPF_MAP_TYPE_HASH, struct slot_key, struct backend, 131072, BPF_F_NO_PREALLOC);
 MAP(backends_v1, BPF_MAP_TYPE_HASH, struct backend_key, struct backend, 131072, BPF_F_NO_PREALLOC);
+// Backends that have left their service, and may still have connections. The value is the next hop
+// towards the backend's address, or zero if the backend no longer exists.
+MAP(former_backends, BPF_MAP_TYPE_HASH, struct backend_key, struct mac, 65536, BPF_F_NO_PREALLOC);
 // Open TCP connections never expire and are never evicted, so they can be idle for any time.
-MAP(established_v1, BPF_MAP_TYPE_HASH, struct tuple, struct flow, 262144, BPF_F_NO_PREALLOC);
+MAP(established_v1, BPF_MAP_TYPE_HASH, struct tuple, struct flow, 2 * CONNECTIONS_MAX,
+    BPF_F_NO_PREALLOC);
 // TCP connections that are opening or closed, or for which `established_v1` has no room.
 MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 32768, 0);
 // Flows of other protocols, and fragments.
 MAP(datagrams_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 65536, 0);
 // The tuples of recent flows that are not translated, which a flow to a service must avoid.
 MAP(direct_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, __u8, 32768, 0);
-// The number of packets whose connection found no room in `established_v1`.
-MAP(overflows, BPF_MAP_TYPE_ARRAY, __u32, __u64, 1, 0);
 
 INLINE int is_ipv4(const struct __sk_buff *skb) { return skb->protocol == BIG16(ETH_P_IP); }
 

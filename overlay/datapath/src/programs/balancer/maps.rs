@@ -1,10 +1,12 @@
 //! The load balancer's maps of services and backends (`maps.h`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Mac;
 
+use super::former_backends::FormerBackends;
+use super::keys::{BackendKey, HeaderKey, Target};
 use crate::bpf::Maps;
 use crate::bpf::map::{Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
@@ -28,7 +30,6 @@ pub(super) struct Backend {
 }
 
 c_struct! {
-    struct HeaderKey { network: u32, address: Address }
     struct HeaderValue {
         first_rejected_ns: u64,
         backends: u32,
@@ -36,7 +37,6 @@ c_struct! {
         owner: MacAddress,
     }
     struct SlotKey { service: HeaderKey, index: u32 }
-    struct BackendKey { service: HeaderKey, address: Address }
     struct BackendValue { address: Address, next_hop: MacAddress, padding: u16 }
 }
 
@@ -47,6 +47,7 @@ pub(super) struct ServiceMaps {
     slots: Map<SlotKey, BackendValue>,
     /// The same backends by address.
     backends: Map<BackendKey, BackendValue>,
+    pub(super) former_backends: FormerBackends,
 }
 
 impl ServiceMaps {
@@ -55,6 +56,7 @@ impl ServiceMaps {
             services: maps.take("services_v1")?,
             slots: maps.take("slots_v1")?,
             backends: maps.take("backends_v1")?,
+            former_backends: FormerBackends::open(maps)?,
         })
     }
 
@@ -105,7 +107,9 @@ impl ServiceMaps {
     ) -> Result<(), NetlinkError> {
         let address = backend.address.into();
         let value = BackendValue { address, next_hop: backend.next_hop.into(), padding: 0 };
-        self.backends.insert(&BackendKey { service: encode_key(service), address }, &value)?;
+        let target = target(service, backend.address);
+        self.backends.insert(&target.into(), &value)?;
+        self.former_backends.remove(target)?;
         self.slots.insert(&slot_key(service, slot), &value)
     }
 
@@ -122,9 +126,25 @@ impl ServiceMaps {
         service: ServiceKey,
         address: IpAddr,
     ) -> Result<(), NetlinkError> {
-        let key = BackendKey { service: encode_key(service), address: address.into() };
-        self.backends.remove(&key).map(drop)
+        let target = target(service, address);
+        self.former_backends.add(target);
+        self.backends.remove(&target.into()).map(drop)
     }
+
+    /// Takes the targets of all open connections. Only they show the backends that left their
+    /// service before this agent started.
+    pub(super) fn set_in_use(&mut self, in_use: &BTreeSet<Target>) -> Result<(), NetlinkError> {
+        for &target in in_use {
+            if target.service != target.backend && self.backends.get(&target.into()).is_none() {
+                self.former_backends.add(target);
+            }
+        }
+        self.former_backends.expire(in_use)
+    }
+}
+
+const fn target((network, service): ServiceKey, backend: IpAddr) -> Target {
+    Target { network, service, backend }
 }
 
 fn encode_key((network, address): ServiceKey) -> HeaderKey {

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// Responds on behalf of a virtual IP: to ARP, to neighbour solicitations, and with ICMP errors.
+// Responds on behalf of a virtual IP: to ARP and neighbour solicitations, and with ICMP errors and
+// TCP resets.
 
 #pragma once
 #include "rewrite.h"
@@ -18,15 +19,27 @@ INLINE __u16 checksum_of(const void *data, __u32 length, __u32 seed) {
   return ~((sum & 0xffff) + (sum >> 16));
 }
 
-// The IPv6 header of an ICMPv6 response. Returns the checksum seed for the response's message.
+// These write the IP header of a response with `length` bytes of payload, and return the sum of the
+// payload's pseudo-header.
+INLINE __u32 store_ipv4_header(struct __sk_buff *skb, const struct address *from,
+                               const struct address *to, __u8 protocol, __u16 length) {
+  struct iphdr ip = {.version = 4, .ihl = 5, .ttl = 64, .protocol = protocol};
+  ip.tot_len = BIG16(sizeof ip + length);
+  ip.saddr = from->words[3];
+  ip.daddr = to->words[3];
+  ip.check = checksum_of(&ip, sizeof ip, 0);
+  store(skb, ETH_HLEN, &ip, sizeof ip, 0);
+  return sum_difference(0, 0, &ip.saddr, 8, BIG16(length) + BIG16(protocol));
+}
+
 INLINE __u32 store_ipv6_header(struct __sk_buff *skb, const struct address *from,
-                               const struct address *to, __u16 length) {
+                               const struct address *to, __u8 protocol, __u16 length) {
   struct ipv6hdr ip = {
-      .version = 6, .payload_len = BIG16(length), .nexthdr = IPPROTO_ICMPV6, .hop_limit = 255};
+      .version = 6, .payload_len = BIG16(length), .nexthdr = protocol, .hop_limit = 255};
   __builtin_memcpy(&ip.saddr, from, sizeof ip.saddr);
   __builtin_memcpy(&ip.daddr, to, sizeof ip.daddr);
   store(skb, ETH_HLEN, &ip, sizeof ip, 0);
-  return sum_difference(0, 0, &ip.saddr, 32, BIG16(length) + BIG16(IPPROTO_ICMPV6));
+  return sum_difference(0, 0, &ip.saddr, 32, BIG16(length) + BIG16(protocol));
 }
 
 // Replaces a packet for a service without backends with an ICMP "host unreachable" error.
@@ -45,28 +58,46 @@ FUNCTION int reject(struct __sk_buff *skb) {
     __u8 quoted[sizeof(struct ipv6hdr) + 8];
   } error = {};
   if (is_ipv4(skb)) {
-    const __u32 length = 8 + sizeof(struct iphdr) + 8;
-    struct iphdr ip = {.version = 4, .ihl = 5, .ttl = 64, .protocol = IPPROTO_ICMP};
-    ip.tot_len = BIG16(sizeof ip + length);
-    ip.saddr = packet.to.words[3];
-    ip.daddr = packet.from.words[3];
-    ip.check = checksum_of(&ip, sizeof ip, 0);
-    if (load(skb, ETH_HLEN, error.quoted, length - 8) ||
-        resize(skb, ETH_HLEN + sizeof ip + length, 0))
+    const __u32 at = ETH_HLEN + sizeof(struct iphdr), length = 8 + sizeof(struct iphdr) + 8;
+    if (load(skb, ETH_HLEN, error.quoted, length - 8) || resize(skb, at + length, 0))
       return TC_ACT_SHOT;
     error.type = 3, error.code = 1;
     error.checksum = checksum_of(&error, length, 0);
-    store(skb, ETH_HLEN, &ip, sizeof ip, 0);
-    store(skb, ETH_HLEN + sizeof ip, &error, length, 0);
+    store_ipv4_header(skb, &packet.to, &packet.from, IPPROTO_ICMP, length);
+    store(skb, at, &error, length, 0);
   } else {
     const __u32 at = ETH_HLEN + sizeof(struct ipv6hdr);
     if (load(skb, ETH_HLEN, error.quoted, sizeof error.quoted) || resize(skb, at + sizeof error, 0))
       return TC_ACT_SHOT;
     error.type = 1, error.code = 3;
-    __u32 seed = store_ipv6_header(skb, &packet.to, &packet.from, sizeof error);
+    __u32 seed = store_ipv6_header(skb, &packet.to, &packet.from, IPPROTO_ICMPV6, sizeof error);
     error.checksum = checksum_of(&error, sizeof error, seed);
     store(skb, at, &error, sizeof error, 0);
   }
+  return return_to_sender(skb);
+}
+
+// Replaces a client's segment with the reset that a host without the connection would send.
+FUNCTION int reset_connection(struct __sk_buff *skb) {
+  struct packet packet = {};
+  parse(skb, ETH_HLEN, &packet);
+  struct {
+    __u16 from_port, to_port;
+    __u32 sequence, acknowledged;
+    __u8 length, flags;
+    __u16 window, checksum, urgent;
+  } tcp = {packet.to_port, packet.from_port, .length = 5 << 4, .flags = TCP_RST};
+  __u32 at = ETH_HLEN + (is_ipv4(skb) ? sizeof(struct iphdr) : sizeof(struct ipv6hdr));
+  if ((packet.tcp_flags & (TCP_ACK | TCP_RST)) != TCP_ACK ||
+      load(skb, packet.transport_at + 8, &tcp.sequence, 4) || resize(skb, at + sizeof tcp, 0))
+    return TC_ACT_SHOT;
+  __u32 seed = is_ipv4(skb)
+                   ? store_ipv4_header(skb, &packet.to, &packet.from, IPPROTO_TCP, sizeof tcp)
+                   : store_ipv6_header(skb, &packet.to, &packet.from, IPPROTO_TCP, sizeof tcp);
+  store(skb, at, &tcp, sizeof tcp, 0);
+  // If the segment's checksum is offloaded, the kernel applies only the first update.
+  update_transport_sum(skb, at + 16, 0, seed, BPF_F_PSEUDO_HDR);
+  update_transport_sum(skb, at + 16, 0, (__u32)sum_difference(0, 0, &tcp, sizeof tcp, 0), 0);
   return return_to_sender(skb);
 }
 
@@ -121,7 +152,8 @@ FUNCTION int answer_solicitation(struct __sk_buff *skb) {
   message.flags = __builtin_bswap32(0x60000000); // solicited, override
   message.option = 2, message.option_length = 1; // target link-layer address
   message.mac = SERVICE_MAC;
-  __u32 seed = store_ipv6_header(skb, &message.target, &packet.from, sizeof message);
+  __u32 seed =
+      store_ipv6_header(skb, &message.target, &packet.from, IPPROTO_ICMPV6, sizeof message);
   message.checksum = checksum_of(&message, sizeof message, seed);
   return store(skb, at, &message, sizeof message, 0) ? TC_ACT_SHOT : return_to_sender(skb);
 }

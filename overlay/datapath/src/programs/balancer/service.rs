@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Mac;
-use weft_planner::Network;
+use weft_planner::{Network, Planner, Presence};
 
 use super::maps::{Backend, Header, ServiceKey, ServiceMaps};
 use crate::firewall::services::BEHIND_MAX;
@@ -30,11 +30,11 @@ impl Service {
     }
 
     /// Sets the backends. One whose MAC is not known yet is left out. A current backend that is
-    /// not in `wanted` stays if it `is_unconfirmed`.
+    /// not in `wanted` stays if it `is_unconfirmed`. No backend stays whose host is lost.
     pub(super) fn update(
         &mut self,
         maps: &mut ServiceMaps,
-        (key, network): (ServiceKey, &Network),
+        (key, network, planner): (ServiceKey, &Network, &Planner),
         wanted: Option<&BTreeSet<IpAddr>>,
         is_unconfirmed: impl Fn(IpAddr) -> bool,
     ) -> Result<(), NetlinkError> {
@@ -47,6 +47,7 @@ impl Service {
         let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());
         let located = of_family.filter_map(|ip| Some((*ip, network.next_hop(address, *ip)?)));
         next_hops.extend(located.take(BEHIND_MAX));
+        next_hops.retain(|ip, _| planner.presence(network, *ip) != Presence::HostLost);
         let owner = network.next_hop(address, address).filter(|_| next_hops.is_empty());
         self.write(maps, key, next_hops, (network.mac, owner))
     }

@@ -5,6 +5,7 @@
 
 #pragma once
 #include "../packet.h"
+#include "../connection_table.h"
 
 #define NETWORK_BITS 12
 
@@ -88,7 +89,7 @@ struct flow {
   __u8 client; // 0 or 1
   __u8 verdict;
   __u8 is_midstream; // the filter did not see it open, so `client` is a guess
-  __u8 padding;
+  __u8 state; // enum connection_state
 };
 
 // Client first.
@@ -108,6 +109,9 @@ MAP(addresses_v1, BPF_MAP_TYPE_LPM_TRIE, struct address_key, struct party, 10485
     BPF_F_NO_PREALLOC);
 MAP(pairs_v1, BPF_MAP_TYPE_HASH, struct pair_key, struct pair, 524288, BPF_F_NO_PREALLOC);
 MAP(ports_v1, BPF_MAP_TYPE_LPM_TRIE, struct port_key, __u8, 1048576, BPF_F_NO_PREALLOC);
+MAP(established_v1, BPF_MAP_TYPE_HASH, struct flow_key, struct flow, CONNECTIONS_MAX,
+    BPF_F_NO_PREALLOC);
+// TCP connections that are unconfirmed or closed, or for which `established_v1` has no room.
 MAP(tcp_flows_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 65536, 0);
 MAP(other_flows_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 32768, 0);
 // The number of new flows since the agent last read the entry.

@@ -19,6 +19,7 @@ struct view {
   struct flow_key key;
   __u32 quoted_at;
   __u32 sender; // the sender's index in the key
+  __u32 tcp_flags;
 };
 
 INLINE int is_mapped_ipv4(const struct address *address) {
@@ -79,7 +80,8 @@ FUNCTION enum role parse(struct __sk_buff *skb, __u32 at, struct view *view) {
     if (kind == FIRST_FRAGMENT && splits_tcp_header(skb, is_ipv4, packet.transport_at))
       return MALFORMED;
     if (load(skb, packet.transport_at, header, sizeof header)) return MALFORMED;
-    role = (((__u8 *)header)[13] & (TCP_SYN | TCP_ACK)) == TCP_SYN ? OPENING : MIDSTREAM;
+    view->tcp_flags = ((__u8 *)header)[13];
+    role = (view->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN ? OPENING : MIDSTREAM;
   } else if (is_icmp || protocol == IPPROTO_TCP || protocol == IPPROTO_UDP ||
              protocol == IPPROTO_SCTP) {
     if (load(skb, packet.transport_at, header, 8)) return MALFORMED;

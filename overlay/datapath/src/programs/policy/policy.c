@@ -40,8 +40,21 @@ struct context {
   __u32 hook, role;
 };
 
-INLINE void *table_of(const struct flow_key *key) {
+INLINE void *lru_table(const struct flow_key *key) {
   return key->protocol == IPPROTO_TCP ? (void *)&tcp_flows_v1 : (void *)&other_flows_v1;
+}
+
+INLINE struct flow *find(const struct flow_key *key, int *is_established) {
+  struct flow *flow = key->protocol == IPPROTO_TCP ? lookup(&established_v1, key) : 0;
+  *is_established = flow != 0;
+  return flow ? flow : lookup(lru_table(key), key);
+}
+
+// A connection counts towards its client, or towards its server if the client is not a container.
+INLINE const struct address *user_of(const struct flow_key *key, const struct flow *flow) {
+  const struct mac none = {};
+  if (flow->client) return &key->addresses[same_mac(&flow->owners[1], &none) ? 0 : 1];
+  return &key->addresses[same_mac(&flow->owners[0], &none) ? 1 : 0];
 }
 
 // Counts a flow for `weft flows`. The sender's host has already counted what passes a tunnel.
@@ -113,32 +126,55 @@ FUNCTION void add_flow(const struct context *c, __u32 client, __u32 verdict) {
   } else {
     flow.passed[0] = c->now;
   }
-  update(table_of(&c->view.key), &c->view.key, &flow, BPF_ANY);
+  update(lru_table(&c->view.key), &c->view.key, &flow, BPF_ANY);
+  // An earlier connection with this key becomes unconfirmed, so `track_connection` releases it.
+  update(&established_v1, &c->view.key, &flow, BPF_EXIST);
 }
 
-// Judges a packet by the rules. `flow` is the stored flow with the packet's key, or null.
-INLINE __u32 decide(struct context *c, struct flow *flow) {
+INLINE int may_continue(const struct context *c) {
+  return c->role == MIDSTREAM || c->role == DATAGRAM;
+}
+
+// Copies the flow that a packet continues. With a pointer into one of three tables instead, older
+// verifiers would check the rules three times.
+FUNCTION int copy_flow(const struct context *c, struct flow *copy) {
+  int is_established;
+  const struct flow *flow = may_continue(c) ? find(&c->view.key, &is_established) : 0;
+  if (!flow) return 0;
+  *copy = *flow;
+  // A flow's key alone proves nothing: a container can send any key to any MAC address.
+  return same_mac(&copy->owners[0], &c->file.parties[0].owner) &&
+         same_mac(&copy->owners[1], &c->file.parties[1].owner);
+}
+
+FUNCTION void renew_flow(const struct context *c, __u32 verdict, __u64 now) {
+  int is_established;
+  struct flow *flow = find(&c->view.key, &is_established);
+  if (!flow) return;
+  flow->verdict = verdict;
+  if (verdict == DENIED) return;
+  flow->seen_ns = now;
+  *(c->view.sender ? &flow->passed[1] : &flow->passed[0]) = c->now;
+}
+
+// Judges a packet by the rules.
+INLINE __u32 decide(struct context *c) {
   const struct flow_key *key = &c->view.key;
   __u32 client = c->view.sender, result, verdict;
   if (!identify_ends(c)) return OUTDATED;
-  // A flow's key alone proves nothing: a container can send any key to any MAC address.
-  if (flow && same_mac(&flow->owners[0], &c->file.parties[0].owner) &&
-      same_mac(&flow->owners[1], &c->file.parties[1].owner)) {
+  struct flow flow;
+  if (copy_flow(c, &flow)) {
     __u64 now = now_ns();
-    if (key->protocol == IPPROTO_TCP || now < flow->seen_ns + IDLE_TIMEOUT) {
-      __u32 opener = flow->client;
-      result = flow->is_midstream ? judge_midstream(c, &opener)
-                                  : judge(&c->file, key, opener) & VERDICT_BITS;
+    if (key->protocol == IPPROTO_TCP || now < flow.seen_ns + IDLE_TIMEOUT) {
+      __u32 opener = flow.client;
+      result = flow.is_midstream ? judge_midstream(c, &opener)
+                                 : judge(&c->file, key, opener) & VERDICT_BITS;
       if (is_outdated(c)) return OUTDATED;
       verdict = result & VERDICT_BITS;
-      int is_due = c->role == DATAGRAM && (now ^ flow->seen_ns) >> RECORD_PERIOD_BITS;
-      if (verdict != flow->verdict || is_due) record(c, opener, result, verdict != flow->verdict);
-      flow->verdict = verdict;
-      if (verdict != DENIED) {
-        flow->seen_ns = now;
-        *(c->view.sender ? &flow->passed[1] : &flow->passed[0]) = c->now;
-        return verdict;
-      }
+      int is_due = c->role == DATAGRAM && (now ^ flow.seen_ns) >> RECORD_PERIOD_BITS;
+      if (verdict != flow.verdict || is_due) record(c, opener, result, verdict != flow.verdict);
+      renew_flow(c, verdict, now);
+      if (verdict != DENIED) return verdict;
       // A datagram may still open a flow of its own.
       if (c->role != DATAGRAM) return DENIED;
     }
@@ -158,7 +194,8 @@ FUNCTION int is_related(struct __sk_buff *skb, const struct context *c) {
   struct view quoted = {.key.network = c->file.number};
   enum role role = parse(skb, c->view.quoted_at, &quoted);
   if (role == MALFORMED || role == EXEMPT || role == ERROR) return 0;
-  const struct flow *flow = lookup(table_of(&quoted.key), &quoted.key);
+  int is_established;
+  const struct flow *flow = find(&quoted.key, &is_established);
   const struct address *sender = &quoted.key.addresses[0], *receiver = &c->view.key.addresses[1];
   if (quoted.sender) sender = &quoted.key.addresses[1];
   if (c->view.sender) receiver = &c->view.key.addresses[0];
@@ -176,13 +213,27 @@ FUNCTION int is_forged(const struct context *c) {
   return !own || !same_mac(own, &c->now.from);
 }
 
-FUNCTION __u32 judge_packet(struct context *c, struct flow *flow) {
-  return is_forged(c) ? DENIED : decide(c, flow);
+FUNCTION __u32 judge_packet(struct context *c) { return is_forged(c) ? DENIED : decide(c); }
+
+INLINE int has_passed(const struct context *c, const struct flow *flow) {
+  if (!flow) return 0;
+  const __u64 *a = (const __u64 *)(c->view.sender ? &flow->passed[1] : &flow->passed[0]);
+  const __u64 *b = (const __u64 *)&c->now;
+  return !((a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]));
 }
 
-INLINE int has_passed(const struct circumstances *passed, const struct circumstances *now) {
-  const __u64 *a = (const __u64 *)passed, *b = (const __u64 *)now;
-  return !((a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]));
+// Updates a connection's state with a segment that is allowed. This parses the packet again, so
+// that the verifier of Linux 5.10 need not check it for every path through `judge_packet`.
+FUNCTION void track_connection(struct __sk_buff *skb) {
+  struct view view = {.key.network = skb->tc_classid & ((1 << NETWORK_BITS) - 1)};
+  parse(skb, ETH_HLEN, &view);
+  int is_established;
+  struct flow *flow = find(&view.key, &is_established);
+  if (!flow) return;
+  __u32 bits = state_bits(view.tcp_flags, view.sender);
+  if (bits & ~flow->state) flow->state |= bits;
+  place(&established_v1, &tcp_flows_v1, &view.key, flow, flow->state, is_established,
+        user_of(&view.key, flow));
 }
 
 SECTION("classifier") int policy(struct __sk_buff *skb) {
@@ -203,15 +254,19 @@ SECTION("classifier") int policy(struct __sk_buff *skb) {
   } else {
     c.now.generation = c.file.network->generation;
     c.now.epoch = jiffies() >> 8; // 0.25 to 2.56 s, depending on the kernel's tick rate
-    int may_continue = c.role == MIDSTREAM || c.role == DATAGRAM;
-    struct flow *flow = may_continue ? lookup(table_of(&c.view.key), &c.view.key) : 0;
-    if (flow && has_passed(c.view.sender ? &flow->passed[1] : &flow->passed[0], &c.now))
-      return CONTINUE;
-    if (flow || hook != BEFORE_BALANCER) verdict = judge_packet(&c, flow);
+    int is_established = 0;
+    struct flow *flow = may_continue(&c) ? find(&c.view.key, &is_established) : 0;
+    if (has_passed(&c, flow)) {
+      if (is_established && !(c.view.tcp_flags & (TCP_FIN | TCP_RST))) return CONTINUE;
+      verdict = ALLOWED;
+    } else if (flow || hook != BEFORE_BALANCER) {
+      verdict = judge_packet(&c);
+    }
     if (verdict == OUTDATED && (c.file.network = lookup(&networks_v1, &c.file.number))) {
       c.now.generation = c.file.network->generation;
-      verdict = judge_packet(&c, flow);
+      verdict = judge_packet(&c);
     }
+    if (verdict < DENIED && c.view.key.protocol == IPPROTO_TCP) track_connection(skb);
   }
   if (verdict == UNDECIDED) skb->cb[POLICY_MARK_WORD] = 0;
   if (verdict != DENIED && verdict != OUTDATED) return CONTINUE;

@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 use weft_api::Mac;
 
 use crate::bpf::Maps;
-use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
+use crate::bpf::map::{Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
 
 /// The network is exposed on this host (`enum network_flags` in `return_path.c`).
@@ -31,15 +31,6 @@ c_struct! {
     pub(super) struct AddressInfo { pub(super) flags: u16, pub(super) node: MacAddress }
     struct HostKey { network: u16, mac: MacAddress }
     struct Prefix { length: u32, network: u32, address: Address }
-    struct FlowKey {
-        container: Address,
-        peer: Address,
-        container_port: Port,
-        peer_port: Port,
-        protocol: u16,
-        is_fragment: u16,
-    }
-    struct Flow { seen_ns: u64, host: MacAddress, state: u16 }
 }
 
 #[derive(Debug)]
@@ -48,7 +39,6 @@ pub(super) struct RoutingMaps {
     hosts: Map<HostKey, u8>,
     addresses: Map<Prefix, AddressInfo>,
     counters: Map<u32, u64>,
-    connections: Map<FlowKey, Flow>,
 }
 
 impl RoutingMaps {
@@ -58,7 +48,6 @@ impl RoutingMaps {
             hosts: maps.take("hosts")?,
             addresses: maps.take("addresses")?,
             counters: maps.take("counters")?,
-            connections: maps.take("connections_v1")?,
         })
     }
 
@@ -90,17 +79,9 @@ impl RoutingMaps {
         self.addresses.set(&key, info)
     }
 
-    /// Whether the connection table is full enough to evict entries. Eviction starts shortly before
-    /// the table is completely full.
-    pub(super) fn is_full(&self) -> bool {
-        const NEARLY_FULL: usize = 65_536 / 8 * 7;
-        self.connections.keys().nth(NEARLY_FULL).is_some()
-    }
-
-    /// Reads two eBPF counters: TCP segments that matched no known flow, and SYNs dropped because a
-    /// connection through another host uses the same addresses and ports. The order is that of
-    /// `enum counter` in `return_path.c`.
-    pub(super) fn counters(&self) -> [u64; 2] {
-        [0, 1].map(|index| self.counters.get(&index).unwrap_or_default())
+    /// The number of SYNs that were dropped because a connection through another host uses the same
+    /// addresses and ports.
+    pub(super) fn port_conflicts(&self) -> u64 {
+        self.counters.get(&0).unwrap_or_default()
     }
 }

@@ -9,6 +9,7 @@
 // The class id of each filter is the number of its network. `scripts/ebpf` compiles this.
 
 #include "../packet.h"
+#include "../connection_table.h"
 
 // Makes the network's namespace route a packet to the host, even if it is for another container.
 #define TO_HOST_MARK 0x1000
@@ -54,7 +55,8 @@ struct flow_key {
   __u16 protocol, is_fragment;
 };
 
-enum flow_state { OPENING = 1, FIN_RECEIVED = 2, FIN_SENT = 4, CLOSED = FIN_RECEIVED | FIN_SENT };
+// In addition to `enum connection_state`: the filter has seen the SYN.
+#define OPENED 1
 
 struct flow {
   __u64 seen_ns;
@@ -62,14 +64,17 @@ struct flow {
   __u16 state;
 };
 
-enum counter { UNKNOWN_FLOWS, PORT_CONFLICTS, COUNTERS };
+enum counter { PORT_CONFLICTS, COUNTERS };
 
 MAP(networks, BPF_MAP_TYPE_HASH, __u32, struct network, 4096, BPF_F_NO_PREALLOC);
 MAP(hosts, BPF_MAP_TYPE_HASH, struct host_key, __u8, 65536, BPF_F_NO_PREALLOC);
 MAP(addresses, BPF_MAP_TYPE_LPM_TRIE, struct prefix, struct address_info, 131072,
     BPF_F_NO_PREALLOC);
-// Established TCP connections have a table of their own, so that short flows cannot evict them.
+MAP(established_v1, BPF_MAP_TYPE_HASH, struct flow_key, struct flow, CONNECTIONS_MAX,
+    BPF_F_NO_PREALLOC);
+// TCP connections that are unconfirmed or closed, or for which `established_v1` has no room.
 MAP(connections_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 65536, 0);
+// Flows of other protocols, and fragments.
 MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 32768, 0);
 MAP(counters, BPF_MAP_TYPE_ARRAY, __u32, __u64, COUNTERS, 0);
 
@@ -140,74 +145,51 @@ INLINE void fragment_key_of(const struct packet *packet, struct flow_key *key) {
   key->is_fragment = 1;
 }
 
-// Finds a flow in either table. Another CPU may move a connection to `connections_v1` between the
-// first two lookups. It adds the new entry before it deletes the old one, so the third finds it.
-INLINE struct flow *find(struct flow_key *key, int *is_established) {
-  int is_tcp = key->protocol == IPPROTO_TCP;
-  struct flow *flow = is_tcp ? lookup(&connections_v1, key) : 0;
-  *is_established = 1;
-  if (flow) return flow;
-  flow = lookup(&transient_v1, key);
-  if (!flow && is_tcp) return lookup(&connections_v1, key);
-  *is_established = 0;
-  return flow;
+INLINE void *lru_table(const struct flow_key *key) {
+  return key->protocol == IPPROTO_TCP ? (void *)&connections_v1 : (void *)&transient_v1;
 }
 
-// Updates an established connection. A closed one moves to the other table for its last packets.
-INLINE void advance(struct flow_key *key, struct flow *flow, __u8 tcp_flags, __u16 fin) {
-  if (tcp_flags & TCP_FIN) flow->state |= fin;
-  if (tcp_flags & TCP_RST) flow->state |= CLOSED;
-  if ((flow->state & CLOSED) != CLOSED) return;
-  struct flow closed = *flow;
-  update(&transient_v1, key, &closed, BPF_ANY);
-  delete(&connections_v1, key);
+INLINE struct flow *find(struct flow_key *key, int *is_established) {
+  struct flow *flow = key->protocol == IPPROTO_TCP ? lookup(&established_v1, key) : 0;
+  *is_established = flow != 0;
+  return flow ? flow : lookup(lru_table(key), key);
+}
+
+INLINE void advance(struct flow_key *key, struct flow *flow, int is_established, __u32 bits) {
+  if (bits & ~flow->state) flow->state |= bits;
+  place(&established_v1, &connections_v1, key, flow, flow->state, is_established, &key->container);
 }
 
 // To the container, one client port through two hosts is one connection. The second SYN is dropped,
 // because it would end the first connection.
-INLINE int open_connection(struct flow_key *key, struct flow *fresh) {
-  struct flow *established = lookup(&connections_v1, key);
-  struct flow *other = established ? established : lookup(&transient_v1, key);
-  if (other && (other->state & CLOSED) != CLOSED && !same_mac(&other->host, &fresh->host) &&
-      other->seen_ns + (established ? ESTABLISHED_GUARD : OPENING_GUARD) > fresh->seen_ns) {
-    count(PORT_CONFLICTS);
-    return TC_ACT_SHOT;
-  }
-  fresh->state = OPENING;
-  update(&transient_v1, key, fresh, BPF_ANY);
-  if (established) delete(&connections_v1, key);
-  return CONTINUE;
+INLINE int conflicts_with(const struct flow *other, const struct flow *fresh) {
+  __u64 guard = other->state & SENT_ACK << INBOUND ? ESTABLISHED_GUARD : OPENING_GUARD;
+  return !is_closed(other->state) && !same_mac(&other->host, &fresh->host) &&
+         other->seen_ns + guard > fresh->seen_ns;
 }
 
 // Stores the host that an inbound packet came through. Every packet does so, which restores an
 // evicted flow and follows a client that a load balancer moves to another host.
-INLINE int track(struct packet *packet, const struct mac *host, int counts_unknown) {
+INLINE int track(struct packet *packet, const struct mac *host) {
   struct flow_key key = {};
   key_of(packet, INBOUND, &key);
-  struct flow fresh = {.seen_ns = now_ns(), .host = *host};
-  __u8 flags = packet->tcp_flags;
-  int is_tcp = packet->protocol == IPPROTO_TCP;
-  if (is_tcp && (flags & (TCP_SYN | TCP_ACK)) == TCP_SYN) return open_connection(&key, &fresh);
+  struct flow fresh = {now_ns(), *host, state_bits(packet->tcp_flags, INBOUND)};
   int is_established;
   struct flow *flow = find(&key, &is_established);
-  if (flow && is_established) {
+  if ((packet->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN) {
+    if (flow && conflicts_with(flow, &fresh)) {
+      count(PORT_CONFLICTS);
+      return TC_ACT_SHOT;
+    }
+    fresh.state = OPENED;
+  } else if (flow) {
     flow->seen_ns = fresh.seen_ns;
     flow->host = fresh.host;
-    advance(&key, flow, flags, FIN_RECEIVED);
+    advance(&key, flow, is_established, fresh.state);
     return CONTINUE;
   }
-  if (flow && (!is_tcp || (flow->state & CLOSED) == CLOSED)) {
-    flow->seen_ns = fresh.seen_ns;
-    flow->host = fresh.host;
-  } else if (!is_tcp || flags & TCP_RST) {
-    fresh.state = is_tcp ? CLOSED : 0;
-    update(&transient_v1, &key, &fresh, BPF_ANY);
-  } else {
-    if (!flow && counts_unknown && !(flags & TCP_SYN)) count(UNKNOWN_FLOWS);
-    fresh.state = flags & TCP_FIN ? FIN_RECEIVED : 0;
-    update(&connections_v1, &key, &fresh, BPF_ANY);
-    if (flow) delete(&transient_v1, &key);
-  }
+  update(lru_table(&key), &key, &fresh, BPF_ANY);
+  if (is_established) release(&established_v1, &key, &key.container);
   return CONTINUE;
 }
 
@@ -219,19 +201,15 @@ INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
   __u64 now = now_ns();
   if (!is_tcp && flow->seen_ns + IDLE_TIMEOUT < now) return 0;
   // A handshake that no host forwarded reuses the ports of an earlier connection.
-  if (tcp_flags & TCP_SYN && (!(tcp_flags & TCP_ACK) || (flow->state & CLOSED) == CLOSED ||
+  if (tcp_flags & TCP_SYN && (!(tcp_flags & TCP_ACK) || is_closed(flow->state) ||
                               flow->seen_ns + HANDSHAKE_TIMEOUT < now)) {
     delete(&connections_v1, key);
-    delete(&transient_v1, key);
+    release(&established_v1, key, &key->container);
     return 0;
   }
   *host = flow->host;
   flow->seen_ns = now;
-  if (is_established) {
-    advance(key, flow, tcp_flags, FIN_SENT);
-  } else if (tcp_flags & TCP_RST) {
-    flow->state = CLOSED;
-  }
+  advance(key, flow, is_established, state_bits(tcp_flags, OUTBOUND));
   return 1;
 }
 
@@ -254,7 +232,7 @@ SECTION("classifier") int from_host(struct __sk_buff *skb) {
   // A backend may have seen the same client through another host. A client in the pool would get
   // its reply directly, without the host's reverse NAT.
   if (!(flags & BACKEND) && !(flags_of(skb, &packet.from) & IN_POOL)) return CONTINUE;
-  return track(&packet, &network->own, 0);
+  return track(&packet, &network->own);
 }
 
 SECTION("classifier") int to_tunnel(struct __sk_buff *skb) {
@@ -277,7 +255,7 @@ SECTION("classifier") int from_tunnel(struct __sk_buff *skb) {
   if (!lookup(&hosts, &sender)) return CONTINUE;
   struct packet packet = {};
   enum packet_kind kind = parse(skb, ETH_HLEN, INBOUND, &packet);
-  return kind == COMPLETE || kind == FIRST_FRAGMENT ? track(&packet, &frame.from, 1) : CONTINUE;
+  return kind == COMPLETE || kind == FIRST_FRAGMENT ? track(&packet, &frame.from) : CONTINUE;
 }
 
 SECTION("classifier") int from_port(struct __sk_buff *skb) {

@@ -1,0 +1,69 @@
+//! Follows the backends that have left their service, so that the load balancer can reset their
+//! connections once they no longer exist (ADR 48).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_planner::{Network, Planner};
+
+use super::keys::{BackendKey, Target};
+use crate::bpf::Maps;
+use crate::bpf::map::{MacAddress, Map};
+use crate::kernel::error::NetlinkError;
+
+#[derive(Debug)]
+pub(super) struct FormerBackends {
+    map: Map<BackendKey, MacAddress>,
+    all: BTreeMap<Target, Former>,
+}
+
+#[derive(Debug, Default)]
+struct Former {
+    written: Option<MacAddress>,
+    /// The last sweep found no connection to the backend.
+    is_unused: bool,
+}
+
+impl FormerBackends {
+    pub(super) fn open(maps: &mut Maps) -> Result<Self, NetlinkError> {
+        Ok(Self { map: maps.take("former_backends")?, all: BTreeMap::new() })
+    }
+
+    pub(super) fn add(&mut self, target: Target) {
+        self.all.entry(target).or_default();
+    }
+
+    /// Forgets a backend that has returned to its service.
+    pub(super) fn remove(&mut self, target: Target) -> Result<(), NetlinkError> {
+        self.all.remove(&target).map_or(Ok(()), |_| self.map.remove(&target.into()).map(drop))
+    }
+
+    /// Forgets the backends that two successive sweeps found without connections.
+    pub(super) fn expire(&mut self, in_use: &BTreeSet<Target>) -> Result<(), NetlinkError> {
+        let mut expired = self.all.extract_if(.., |target, former| {
+            let is_unused = !in_use.contains(target);
+            std::mem::replace(&mut former.is_unused, is_unused) && is_unused
+        });
+        expired.try_for_each(|(target, _)| self.map.remove(&target.into()).map(drop))
+    }
+
+    /// Writes each backend's next hop, or zero if the backend is gone.
+    pub(super) fn update<'a>(
+        &mut self,
+        planner: &Planner,
+        network_of: impl Fn(u16) -> Option<&'a Network>,
+    ) -> Result<(), NetlinkError> {
+        for (&target, former) in &mut self.all {
+            let wanted = network_of(target.network).and_then(|network| {
+                if planner.presence(network, target.backend).is_gone() {
+                    return Some(MacAddress::default());
+                }
+                network.next_hop(target.service, target.backend).map(MacAddress::from)
+            });
+            if wanted != former.written {
+                self.map.set(&target.into(), wanted)?;
+                former.written = wanted;
+            }
+        }
+        Ok(())
+    }
+}

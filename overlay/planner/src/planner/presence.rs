@@ -1,0 +1,118 @@
+//! Decides whether the container at an address still exists, and can be reached (ADR 48).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::Planner;
+use crate::access::NetworkAccess;
+use crate::network::Network;
+use crate::observed::Observed;
+
+/// The tunnel addresses of the hosts that this host cannot reach.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FailedHosts {
+    /// Hosts that have answered no probe for so long that their containers count as gone.
+    pub lost: BTreeSet<IpAddr>,
+    /// Hosts whose unencrypted tunnel passes no packet.
+    pub vxlan_down: BTreeSet<IpAddr>,
+    /// Hosts without a WireGuard session.
+    pub wireguard_down: BTreeSet<IpAddr>,
+}
+
+/// The state of the container at an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// Nothing shows that the container is gone or unreachable.
+    Present,
+    /// The tunnel to its host is down.
+    TunnelDown,
+    /// Its host is lost.
+    HostLost,
+    /// No endpoint has the address.
+    Withdrawn,
+}
+
+impl Presence {
+    /// Whether connections to the container must be reset.
+    pub const fn is_gone(self) -> bool {
+        matches!(self, Self::HostLost | Self::Withdrawn)
+    }
+}
+
+impl Planner {
+    /// Sets the hosts that this host cannot reach.
+    #[doc(hidden)]
+    pub fn set_failed_hosts(&mut self, hosts: FailedHosts) {
+        self.failed_hosts = hosts;
+    }
+
+    /// Notes that the records of all reachable hosts have arrived. The containers of an unreachable
+    /// host may have no record, so they are taken from the kernel's entries.
+    #[doc(hidden)]
+    pub fn note_synced(&mut self, observed: &Observed, unreachable: &BTreeSet<IpAddr>) {
+        let mut unrecorded = BTreeMap::new();
+        for network in self.networks.values().filter(|_| !unreachable.is_empty()) {
+            let there = observed.namespaces.get(&network.namespace);
+            for vxlan in there.iter().flat_map(|there| there.vxlans.values()) {
+                let fdb = vxlan.fdb.iter().filter(|entry| unreachable.contains(&entry.vtep));
+                let hosts: BTreeMap<_, _> = fdb.map(|entry| (entry.mac, entry.vtep)).collect();
+                let unknown = vxlan.neighbours.iter().filter(|one| network.host(one.ip).is_none());
+                unrecorded.extend(
+                    unknown.filter_map(|one| Some(((network.id, one.ip), *hosts.get(&one.mac)?))),
+                );
+            }
+        }
+        self.unrecorded = Some(unrecorded);
+    }
+
+    /// Returns the state of the container that has, or had, an address.
+    #[doc(hidden)]
+    pub fn presence(&self, network: &Network, ip: IpAddr) -> Presence {
+        let FailedHosts { lost, vxlan_down, wireguard_down } = &self.failed_hosts;
+        let down = if network.encrypted { wireguard_down } else { vxlan_down };
+        let unrecorded = || self.unrecorded.as_ref()?.get(&(network.id, ip)).copied();
+        match network.host(ip).or_else(unrecorded) {
+            Some(host) if lost.contains(&host) => Presence::HostLost,
+            Some(host) if down.contains(&host) => Presence::TunnelDown,
+            None if self.unrecorded.is_some() && network.contains(ip) => Presence::Withdrawn,
+            Some(_) | None => Presence::Present,
+        }
+    }
+
+    /// Whether no container can have an address, not even as a floating address. `None` stands for
+    /// a network that has no devices on this host.
+    #[doc(hidden)]
+    pub fn is_vacant(&self, network: Option<&Network>, ip: IpAddr) -> bool {
+        network.map_or(self.unrecorded.is_some(), |network| {
+            network.is_vacant(ip) && self.presence(network, ip) == Presence::Withdrawn
+        })
+    }
+
+    /// Removes the backends on lost hosts. Also removes those behind a tunnel that is down, if
+    /// their service has other backends.
+    #[doc(hidden)]
+    pub fn remove_failed_backends(&self, network: &Network, access: &mut NetworkAccess) {
+        let is_present = |ip: &IpAddr| self.presence(network, *ip) == Presence::Present;
+        let is_kept = |ip: IpAddr, has_others: bool| match self.presence(network, ip) {
+            // The record of a new backend's endpoint may still be on its way.
+            Presence::Present | Presence::Withdrawn => true,
+            Presence::TunnelDown => !has_others,
+            Presence::HostLost => false,
+        };
+        for service in access.published.values_mut() {
+            let has_others = service.backends.keys().any(is_present);
+            service.backends.retain(|ip, _| is_kept(*ip, has_others));
+        }
+        for backends in access.virtual_ips.values_mut() {
+            let has_others = backends.iter().any(is_present);
+            backends.retain(|ip| is_kept(*ip, has_others));
+        }
+    }
+}
+
+impl Network {
+    /// The tunnel address of the host whose endpoint has an address.
+    fn host(&self, ip: IpAddr) -> Option<IpAddr> {
+        self.peers.host((self.place(ip).ok()?.0, ip))
+    }
+}
