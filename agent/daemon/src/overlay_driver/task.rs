@@ -209,6 +209,7 @@ impl OverlayTask {
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
         let mut maintain_at = Instant::now();
+        let mut knowledge = self.knowledge;
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
@@ -239,6 +240,10 @@ impl OverlayTask {
                 () = tokio::time::sleep_until(maintain_at.into()), if restored => {
                     self.executor.maintain(&self.planner, Instant::now()).await;
                     maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
+                    // No backend counts as withdrawn before a scan, and a busy host scans rarely.
+                    if std::mem::replace(&mut knowledge, self.knowledge) != self.knowledge {
+                        schedule.request(Instant::now());
+                    }
                 }
                 () = sleep_until(announce_at) => self.announce().await,
             }
