@@ -78,6 +78,8 @@ pub struct Sync {
     /// The networks whose logs are being compared with a peer. Each has that peer, and the time
     /// until which no other peer is asked.
     exchanges: BTreeMap<NetworkId, (NodeId, Instant)>,
+    /// The networks whose logs have been compared with a peer's since this process started.
+    compared: BTreeSet<NetworkId>,
     fact_exchange: Option<(NodeId, Instant)>,
     /// Logs for which a peer announced new records that have not arrived yet, by network and owner.
     pulls: BTreeMap<(NetworkId, NodeId), delta::Awaited>,
@@ -121,6 +123,7 @@ impl Sync {
             watches: Watches::default(),
             queue: push::Queue::default(),
             exchanges: BTreeMap::new(),
+            compared: BTreeSet::new(),
             fact_exchange: None,
             pulls: BTreeMap::new(),
             confirmed: BTreeMap::new(),
@@ -232,7 +235,7 @@ impl Sync {
             }
             Message::PushFacts { relay, facts } => self.take_facts(relay, facts, now),
             Message::Check { hash, wish } => self.take_check(from, hash, wish, now),
-            Message::Same => self.mark_synced(from),
+            Message::Same => self.take_same(from),
             Message::Hashes { facts, networks } => self.take_hashes(from, facts, networks, now),
             Message::Heads { network, extents } => self.take_heads(from, network, extents),
             Message::Announce { network, heads, wish } => {

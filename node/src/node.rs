@@ -1,7 +1,7 @@
 //! Connects the replicated database (networkdb), the address allocator (ipam) and the local
 //! endpoints. The records, messages and responses that they exchange never leave this crate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,6 @@ use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
-use crate::orphans::Lost;
 use crate::{counters, descriptions, joins, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
@@ -76,7 +75,9 @@ pub struct Node {
     pub(crate) tracker: Tracker,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
-    pub(crate) lost: BTreeMap<NetworkId, Lost>,
+    /// The local endpoints that lost their sandbox while the agent was down, and whose table
+    /// entries are not deleted yet.
+    pub(crate) lost: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
 }
 
 impl Node {
@@ -288,8 +289,7 @@ impl Node {
         let db = self.db.poll_timeout().map(|(due, _)| due);
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
-        let lost = self.lost.values().filter_map(|lost| lost.deadline).min();
-        [db, ipam, endpoints, lost, self.tracker.poll_timeout()].into_iter().flatten().min()
+        [db, ipam, endpoints, self.tracker.poll_timeout()].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.

@@ -6,7 +6,7 @@
 //! such a rollback, after which the node is no longer a member and writes nothing.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId};
 use weft_ipam::{Purpose, ReturnReason};
@@ -16,18 +16,6 @@ use weft_planner::PEER_TABLE;
 use crate::endpoints::Reply;
 use crate::node::Node;
 use crate::{HOSTNAMES_TABLE, NAMES_TABLE};
-
-/// How long the withdrawal of lost endpoints waits for a reachable peer's tables. A peer that
-/// never had a container in the network sends none.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A network's local endpoints that lost their sandbox while the agent was down, and whose table
-/// entries are not deleted yet.
-#[derive(Debug, Default)]
-pub(crate) struct Lost {
-    endpoints: BTreeSet<EndpointId>,
-    pub(crate) deadline: Option<Instant>,
-}
 
 impl Node {
     /// Deletes this node's replicated table entries that no endpoint needs, and detaches from
@@ -47,32 +35,23 @@ impl Node {
     pub(crate) fn note_lost(&mut self, network: NetworkId, id: EndpointId) {
         if self.catalog().container(network, id).is_some() {
             self.tracker.remove(network, id);
-            self.lost.entry(network).or_default().endpoints.insert(id);
+            self.lost.entry(network).or_default().insert(id);
         }
     }
 
     /// Reverts [`Self::note_lost`] for an endpoint that has joined a new sandbox.
     pub(crate) fn note_rejoined(&mut self, network: NetworkId, id: EndpointId) {
-        if self.lost.get_mut(&network).is_some_and(|lost| lost.endpoints.remove(&id)) {
+        if self.lost.get_mut(&network).is_some_and(|lost| lost.remove(&id)) {
             self.tracker.reload(&self.db, network, |endpoint, _| endpoint == id);
         }
     }
 
-    /// Deletes the lost endpoints' entries in each network whose tables have been fetched from a
-    /// peer. Returns whether there was such a network.
+    /// Deletes the lost endpoints' entries in each network whose tables have been compared with a
+    /// peer's. Returns whether there was such a network.
     pub(crate) fn withdraw_lost(&mut self, now: Instant) -> bool {
-        let db = &self.db;
-        let is_synced = |&network: &NetworkId, lost: &mut Lost| {
-            let mut peers = db.attached(network);
-            peers.retain(|peer| *peer != self.id && db.facts_synced(*peer));
-            let deadline = lost.deadline.unwrap_or(now + FETCH_TIMEOUT);
-            lost.deadline = (!peers.is_empty()).then_some(deadline);
-            let has_log = peers.iter().any(|peer| db.log_progress(network, *peer).0 > 0);
-            (has_log && !db.is_fetching(network, now)) || lost.deadline.is_some_and(|at| at <= now)
-        };
-        let synced: Vec<_> = self.lost.extract_if(.., is_synced).collect();
+        let synced: Vec<_> = self.lost.extract_if(.., |id, _| self.db.is_compared(*id)).collect();
         for (network, lost) in &synced {
-            lost.endpoints.iter().for_each(|id| self.withdraw(*network, *id, now));
+            lost.iter().for_each(|id| self.withdraw(*network, *id, now));
         }
         !synced.is_empty()
     }

@@ -25,6 +25,13 @@ impl NetworkDb {
         self.sync.log_progress(network, owner)
     }
 
+    /// Returns whether a network's logs have been compared with a peer's since this process
+    /// started. The comparison detects a rolled-back disk.
+    #[doc(hidden)]
+    pub fn is_compared(&self, network: NetworkId) -> bool {
+        self.sync.is_compared(network)
+    }
+
     /// Returns whether a node has been failed for so long that ordinary reads hide its entries.
     #[doc(hidden)]
     pub fn is_hidden(&self, node: NodeId) -> bool {

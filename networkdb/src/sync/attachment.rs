@@ -68,6 +68,7 @@ impl Sync {
         }
         self.write(ATTACHMENTS, key_of(network), None, now)?;
         self.exchanges.remove(&network);
+        self.compared.remove(&network);
         self.pulls.retain(|(of, _), _| *of != network);
         self.ack_states.remove(&network);
         for owner in others {

@@ -29,6 +29,10 @@ impl Sync {
         (extent.head, extent.above.iter().map(|(_, last)| last).fold(extent.head, u64::max))
     }
 
+    pub(crate) fn is_compared(&self, network: NetworkId) -> bool {
+        self.compared.contains(&network)
+    }
+
     pub(crate) fn is_hidden(&self, node: NodeId) -> bool {
         self.peers.is_hidden(node)
     }

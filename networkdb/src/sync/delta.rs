@@ -152,6 +152,9 @@ impl Sync {
         let progress = hash(self) != before;
         if self.exchanges.get(&network).is_some_and(|(peer, _)| *peer == from) {
             self.exchanges.remove(&network);
+            if rest != Rest::More {
+                self.compared.insert(network);
+            }
         }
         // Request the rest of a truncated reply only if this part changed something. If nothing
         // could be stored (an unknown owner, a full log), asking again would loop forever.

@@ -68,10 +68,16 @@ impl Sync {
             let message = Message::Hashes { facts: self.facts.root(), networks };
             return self.send(vec![from], message, carrier);
         }
-        self.mark_synced(from);
+        self.take_same(from);
         if wish == ReplyMode::Word {
             self.send(vec![from], Message::Same, Carrier::Datagram);
         }
+    }
+
+    /// Records that a peer has the same shared state as this node.
+    pub(crate) fn take_same(&mut self, from: NodeId) {
+        self.compared.extend(self.shared(from));
+        self.mark_synced(from);
     }
 
     pub(crate) fn take_hashes(
@@ -85,7 +91,9 @@ impl Sync {
         self.compare_facts(from, facts, now);
         for (network, hash) in networks {
             let own = self.replicas.get(&network).map_or(0, |replica| replica.hash());
-            if self.holds(network) && hash != own && !self.is_fetching(network, now) {
+            if self.holds(network) && hash == own {
+                self.compared.insert(network);
+            } else if self.holds(network) && !self.is_fetching(network, now) {
                 self.exchange(network, from, now);
             }
         }

@@ -80,3 +80,20 @@ fn no_host_selects_the_lost_containers_of_a_rebooted_host() {
         assert!((0..HOSTS).all(|host| lost(&nodes, host).is_empty()), "seed {seed}");
     }
 }
+
+#[test]
+fn withdrawing_lost_containers_does_not_hide_a_rolled_back_disk() {
+    for connected_ms in 0..12 {
+        let (mut nodes, network) = cluster(connected_ms);
+        let snapshot = nodes.snapshot(2);
+        nodes.attach(2, network);
+        nodes.quiet(SETTLE);
+        nodes.roll_back(2, &snapshot);
+        nodes.run(Duration::from_millis(connected_ms));
+        nodes.split(&[0, 1], &[2]);
+        nodes.run(Duration::from_secs(2));
+        nodes.heal();
+        nodes.run(OUTAGE);
+        assert_eq!(nodes.tally().rolled_back, 1, "split after {connected_ms} ms");
+    }
+}
