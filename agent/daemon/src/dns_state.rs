@@ -94,8 +94,13 @@ impl DnsState {
         self.statuses.send_modify(SandboxStatuses::clear);
         *self.exit_reason() = Some(error.to_string());
         if error.kind() == io::ErrorKind::TimedOut {
-            *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            self.note_stuck();
         }
+    }
+
+    /// Records that a stuck resolver was replaced.
+    pub(crate) fn note_stuck(&self) {
+        *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
     /// Returns how long ago a stuck resolver was replaced, if that was recently.

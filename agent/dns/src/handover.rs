@@ -9,6 +9,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -26,13 +28,23 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The byte that the new resolver sends to let the old resolver exit.
 const END: u8 = b'\n';
 
+/// The state of the old resolver.
+enum Predecessor {
+    /// There is none, or its records did not all arrive.
+    Absent,
+    /// It serves queries until it receives `END`.
+    Waiting(UnixStream),
+    /// It did not respond at all.
+    Stuck,
+}
+
 /// The new resolver's side of a handover in progress.
 ///
 /// It holds a file lock that makes any other new resolvers wait. The old resolver's socket is
 /// replaced only at the end, so if this process is killed earlier, the waiting resolvers can still
 /// connect to the old resolver.
 pub(super) struct Takeover {
-    predecessor: Option<UnixStream>,
+    predecessor: Predecessor,
     begun: Instant,
     own: PathBuf,
     socket: PathBuf,
@@ -55,6 +67,10 @@ pub(super) async fn take_over(
 }
 
 impl Takeover {
+    pub(super) const fn was_predecessor_stuck(&self) -> bool {
+        matches!(self.predecessor, Predecessor::Stuck)
+    }
+
     /// Returns whether the new resolver has used up its time to start serving all sandboxes.
     pub(super) fn is_timed_out(&self) -> bool {
         self.begun.elapsed() > SETUP_TIMEOUT
@@ -63,7 +79,7 @@ impl Takeover {
     /// Replaces the old resolver's socket, and lets that resolver exit.
     pub(super) async fn finish(self) -> io::Result<()> {
         std::fs::rename(&self.own, &self.socket)?;
-        if let Some(mut predecessor) = self.predecessor {
+        if let Predecessor::Waiting(mut predecessor) = self.predecessor {
             // A write error means that the old resolver has already exited.
             let _ = predecessor.write_all(&[END]).await;
         }
@@ -71,13 +87,16 @@ impl Takeover {
     }
 }
 
-/// Fetches all of the old resolver's records. Returns `None` if there is no old resolver.
-async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Option<UnixStream> {
-    let mut stream = UnixStream::connect(socket).await.ok()?;
+/// Fetches all of the old resolver's records. Kills an old resolver that is stuck, which would
+/// keep its sockets, and serve outdated records if it resumed.
+async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Predecessor {
+    let Ok(mut stream) = UnixStream::connect(socket).await else { return Predecessor::Absent };
+    let mut has_responded = false;
     let learn = async {
         let mut lines = BufReader::new(&mut stream).lines();
         let mut is_incomplete = false;
         while let Ok(Some(line)) = lines.next_line().await {
+            has_responded = true;
             match serde_json::from_str(&line) {
                 Ok(Update::Incomplete) => is_incomplete = true,
                 Ok(Update::SyncEnd) => {
@@ -94,8 +113,17 @@ async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Option<UnixStream> {
         }
         false
     };
-    let is_complete = timeout(SNAPSHOT_TIMEOUT, learn).await.unwrap_or(false);
-    is_complete.then_some(stream)
+    match timeout(SNAPSHOT_TIMEOUT, learn).await {
+        Ok(true) => Predecessor::Waiting(stream),
+        Err(_) if !has_responded => {
+            // The id is 0 if the process is outside this PID namespace.
+            if let Some(id @ 1..) = stream.peer_cred().ok().and_then(|peer| peer.pid()) {
+                let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
+            }
+            Predecessor::Stuck
+        }
+        Ok(false) | Err(_) => Predecessor::Absent,
+    }
 }
 
 /// The socket on which the next resolver connects to this one.

@@ -68,6 +68,10 @@ pub struct Report {
     pub services: Option<String>,
 }
 
+/// The report of a resolver that has replaced a stuck one. It names no sandbox.
+pub const STUCK_PREDECESSOR: Report =
+    Report { sandbox: String::new(), error: None, services: None };
+
 /// Returns the command that starts a resolver with this handover socket.
 pub fn command(socket: &Path) -> Command {
     let mut command = Command::new(PROGRAM);
@@ -284,9 +288,12 @@ async fn next_update(agent: &mut Option<Agent>) -> Option<Update> {
 
 async fn serve(socket: &Path) -> io::Result<()> {
     let shared = Arc::new(Shared::default());
-    let mut agent = Some(Agent::find()?);
+    let agent = Agent::find()?;
     let (taking_over, handover) = handover::take_over(socket, &shared).await?;
-    let mut taking_over = Some(taking_over);
+    if taking_over.was_predecessor_stuck() {
+        agent.report(&STUCK_PREDECESSOR);
+    }
+    let (mut agent, mut taking_over) = (Some(agent), Some(taking_over));
     let mut sandboxes = Sandboxes::new(shared.clone(), socket);
     sandboxes.follow();
     let succeeded = handover.wait_for_successor(&shared);

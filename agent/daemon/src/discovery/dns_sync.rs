@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_agent_client::views::{Severity, Topic};
+use weft_agent_dns::{Report, STUCK_PREDECESSOR};
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
 use weft_names::{Host, InNetwork, ServiceRecord, Update};
@@ -103,13 +104,24 @@ impl DnsSync {
         let last_reports = async {
             loop {
                 match resolver.report().await {
-                    Ok(report) => self.dns.note(report),
+                    Ok(report) => self.note(report),
                     Err(ended) => return ended,
                 }
             }
         };
         let exit = timeout(EXIT_TIMEOUT, last_reports).await.ok();
         exit.filter(|_| lost.kind() != io::ErrorKind::TimedOut).unwrap_or(lost)
+    }
+
+    fn note(&self, report: Report) {
+        if report == STUCK_PREDECESSOR {
+            let event = "was replaced: the previous process did not respond";
+            let class = (Severity::Warning, Topic::Agent);
+            self.settings.journal.record(class, None, "the DNS resolver", event);
+            self.dns.note_stuck();
+        } else {
+            self.dns.note(report);
+        }
     }
 
     /// Waits until a resolver process is needed. That is the case once a sandbox exists, or at once
@@ -159,7 +171,7 @@ impl DnsSync {
             loop {
                 tokio::select! {
                     biased;
-                    report = resolver.report() => self.dns.note(report?),
+                    report = resolver.report() => self.note(report?),
                     () = self.dns.changed.notified() => {
                         local = self.local_changes(&mut served).await;
                         break;

@@ -117,3 +117,22 @@ async fn a_stuck_resolver_is_replaced_and_reported_while_backends_change() {
     resolves(&fixture.client, "web", service.ip()).await;
     assert!(weft(&fixture.testbed, "events").contains("did not respond for 10 s"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_resolver_of_the_previous_agent_is_replaced_and_reported() {
+    let mut fixture = Fixture::new().await;
+    let db = fixture.testbed.container(0, "db", "blue");
+    resolves(&fixture.client, "db", db.addresses[0]).await;
+    let host = &mut fixture.testbed.hosts[0];
+    let path = host.run_dir().join("dns.sock");
+    let process = UnixStream::connect(&path).await.unwrap().peer_cred().unwrap().pid().unwrap();
+    host.kill();
+    let resolver = Stopped(Pid::from_raw(process));
+    kill(resolver.0, Signal::SIGSTOP).unwrap();
+    host.start(&[]);
+    host.answers().await;
+    let has_exited = async || std::fs::read_link(format!("/proc/{process}/exe")).err();
+    eventually("the stuck resolver has exited", has_exited).await;
+    host.finds("lookups", "stopped responding, and was replaced").await;
+    resolves(&fixture.client, "db", db.addresses[0]).await;
+}
