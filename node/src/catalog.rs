@@ -73,7 +73,7 @@ impl Network {
     }
 
     /// Like [`Self::containers`], with the partial records from before an upgrade.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
+    pub fn records(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
         self.containers.iter().map(|(endpoint, container)| (*endpoint, &**container))
     }
 

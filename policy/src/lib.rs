@@ -30,6 +30,8 @@ pub use policy::{Expected, Isolation, LimitError, Mode, POLICIES_MAX, Policy, Ru
 pub use ports::{Port, PortError, Ports, Protocol};
 pub use review::{Review, review};
 pub use selector::{Selector, SelectorError};
+#[doc(hidden)]
+pub use table::PreferredTable;
 pub use table::{End, Table};
 pub use topology::{Identity, Member, Party, Topology, Zone};
 

@@ -40,6 +40,17 @@ pub struct Table {
     /// The ends of routed packets, by longest prefix.
     pub addresses: BTreeMap<IpNetwork, End>,
     rules: Rules,
+    preferred: Option<PreferredTable>,
+}
+
+/// A table from an earlier agent that the data path keeps if it still has it.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreferredTable {
+    /// Its [`Table::version`].
+    pub version: u32,
+    /// The containers that keep their class. All others become unidentified.
+    pub members: BTreeSet<Mac>,
 }
 
 impl Table {
@@ -80,7 +91,8 @@ impl Table {
         }
         addresses.extend(allocated);
         let is_enforcing = policies.iter().any(|policy| policy.mode == Mode::Enforce);
-        Ok(Self { version: version(policies), is_enforcing, unknown, macs, addresses, rules })
+        let version = version(policies);
+        Ok(Self { version, is_enforcing, unknown, macs, addresses, rules, preferred: None })
     }
 
     /// Returns a table that denies every connection, or in audit mode would deny it.
@@ -103,6 +115,20 @@ impl Table {
             table.addresses.extend(member.addresses.iter().map(|ip| ((*ip).into(), end)));
         }
         table
+    }
+
+    /// Makes this table a fallback for a data path that has no table of `policies`, unless it was
+    /// itself compiled from them.
+    #[doc(hidden)]
+    pub fn prefer_installed(&mut self, policies: &[&Policy], members: BTreeSet<Mac>) {
+        let version = version(policies);
+        self.preferred = (version != self.version).then_some(PreferredTable { version, members });
+    }
+
+    /// Returns the table for which this one is a fallback.
+    #[doc(hidden)]
+    pub const fn preferred(&self) -> Option<&PreferredTable> {
+        self.preferred.as_ref()
     }
 
     /// The rules from one class or zone to another.

@@ -58,6 +58,9 @@ pub struct PolicySummary {
     pub applied_on: String,
     /// The nodes whose concurrent edits were discarded.
     pub overruled: Vec<String>,
+    /// Why this node cannot compile the network's policies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// The body of `POST /networks/{network}/policy-check`.

@@ -171,6 +171,7 @@ impl App {
             driver,
             now,
         );
+        controller.enforcer.inherit(&catalog).await;
         let docker = config
             .docker
             .as_ref()

@@ -22,7 +22,7 @@ use self::cache::Cache;
 use self::flow_log::FlowLog;
 pub(crate) use self::flow_log::{now_ms, selector_at};
 pub(crate) use self::network::Enforced;
-use self::network::{Inputs, StoredInputs};
+use self::network::{Inherited, Inputs};
 use crate::catalog::CatalogHandle;
 use crate::core::CoreHandle;
 use crate::journal::Journal;
@@ -64,8 +64,8 @@ pub(crate) struct Enforcer {
 #[derive(Debug)]
 struct State {
     cache: Cache,
-    /// The previous agent's last good tables, until the first update.
-    inherited: BTreeMap<NetworkId, StoredInputs>,
+    /// What the previous agent left, until the first update.
+    inherited: BTreeMap<NetworkId, Inherited>,
     flows: FlowLog,
 }
 
@@ -85,8 +85,20 @@ impl Enforcer {
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
-        let state = State { inherited: cache.tables(), flows: FlowLog::new(cache.flows()), cache };
+        let state = State { inherited: BTreeMap::new(), flows: FlowLog::new(cache.flows()), cache };
         Self { core, overlay, journal, applied: watch::Sender::new(None), state: Mutex::new(state) }
+    }
+
+    /// Reads what the previous agent left. Call it before the core runs and changes the catalog.
+    pub(crate) async fn inherit(&self, catalog: &CatalogHandle) {
+        let mut state = self.state.lock().await;
+        for (id, table) in state.cache.tables() {
+            state.inherited.entry(id).or_default().table = Some(table);
+        }
+        for (id, network) in catalog.borrow().catalog.networks() {
+            let endpoints = network.records().map(|(endpoint, _)| endpoint);
+            state.inherited.entry(id).or_default().endpoints = endpoints.collect();
+        }
     }
 
     /// Returns the policies in force on this host.
@@ -160,7 +172,8 @@ impl Enforcer {
         let Ok((inputs, versions)) = read.await else { return };
         let mut networks = Networks::new();
         for (id, inputs) in inputs {
-            let network = inputs.compile(known.get(&id), state.inherited.get(&id).cloned()).await;
+            let inherited = state.inherited.get(&id).cloned().unwrap_or_default();
+            let network = inputs.compile(known.get(&id), inherited).await;
             if network.error.as_ref() != known.get(&id).and_then(|old| old.error.as_ref()) {
                 self.note_compile_result(&network);
             }
@@ -198,8 +211,9 @@ impl Enforcer {
         let (severity, text) = match error {
             Some(error) => {
                 tracing::error!(network = name, error, "cannot compile the network's policies");
-                let table = if last_good.is_some() { "its last good" } else { "a deny-all" };
-                (Severity::Error, format!("uses {table} policy table: {error}"))
+                let otherwise =
+                    if last_good.is_some() { "" } else { ", or deny-all if it has none" };
+                (Severity::Error, format!("uses its last good policy table{otherwise}: {error}"))
             }
             None => (Severity::Info, "uses its current policies again".to_owned()),
         };

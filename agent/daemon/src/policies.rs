@@ -124,6 +124,7 @@ impl PolicyApi for Policies {
                     deny_rules: policy.deny.len(),
                     applied_on: node.member_name(version.stamp.node),
                     overruled: version.overruled.iter().map(|id| node.member_name(*id)).collect(),
+                    error: networks[id].error.clone(),
                 })
             });
             summaries.collect::<Vec<_>>()

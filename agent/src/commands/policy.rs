@@ -80,6 +80,11 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
         let name = client.network(network, Detail::Plain).await?.name;
         all.retain(|policy| policy.network == name);
     }
+    let errors = all.iter().filter_map(|one| Some((&one.network, one.error.as_ref()?)));
+    for (network, error) in errors.collect::<BTreeSet<_>>() {
+        let warning = format!("the policy table of network `{network}` is outdated: {error}");
+        output::say(&format!("warning: {}", printable(&warning)));
+    }
     let header = ["NAME", "NETWORK", "MODE", "ALLOW", "DENY", "APPLIED ON"];
     output::list(&args.output, &all, &header, |policy| {
         let conflict = if policy.overruled.is_empty() { "" } else { " (conflict)" };

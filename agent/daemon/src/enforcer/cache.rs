@@ -64,7 +64,12 @@ impl Cache {
             let inputs = tables.iter().map(|(id, one)| {
                 (id, (Vec::from_iter(one.policies.iter().map(Arc::as_ref)), &*one.topology))
             });
-            store(&path, &inputs.collect::<BTreeMap<_, _>>())
+            let is_stored = store(&path, &inputs.collect::<BTreeMap<_, _>>());
+            if !is_stored {
+                // An outdated file could bring replaced policies back after a restart.
+                drop(fs::remove_file(path));
+            }
+            is_stored
         });
         self.stored = write.await.unwrap_or(false).then(|| (good, Instant::now()));
     }

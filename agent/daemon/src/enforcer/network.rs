@@ -1,12 +1,12 @@
 //! One network's policies and containers, and their compiled table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weft_api::NetworkId;
+use weft_api::{EndpointId, Mac, NetworkId};
 use weft_node::Node;
 use weft_node::policies::{self, TopologySource, Versions};
-use weft_policy::{Mode, Policy, Table, Topology};
+use weft_policy::{Member, Mode, Policy, Table, Topology};
 
 use super::Networks;
 
@@ -23,6 +23,9 @@ pub(crate) struct Enforced {
     pub(crate) error: Option<String>,
     pub(super) table: Arc<Table>,
     pub(super) last_good: Option<Arc<Compiled>>,
+    /// Until this agent first compiles the policies: the containers that have not changed since
+    /// the previous agent stopped. Its table in the kernel stays valid for them.
+    unchanged: Option<BTreeSet<Mac>>,
     source: TopologySource,
     decoded: BTreeMap<String, Decoded>,
 }
@@ -53,10 +56,33 @@ impl Compiled {
 /// The inputs of a network's last good table, as the previous agent stored them.
 pub(super) type StoredInputs = (Vec<Policy>, Topology);
 
+/// What the previous agent left for one network.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Inherited {
+    pub(super) table: Option<StoredInputs>,
+    /// The containers that it knew last.
+    pub(super) endpoints: BTreeSet<EndpointId>,
+}
+
 impl Enforced {
+    /// Returns the containers of `unchanged` that are still the same in a later topology.
+    fn unchanged_in(&self, topology: &Topology) -> Option<BTreeSet<Mac>> {
+        let known: BTreeMap<_, _> =
+            self.topology.members.iter().map(|one| (one.endpoint, &one.identity)).collect();
+        let same = macs_of(topology, |one| known.get(&one.endpoint) == Some(&&one.identity));
+        Some(self.unchanged.as_ref()? & &same)
+    }
+
     pub(crate) fn policies(&self) -> Vec<&Policy> {
         self.decoded.values().filter_map(|(_, policy)| policy.as_deref().ok()).collect()
     }
+}
+
+/// Returns the MAC addresses that only selected containers have.
+fn macs_of(topology: &Topology, selects: impl Fn(&Member) -> bool) -> BTreeSet<Mac> {
+    let others = topology.members.iter().filter(|one| !selects(one));
+    let others: BTreeSet<_> = others.map(|one| one.mac).collect();
+    topology.members.iter().map(|one| one.mac).filter(|mac| !others.contains(mac)).collect()
 }
 
 /// What a network's table is compiled from.
@@ -94,14 +120,14 @@ impl Inputs {
     pub(super) async fn compile(
         self,
         before: Option<&Arc<Enforced>>,
-        stored: Option<StoredInputs>,
+        inherited: Inherited,
     ) -> Arc<Enforced> {
         let is_current = |it: &&Arc<Enforced>| it.source == self.source && self.has_policies_of(it);
         if let Some(before) = before.filter(is_current) {
             return before.clone();
         }
         let before = before.cloned();
-        match tokio::task::spawn_blocking(move || self.build(before.as_deref(), stored)).await {
+        match tokio::task::spawn_blocking(move || self.build(before.as_deref(), inherited)).await {
             Ok(enforced) => Arc::new(enforced),
             // The runtime is shutting down, or the compiler has panicked and so ends the agent.
             Err(_) => std::future::pending().await,
@@ -113,7 +139,7 @@ impl Inputs {
             && self.policies.values().all(|(_, json)| json.is_none())
     }
 
-    fn build(self, before: Option<&Enforced>, stored: Option<StoredInputs>) -> Enforced {
+    fn build(self, before: Option<&Enforced>, inherited: Inherited) -> Enforced {
         let topology = Arc::new(self.source.build());
         if let Some(same) = before.filter(|it| self.has_policies_of(it) && it.topology == topology)
         {
@@ -130,14 +156,15 @@ impl Inputs {
             (name, (digest, policy))
         };
         let decoded: BTreeMap<String, Decoded> = self.policies.into_iter().map(decode).collect();
-        let policies: Result<_, _> = decoded.values().map(|(_, policy)| policy.clone()).collect();
-        let compiled = policies.and_then(|policies| Compiled::new(policies, topology.clone()));
+        let policies: Result<Vec<_>, _> =
+            decoded.values().map(|(_, policy)| policy.clone()).collect();
+        let compiled = policies.clone().and_then(|all| Compiled::new(all, topology.clone()));
         let error = compiled.as_ref().err().cloned();
         let last_good = compiled.ok().or_else(|| before?.last_good.clone()).or_else(|| {
-            let (policies, topology) = stored?;
+            let (policies, topology) = inherited.table?;
             Compiled::new(policies.into_iter().map(Arc::new).collect(), Arc::new(topology)).ok()
         });
-        let table = match &last_good {
+        let mut table = match &last_good {
             Some(current) if error.is_none() => current.table.clone(),
             Some(earlier) => Arc::new(earlier.restricted_to(&topology)),
             None => {
@@ -147,12 +174,21 @@ impl Inputs {
                 Arc::new(Table::closed(&topology, mode))
             }
         };
+        let unchanged = error.as_ref().and_then(|_| match before {
+            Some(before) => before.unchanged_in(&topology),
+            None => Some(macs_of(&topology, |one| inherited.endpoints.contains(&one.endpoint))),
+        });
+        if let (Ok(policies), Some(members)) = (&policies, &unchanged) {
+            let policies = Vec::from_iter(policies.iter().map(Arc::as_ref));
+            Arc::make_mut(&mut table).prefer_installed(&policies, members.clone());
+        }
         Enforced {
             name: self.name,
             topology,
             error,
             table,
             last_good,
+            unchanged,
             source: self.source,
             decoded,
         }

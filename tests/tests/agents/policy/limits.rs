@@ -1,7 +1,7 @@
 //! Policies in a network that grows.
 
 use weft_tests::testbed::policy::{Sink, send};
-use weft_tests::testbed::{Host, eventually};
+use weft_tests::testbed::{Host, Release, Testbed, eventually, weft_binary};
 
 use super::fixture::{Fixture, POLICY, PORT, weft};
 
@@ -9,14 +9,19 @@ async fn records(host: &Host, text: &str) {
     eventually(text, async || weft(host, "events").stdout.contains(text).then_some(())).await;
 }
 
+/// Returns a policy that exceeds a limit once the container `late` exists.
+fn large_policy() -> String {
+    let clients: Vec<_> = (0..1500).map(|n| format!("172.20.{}.{}/32", n / 250, n % 250)).collect();
+    let ports: Vec<_> = (1..=1500).map(|number| 2 * number).collect();
+    let large = format!("}}, {{from: {clients:?}, to: name:late, ports: {ports:?}}}]");
+    POLICY.replace("}]", &large)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_that_outgrows_a_limit_keeps_its_verdicts_across_restarts() {
     let mut fixture = Fixture::new().await;
     let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
-    let clients: Vec<_> = (0..1500).map(|n| format!("172.20.{}.{}/32", n / 250, n % 250)).collect();
-    let ports: Vec<_> = (1..=1500).map(|number| 2 * number).collect();
-    let large = format!("}}, {{from: {clients:?}, to: name:late, ports: {ports:?}}}]");
-    fixture.host().enforce(&POLICY.replace("}]", &large));
+    fixture.host().enforce(&large_policy());
 
     // The first start finds the limit newly exceeded, and the second finds it still exceeded.
     fixture.testbed.hosts[1].kill();
@@ -33,8 +38,31 @@ async fn a_policy_that_outgrows_a_limit_keeps_its_verdicts_across_restarts() {
     }
     let event = "last good policy table: the network's policies match more than 2000000 comb";
     records(fixture.host(), event).await;
+    assert!(weft(fixture.host(), "policy ls").stderr.contains("more than 2000000"));
     fixture.host().detach("late").await;
     records(fixture.host(), "uses its current policies again").await;
+    assert_eq!(weft(fixture.host(), "policy ls").stderr, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_oversized_policy_keeps_its_verdicts_after_an_upgrade() {
+    let mut testbed = Testbed::cluster(2).await;
+    testbed.upgrade_to(&Release::Last.binary()).await;
+    let mut fixture = Fixture::on(testbed, 1).await;
+    let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
+    let gone = fixture.testbed.container(1, "gone", "blue -o weft.label.role=web");
+    fixture.host().enforce(&large_policy());
+    let _late = fixture.testbed.container(1, "late", "blue");
+    fixture.testbed.upgrade_to(&weft_binary()).await;
+    fixture.testbed.hosts[1].finds("policy", "more than").await;
+
+    // A container that reuses an allowed container's address inherits nothing.
+    fixture.testbed.hosts[1].detach("gone").await;
+    let reuser =
+        fixture.testbed.container(1, "reuser", &format!("blue --ip {}", gone.addresses[0]));
+    send(reuser.namespace(), to, "reuser");
+    send(fixture.intruder.namespace(), to, "intruder");
+    assert_eq!(fixture.leaks(&mut sink).await, [""; 0]);
 }
 
 /// Returns the bytes that an agent has written to files and pipes.

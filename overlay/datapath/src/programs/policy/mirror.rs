@@ -30,6 +30,10 @@ impl<K: CType, V: CType> Mirror<K, V> {
         self.entries.get(&number)?.get(key)
     }
 
+    pub(super) fn entries(&self, number: u16) -> impl Iterator<Item = (&K, &V)> {
+        self.entries.get(&number).into_iter().flatten()
+    }
+
     /// Adds or replaces entries of a network.
     pub(super) fn insert(&mut self, number: u16, new: &BTreeMap<K, V>) -> Result<(), NetlinkError> {
         let entries = self.entries.entry(number).or_default();

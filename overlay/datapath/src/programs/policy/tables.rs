@@ -68,6 +68,12 @@ impl Tables {
         gateway: Mac,
         table: &Table,
     ) -> Result<(), NetlinkError> {
+        let installed = self.networks.get(number, &number.into()).copied();
+        if let Some((installed, preferred)) = installed.zip(table.preferred())
+            && installed.version == preferred.version
+        {
+            return self.restrict(number, installed.unknown, &preferred.members);
+        }
         let (ports, pairs) = (ports(number, table), pairs(number, table));
         let (addresses, macs) = (addresses(number, table), macs(number, table));
         let inserted = (self.ports.insert(number, &ports))
@@ -84,6 +90,21 @@ impl Tables {
         self.next_generation(number, gateway, table)?;
         self.pairs.retain(number, |key| pairs.contains_key(key))?;
         self.ports.retain(number, |key| ports.contains_key(key))
+    }
+
+    /// Makes all containers of the installed table unidentified, except `members`.
+    fn restrict(
+        &mut self,
+        number: u16,
+        unknown: Party,
+        members: &BTreeSet<Mac>,
+    ) -> Result<(), NetlinkError> {
+        let has_left = |mac: MacAddress| mac.get().is_some_and(|mac| !members.contains(&mac));
+        let left = self.addresses.entries(number).filter(|(_, party)| has_left(party.owner));
+        let left =
+            left.map(|(key, party)| (*key, Party { owner: party.owner, ..unknown })).collect();
+        self.addresses.insert(number, &left)?;
+        self.macs.retain(number, |key| !has_left(key.mac))
     }
 
     /// Deletes a partly written version, which would keep a map full for all networks.
