@@ -14,6 +14,7 @@ pub mod host_paths;
 pub mod membership;
 pub mod merge;
 pub mod policy;
+pub mod programs;
 pub mod swarm;
 pub mod tunnels;
 

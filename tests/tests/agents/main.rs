@@ -22,6 +22,7 @@ mod endpoints;
 mod events;
 mod fast_path;
 mod faults;
+mod filters;
 mod firewall;
 mod forget;
 mod host;

@@ -8,7 +8,7 @@ const DAEMON: &str = "agent/daemon/src/";
 /// The maximum number of functions in a type's inherent `impl` blocks, outside `compat`.
 const METHODS_MAX: usize = 60;
 /// The directories whose types are limited, each with one type that the count must find.
-const LIMITED: [(&str, &str); 1] = [(DAEMON, "Controller")];
+const LIMITED: [(&str, &str); 2] = [(DAEMON, "Controller"), ("overlay/datapath/src/", "Executor")];
 /// These types have a method for each call of Docker's protocol, or for each observation.
 const EXEMPT: [&str; 2] = ["Plugin", "Diagnostics"];
 

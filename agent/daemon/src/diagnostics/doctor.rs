@@ -125,6 +125,7 @@ impl Diagnostics {
         checks.extend(health.await?.concat());
         checks.extend(self.access_checks().await?);
         checks.extend(self.policy_checks().await?);
+        checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
         checks.extend(self.compose_checks(&members, &networks).await?);

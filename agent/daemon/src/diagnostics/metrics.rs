@@ -9,6 +9,7 @@ use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
 use weft_overlay::netlink::executor::Denials;
+use weft_overlay::netlink::filters::{Health, ProgramStatus};
 use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 
 use crate::control::Answer;
@@ -104,6 +105,7 @@ impl Diagnostics {
         page.one(&f::ALARMS, number(alarms));
         write_members(&mut page, &status);
         write_counters(&mut page, &status.counters);
+        write_programs(&mut page, &self.overlay.programs().await);
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
         self.calls.tell(&mut page);
         // The remaining metrics exist only while this node is in a cluster.
@@ -135,6 +137,21 @@ impl Diagnostics {
 /// Replaces ids with names.
 fn named<I: Ord, T>(names: &BTreeMap<I, String>, of: BTreeMap<I, T>) -> Vec<(String, T)> {
     of.into_iter().filter_map(|(id, value)| Some((names.get(&id)?.clone(), value))).collect()
+}
+
+fn write_programs(page: &mut Page, programs: &[ProgramStatus]) {
+    let states = programs.iter().flat_map(|ProgramStatus { name, health, .. }| {
+        let states = [
+            ("unused", *health == Health::Unused),
+            ("ready", *health == Health::Ready),
+            ("retrying", matches!(health, Health::Retrying(_))),
+            ("unsupported", matches!(health, Health::Unsupported(_))),
+        ];
+        states.map(|(state, is_set)| ([*name, state].map(str::to_owned), f64::from(is_set)))
+    });
+    page.each(&f::PROGRAM_STATE, ["program", "state"], states);
+    let repairs = programs.iter().map(|one| ([one.name.to_owned()], number(one.repairs)));
+    page.each(&f::FILTER_REPAIRS, ["program"], repairs);
 }
 
 fn write_traffic(page: &mut Page, networks: &[(String, TunnelTraffic)]) {

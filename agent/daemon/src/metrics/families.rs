@@ -116,6 +116,10 @@ families! {
         "Connections on this host that a policy in audit mode would deny.";
     SHORTCUT_PACKETS = Counter "weft_shortcut_packets_total",
         "Packets that took the eBPF fast path, bypassing the bridge and the VXLAN device.";
+    PROGRAM_STATE = Gauge "weft_ebpf_program_state",
+        "1 for the current state of an eBPF program, and 0 for the others.";
+    FILTER_REPAIRS = Counter "weft_ebpf_filter_repairs_total",
+        "Missing or wrong filters of an eBPF program that were repaired.";
     REPAIRS = Counter "weft_repairs_total",
         "Kernel objects that differed from the desired state and were repaired.";
     KERNEL_FAILURES = Counter "weft_kernel_operations_failed_total",
