@@ -31,8 +31,8 @@ use self::host_access::HostAccess;
 use self::netfilter::Netfilter;
 pub use crate::bpf::desired::DesiredServices;
 use crate::connections::{Connections, ignore_missing_namespace};
-use crate::filters::Filters;
 pub use crate::filters::{BalancerStatus, PolicyStatus};
+use crate::filters::{Filters, POSTPONED};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
@@ -192,7 +192,10 @@ impl Executor {
 
     async fn apply_one(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         self.filters.before(&mut self.connections, op).await;
-        self.execute(op).await?;
+        match self.execute(op).await {
+            Err(NetlinkError::Io { source, .. }) if source.kind() == POSTPONED => return Ok(()),
+            done => done?,
+        }
         self.netfilter.after(&mut self.connections, op).await;
         self.filters.after(&mut self.connections, op).await;
         self.flooding.after(&mut self.connections, op).await

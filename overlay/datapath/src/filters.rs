@@ -8,6 +8,7 @@ mod operations;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,6 +33,10 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::tc::{self, Qdisc};
 use crate::kernel::{fdb, link, neigh};
 use crate::programs::ALL;
+
+/// Marks the refusal of a link that a scan sets up later. Failing its operation would undo the
+/// restoration of a running container.
+pub(crate) const POSTPONED: io::ErrorKind = io::ErrorKind::NetworkDown;
 
 /// The eBPF programs of one host.
 #[derive(Debug)]
@@ -74,6 +79,7 @@ impl Filters {
     pub fn set_policies(&mut self, tables: BTreeMap<NetworkId, Arc<Table>>) {
         let named = tables.into_iter().map(|(id, table)| (names::namespace(id), (id, table)));
         self.desired_mut().policies = Some(named.collect());
+        self.programs.iter_mut().for_each(Lifecycle::retry_all);
     }
 
     /// Sets the backends of all services.
@@ -132,7 +138,9 @@ impl Filters {
         spec: &Spec,
     ) -> Result<(), NetlinkError> {
         self.inherit(sockets).await?;
-        self.programs[position(spec)].load(&self.desired, true).await
+        let program = &mut self.programs[position(spec)];
+        program.end_pause();
+        program.load(&self.desired).await
     }
 
     /// Applies the changes of the desired state and of the planner's state.
@@ -160,6 +168,7 @@ impl Filters {
     /// Repairs all maps and filters, and retries whatever has failed.
     pub(crate) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
         self.is_outdated = true;
+        self.programs.iter_mut().for_each(Lifecycle::retry_all);
         for (namespace, found) in &observed.namespaces {
             self.networks.entry(namespace.clone()).or_default();
             let verified = async {
@@ -217,7 +226,7 @@ impl Filters {
         for program in &mut self.programs {
             if program.must_stop(scope) {
                 program.clear_error(namespace);
-            } else if program.must_start(scope) && program.start(scope, planned.is_none()).await {
+            } else if program.must_start(scope) && program.start(scope).await {
                 self.awaiting_planner.extend(planned.is_none().then(|| namespace.to_owned()));
                 devices.bridges.values().for_each(|it| program.apply(scope, Change::Bridge(it)));
                 for vxlan in devices.tunnels.values() {
@@ -297,13 +306,14 @@ impl Filters {
     ) -> Result<Vec<usize>, NetlinkError> {
         let mut wanted = Vec::new();
         for (program, link, placement) in placements {
+            let is_required = (self.programs[program].spec.fails_closed)(&self.desired, namespace);
             for hook in self.programs[program].hooks(link.role) {
                 let filter = match (placement, self.programs[program].entry(hook)) {
                     (Placement::Attach(number), Some(it)) => Some((it, hook.first_class + number)),
                     (Placement::Remove, _) => None,
                     (Placement::Attach(_) | Placement::Keep, _) => continue,
                 };
-                wanted.push(Wanted { program, link: link.index, hook, filter });
+                wanted.push(Wanted { program, is_required, link: link.index, hook, filter });
             }
         }
         let mut changed = Vec::new();
@@ -339,6 +349,17 @@ impl Filters {
                 program.report(namespace, Err(error));
             }
         }
+    }
+
+    /// Fails if a link with this role must not carry packets, because it may lack a filter.
+    fn admit(&self, namespace: &str, role: LinkRole) -> Result<(), NetlinkError> {
+        let scope @ (_, devices, _) = (namespace, &self.networks[namespace], &self.desired);
+        let Some(cause) = self.programs.iter().find_map(|it| it.refusal(scope, role)) else {
+            return Ok(());
+        };
+        let can_wait = role != LinkRole::Port && !devices.unrestored.is_empty();
+        let kind = if can_wait { POSTPONED } else { io::ErrorKind::Other };
+        Err(NetlinkError::io("filter a new link", io::Error::new(kind, cause.clone())))
     }
 
     pub(crate) fn lifecycle(&self, spec: &Spec) -> &Lifecycle {

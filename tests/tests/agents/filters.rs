@@ -37,6 +37,7 @@ enum Fault {
     DeletedTunnel,
     DeletedTunnelWithoutAgent,
     FailedLoad,
+    FailedLoadWithoutTunnel,
     RemovedFilters,
     StaleFilters,
 }
@@ -202,7 +203,9 @@ impl Fixture {
         let script = match fault {
             Fault::RemovedFilters => each("del", ""),
             Fault::StaleFilters => each("replace", "handle 1 bpf bytecode '1,6 0 0 0'"),
-            Fault::DeletedTunnel | Fault::DeletedTunnelWithoutAgent => delete_tunnel.to_owned(),
+            Fault::DeletedTunnel
+            | Fault::DeletedTunnelWithoutAgent
+            | Fault::FailedLoadWithoutTunnel => delete_tunnel.to_owned(),
             Fault::KilledAgent | Fault::FailedLoad => String::new(),
         };
         match fault {
@@ -211,14 +214,18 @@ impl Fixture {
                 return BTreeSet::new();
             }
             Fault::KilledAgent | Fault::DeletedTunnelWithoutAgent => self.restart(&script).await,
-            Fault::FailedLoad => {
+            Fault::FailedLoad | Fault::FailedLoadWithoutTunnel => {
                 let switch = install_failing_loads(&mut self.testbed);
                 fs::write(&switch, "").expect("the file");
                 self.restart(&script).await;
                 for (program, ..) in PROGRAMS {
                     self.host().finds("ebpf", &format!("`{program}`")).await;
                 }
-                open.iter().for_each(|stream| reporter::assert_echoes(stream, 100));
+                if script.is_empty() {
+                    open.iter().for_each(|stream| reporter::assert_echoes(stream, 100));
+                } else {
+                    assert_eq!(self.in_network("ip -o link show up type vxlan"), "");
+                }
                 self.assert_protected().await;
                 fs::remove_file(switch).expect("the file");
             }
@@ -266,6 +273,7 @@ async fn every_program_recovers_from_every_fault() {
         Fault::DeletedTunnel,
         Fault::DeletedTunnelWithoutAgent,
         Fault::FailedLoad,
+        Fault::FailedLoadWithoutTunnel,
         Fault::RemovedFilters,
         Fault::StaleFilters,
     ] {

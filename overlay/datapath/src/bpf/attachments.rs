@@ -1,5 +1,5 @@
-//! Attaches and removes all eBPF filters, by comparing the wanted with the observed filters. The
-//! first attachment, the adoption of the previous agent's links and repairs are all this comparison.
+//! Attaches and removes all eBPF filters, by comparing the wanted with the observed filters.
+//! This comparison serves new links, the previous agent's links and repairs.
 
 use nix::errno::Errno;
 
@@ -69,6 +69,8 @@ pub(crate) enum Placement<T> {
 pub(crate) struct Wanted<'a> {
     /// The program's position in the list of programs.
     pub(crate) program: usize,
+    /// The filter is attached even if its program has failed on a tunnel.
+    pub(crate) is_required: bool,
     pub(crate) link: u32,
     pub(crate) hook: &'static Hook,
     /// The function and the class id; `None` for an empty slot.
@@ -84,13 +86,20 @@ pub(crate) async fn reconcile(
 ) -> Result<Vec<(usize, Result<(), NetlinkError>)>, NetlinkError> {
     let slots: Vec<_> = wanted.iter().map(|one| (one.link, one.hook.slot)).collect();
     let observed = tc::programs_in(connection, &slots).await?;
-    let mut outcomes = Vec::new();
+    let (mut outcomes, mut incomplete) = (Vec::new(), Vec::new());
     for step in steps(wanted, observed) {
+        let is_port = step.hook.role == LinkRole::Port;
+        if is_port && !step.is_required && incomplete.contains(&step.program) {
+            continue;
+        }
         let done = execute(connection, &step, port_qdisc).await;
         // The link has disappeared if its container has just exited.
         match done.tolerate(&[Errno::ENODEV]) {
             Err(error) if error.lost_responses() => return Err(error),
-            done => outcomes.push((step.program, done)),
+            done => {
+                incomplete.extend((done.is_err() && !is_port).then_some(step.program));
+                outcomes.push((step.program, done));
+            }
         }
     }
     Ok(outcomes)
@@ -140,7 +149,13 @@ mod tests {
             (&PORT, filter, found(7, 1)),
             (&PORT, None, None),
         ];
-        let wanted = |(link, (hook, filter, _))| Wanted { program: 0, link, hook, filter };
+        let wanted = |(link, (hook, filter, _))| Wanted {
+            program: 0,
+            is_required: false,
+            link,
+            hook,
+            filter,
+        };
         let steps = steps((0..).zip(slots).map(wanted).collect(), slots.map(|it| it.2).into());
         assert_eq!(steps.iter().map(|step| step.link).collect::<Vec<_>>(), [4, 2, 3, 1, 0]);
     }

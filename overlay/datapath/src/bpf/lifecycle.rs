@@ -56,8 +56,12 @@ pub(crate) struct Lifecycle {
     networks: BTreeMap<String, Usage>,
     last_number: u16,
     last_used: Instant,
-    /// By namespace. A network with an error is written again in full.
+    /// By namespace.
     errors: BTreeMap<String, String>,
+    /// The networks with an error that may now be written again in full.
+    retries: BTreeSet<String>,
+    /// When the first of the loads that have failed in a row started.
+    failing_since: Option<Instant>,
     /// The last logged error, so that retries do not repeat it.
     logged: Option<String>,
     /// The number of filters that scans have restored.
@@ -87,6 +91,8 @@ impl Lifecycle {
             last_number: 0,
             last_used: Instant::now(),
             errors: BTreeMap::new(),
+            retries: BTreeSet::new(),
+            failing_since: None,
             logged: None,
             repairs: 0,
         }
@@ -129,8 +135,33 @@ impl Lifecycle {
 
     /// Whether the program must start in a network, or be written again after an error.
     pub(crate) fn must_start(&self, scope: Scope<'_>) -> bool {
-        let is_running = self.written(scope.0).is_some() && !self.errors.contains_key(scope.0);
-        !is_running && self.is_needed(scope)
+        let is_due = if self.has_error(scope.0) {
+            self.retries.contains(scope.0)
+        } else {
+            self.written(scope.0).is_none()
+        };
+        is_due && self.is_needed(scope)
+    }
+
+    /// Lets the next comparison repeat what has failed in a network.
+    pub(crate) fn retry(&mut self, namespace: &str) {
+        self.retries.extend(self.has_error(namespace).then(|| namespace.to_owned()));
+    }
+
+    pub(crate) fn retry_all(&mut self) {
+        self.retries = self.errors.keys().cloned().collect();
+    }
+
+    /// Ends the pause after a failed load, because a user is waiting.
+    pub(crate) fn end_pause(&mut self) {
+        self.failure = None;
+    }
+
+    /// Whether a new link must stay down unless it is known to have the program's filters.
+    pub(crate) fn is_required(&self, scope @ (namespace, _, desired): Scope<'_>) -> bool {
+        self.unsupported.is_none()
+            && self.need(scope) != Need::No
+            && (self.spec.fails_closed)(desired, namespace)
     }
 
     pub(crate) fn must_stop(&self, scope: Scope<'_>) -> bool {
@@ -147,18 +178,14 @@ impl Lifecycle {
         Some((self.loaded.as_ref()?, usage.number))
     }
 
-    /// Loads the program. Unless it `is_urgent`, an attempt soon after a failure fails at once.
-    pub(crate) async fn load(
-        &mut self,
-        desired: &Arc<Desired>,
-        is_urgent: bool,
-    ) -> Result<(), NetlinkError> {
+    /// Loads the program. An attempt soon after a failure fails at once.
+    pub(crate) async fn load(&mut self, desired: &Arc<Desired>) -> Result<(), NetlinkError> {
         let start = Instant::now();
         self.last_used = start;
         if self.loaded.is_some() {
             return Ok(());
         }
-        let recent = self.failure.as_ref().filter(|(_, retry)| !is_urgent && start < *retry);
+        let recent = self.failure.as_ref().filter(|(_, retry)| start < *retry);
         if let Some(cause) = self.unsupported.as_ref().or(recent.map(|(cause, _)| cause)) {
             return Err(self.load_error(cause));
         }
@@ -169,9 +196,12 @@ impl Lifecycle {
             Ok(loaded) => {
                 (self.loaded, self.failure) = (Some(loaded), None);
                 self.previous.clear();
+                self.failing_since = None;
+                self.retry_all();
                 Ok(())
             }
             Err(error) => {
+                self.failing_since.get_or_insert(start);
                 let pause = RETRY_PAUSE_MAX.min(start.elapsed() * RETRY_FACTOR);
                 self.failure = Some((error.to_string(), Instant::now() + pause));
                 Err(self.load_error(&error.to_string()))
@@ -189,11 +219,11 @@ impl Lifecycle {
 
     /// Loads the program, numbers a network, and writes its large tables. Returns whether the
     /// network's devices can follow.
-    pub(crate) async fn start(&mut self, scope: Scope<'_>, is_urgent: bool) -> bool {
+    pub(crate) async fn start(&mut self, scope: Scope<'_>) -> bool {
         let (namespace, _, desired) = scope;
-        self.errors.remove(namespace);
+        self.clear_error(namespace);
         let numbered = async {
-            self.load(desired, is_urgent && (self.spec.fails_closed)(desired, namespace)).await?;
+            self.load(desired).await?;
             if !self.networks.contains_key(namespace) {
                 let number = next_number(self.last_number, self.spec.number_max, &self.numbers())?;
                 self.networks.insert(namespace.to_owned(), Usage { number, ..Usage::default() });
@@ -232,7 +262,7 @@ impl Lifecycle {
 
     /// Forgets a network that has no filters any more.
     pub(crate) async fn stop(&mut self, namespace: &str) {
-        self.errors.remove(namespace);
+        self.clear_error(namespace);
         if let Some(Usage { number, .. }) = self.networks.remove(namespace)
             && let Err(error) = self.run_blocking(move |program| program.remove(number)).await
         {
@@ -319,6 +349,7 @@ impl Lifecycle {
 
     pub(crate) fn clear_error(&mut self, namespace: &str) {
         self.errors.remove(namespace);
+        self.retries.remove(namespace);
     }
 
     pub(crate) fn has_error(&self, namespace: &str) -> bool {
@@ -328,6 +359,11 @@ impl Lifecycle {
     /// Whether some network has filters of this agent or of the previous one.
     pub(crate) fn has_filters(&self) -> bool {
         self.networks.values().any(|usage| usage.has_filters)
+    }
+
+    /// For how long loads have been failing.
+    pub(crate) fn outage(&self) -> Duration {
+        self.failing_since.map(|since| since.elapsed()).unwrap_or_default()
     }
 
     pub(crate) fn number(&self, namespace: &str) -> Option<u16> {

@@ -1,5 +1,4 @@
-//! Applies the planner's [`Access`](weft_planner::access::Access) for exposed networks and published
-//! services.
+//! Applies exposed networks and published services to the host.
 //!
 //! This covers the host's NAT rules, the routes of Kubernetes networks, and the reservations of
 //! published ports.

@@ -55,12 +55,15 @@ impl Filters {
 
     async fn inspect_host(&mut self, sockets: &mut Connections) -> Result<(), NetlinkError> {
         if let FastPathMode::Removing(own) = self.desired.fast_path {
-            self.inherit(sockets).await?;
-            self.remove_previous_fast_path(sockets).await?;
+            let inherited = self.inherit(sockets).await;
+            inherited.and(self.remove_previous_fast_path(sockets).await)?;
+            if self.lifecycle(&SPEC).error().is_some() {
+                return Ok(());
+            }
             self.desired_mut().fast_path = own.map_or(FastPathMode::Off, FastPathMode::On);
         }
         let FastPathMode::On(own) = self.desired.fast_path else { return Ok(()) };
-        self.programs[position(&SPEC)].load(&self.desired, false).await?;
+        self.programs[position(&SPEC)].load(&self.desired).await?;
         let (namespace, is_busy) = (sockets.host.try_clone()?, sockets.has_networks()?);
         let (connection, firewall) = sockets.outside().await?;
         let conditions = HostConditions {
@@ -101,7 +104,8 @@ impl Filters {
                 outcome = outcome.and(removed.await.map(drop));
             }
         }
-        for namespace in self.networks.keys().cloned().collect::<Vec<_>>() {
+        for namespace in sockets.network_names()? {
+            self.networks.entry(namespace.clone()).or_default();
             let removed = async {
                 let connection = &mut sockets.network(&namespace).await?.connection;
                 let mut links = Target::list(connection).await?;
@@ -154,6 +158,7 @@ impl Filters {
                 link::set_up(host.connection, &outer.name).await?;
                 link::set_up(network.connection, &inner.name).await?;
             }
+            self.admit(namespace, LinkRole::Transit)?;
             Ok((outer.index, inner.index))
         };
         let ensured = ensured.await;

@@ -1,7 +1,6 @@
 //! Keeps the programs in step with kernel operations.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use ipnetwork::IpNetwork;
 use weft_planner::Planner;
@@ -35,15 +34,12 @@ impl PrepareLink for LinkFilters<'_> {
         let prepared = filters.prepare((namespace, connection), (link, is_new), container).await;
         if let Err(error) = prepared {
             filters.fail(namespace, &error);
-            return if is_new { Err(error) } else { Ok(()) };
-        }
-        let scope = (namespace, &filters.networks[namespace], &filters.desired);
-        match filters.programs.iter().find_map(|program| program.refusal(scope, role)) {
-            Some(cause) if is_new => {
-                Err(NetlinkError::io(format!("filter `{name}`"), io::Error::other(cause.clone())))
+            let scope = (namespace, &filters.networks[namespace], &filters.desired);
+            if is_new && filters.programs.iter().any(|program| program.is_required(scope)) {
+                return Err(error);
             }
-            _ => Ok(()),
         }
+        if is_new { filters.admit(namespace, role) } else { Ok(()) }
     }
 }
 
@@ -104,6 +100,14 @@ impl Filters {
             let port =
                 Port { index: link.index, container, qdisc, is_inherited, is_limited: false };
             self.set_port(namespace, &link.name, port);
+        }
+        let scope = (namespace, &self.networks[namespace], &self.desired);
+        for program in self.programs.iter_mut().filter(|_| is_new && link.role != LinkRole::Transit)
+        {
+            program.retry(namespace);
+            if program.is_required(scope) {
+                program.end_pause();
+            }
         }
         if ends_restore || !self.is_settled(namespace) {
             return self.settle((namespace, connection), None).await;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use weft_api::NetworkId;
 use weft_planner::names;
@@ -16,6 +17,10 @@ use crate::programs::fast_path::{self, FastPath};
 use crate::programs::policy::{self, Denials, FlowRecord, PolicyFilter};
 use crate::programs::return_path;
 use crate::programs::return_path::ReturnPath;
+
+/// For how long services keep the previous agent's filters while the load balancer cannot be
+/// loaded. The change to nftables breaks open connections.
+const FALLBACK_DELAY: Duration = Duration::from_secs(60);
 
 /// The state of one eBPF program on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,11 +88,12 @@ impl Filters {
         self.program().map(PolicyFilter::records)
     }
 
-    /// The state of the load balancer. It is unavailable while it has failed and has no filters.
+    /// The state of the load balancer.
     pub fn balancer_status(&self) -> BalancerStatus {
         let program = self.lifecycle(&balancer::SPEC);
         let unsupported = program.unsupported().filter(|_| !self.desired.balanced.is_empty());
-        let unavailable = unsupported.or(program.error().filter(|_| !program.has_filters()));
+        let is_down = !program.has_filters() || program.outage() >= FALLBACK_DELAY;
+        let unavailable = unsupported.or(program.error().filter(|_| is_down));
         let error = program.error().filter(|_| unavailable.is_none()).cloned();
         let counters = self.program().map(Balancer::counters);
         let [evicted_connections, overflows] = counters.unwrap_or_default();

@@ -37,6 +37,8 @@ const DIRECT: u32 = 1;
 const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
 /// The parent of egress filters, which need `clsact`.
 const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
+/// The errors for a link without a qdisc, a deleted link, and a kernel without filters.
+const NO_FILTERS: [Errno; 3] = [Errno::EINVAL, Errno::ENODEV, Errno::EOPNOTSUPP];
 
 /// The position of a filter. Lower priorities run first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,7 +158,7 @@ async fn filters_below(
     let message = TcMessage::from_parts(header(link, parent), Vec::new());
     let request = RouteNetlinkMessage::GetTrafficFilter(message);
     let found = match connection.dump(|| "list traffic filters".to_owned(), request).await {
-        Err(error) if error.is(Errno::EINVAL) || error.is(Errno::ENODEV) => Vec::new(),
+        Err(error) if NO_FILTERS.iter().any(|errno| error.is(*errno)) => Vec::new(),
         found => found?,
     };
     let filters = found.into_iter().filter_map(|answer| match answer {
