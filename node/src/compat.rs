@@ -16,10 +16,10 @@ use crate::{Effect, Node};
 
 pub(crate) mod endpoints {
     pub use crate::endpoints::{
-        AddressPlan as Wanted, AddressRequest as Ask, EgressProvider as WayOutBy,
-        EndpointCommand as Order, FamilyPolicy as Unasked, Operation as Work,
-        OperationId as WorkId, Reservation as Booking, ReservationState as Standing,
-        SetupMode as Taken,
+        AddressPlan as Wanted, AddressRequest as Ask, CreateEndpoint as Make,
+        EgressProvider as WayOutBy, EndpointCommand as Order, FamilyPolicy as Unasked,
+        Operation as Work, OperationId as WorkId, Reservation as Booking,
+        ReservationState as Standing, SetupMode as Taken,
     };
 }
 

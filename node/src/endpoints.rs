@@ -28,7 +28,7 @@ pub use engine::{
     ReservationState,
 };
 pub use lifecycle::{
-    Answer, Call, End, EndpointCommand, Leave, Make, Place, Refusal, Reply, Stage,
+    Answer, Call, CreateEndpoint, End, EndpointCommand, Leave, Place, Refusal, Reply, Stage,
 };
 pub use operation::{Done, Operation, OperationId, Outcome, SetupMode};
 pub use record::{Endpoint, PlacedBy, Sandbox};

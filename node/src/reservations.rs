@@ -12,7 +12,7 @@ use weft_api::{EndpointId, Mac, NetworkId, Subnet};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 
 use crate::endpoints::{
-    AllocatedBy, Call, Choice, Endpoint, Make, Refusal, Reply, Requester, Reservation,
+    AllocatedBy, Call, Choice, CreateEndpoint, Endpoint, Refusal, Reply, Requester, Reservation,
     ReservationState,
 };
 use crate::node::Node;
@@ -218,7 +218,7 @@ impl Node {
     ///
     /// If all reservations have the same unused endpoint id, the endpoint takes that id. Otherwise,
     /// the reservations are moved to the endpoint's own id.
-    pub(crate) fn adopt_reservations(&mut self, make: &mut Make) {
+    pub(crate) fn adopt_reservations(&mut self, make: &mut CreateEndpoint) {
         let find = |address| self.endpoints.booking(make.network, address).cloned();
         let found: Vec<Reservation> = make.addresses.named().filter_map(find).collect();
         let ids: BTreeSet<EndpointId> = found.iter().map(|booking| booking.endpoint).collect();

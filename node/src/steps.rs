@@ -19,9 +19,9 @@ use weft_api::{Definition, EndpointId, Stamp};
 
 use crate::effect::Effect;
 use crate::endpoints::{
-    Answer, Call, Done, End, Endpoint, EndpointCommand, Endpoints, JoinTarget, Leave, Lifecycle,
-    Make, Operation, OperationId, Outcome, PlacedBy, Refusal, Reply, SetupMode, Stage, Step,
-    Subject, Transition, Wait,
+    Answer, Call, CreateEndpoint, Done, End, Endpoint, EndpointCommand, Endpoints, JoinTarget,
+    Leave, Lifecycle, Operation, OperationId, Outcome, PlacedBy, Refusal, Reply, SetupMode, Stage,
+    Step, Subject, Transition, Wait,
 };
 use crate::node::Node;
 
@@ -33,7 +33,7 @@ impl Node {
 
     /// Creates an endpoint. If its container engine has already created it, returns the existing
     /// one.
-    pub fn make_endpoint(&mut self, make: Make, call: Call, now: Instant) {
+    pub fn make_endpoint(&mut self, make: CreateEndpoint, call: Call, now: Instant) {
         self.handle_create(make, Some(call));
         self.settle(now);
     }
@@ -146,7 +146,7 @@ impl Node {
         self.endpoints.runnable.push_back(id);
     }
 
-    fn handle_create(&mut self, mut make: Make, call: Option<Call>) {
+    fn handle_create(&mut self, mut make: CreateEndpoint, call: Option<Call>) {
         let engine = make.engine.as_ref();
         let known = engine.and_then(|of| self.endpoints.known_by(&of.engine_endpoint));
         match known.map_or_else(|| self.begin(&mut make), Ok) {
@@ -177,7 +177,7 @@ impl Node {
 
     /// Starts tracking a new endpoint, which at first has only an id and a name. Later steps add
     /// its addresses and its interface.
-    fn begin(&mut self, make: &mut Make) -> Result<EndpointId, Refusal> {
+    fn begin(&mut self, make: &mut CreateEndpoint) -> Result<EndpointId, Refusal> {
         if self.endpoints.is_closed {
             return Err(Refusal::Leaving);
         }
@@ -214,7 +214,7 @@ impl Node {
     ///
     /// A CNI container's endpoint name is local and only for display, so if that name is taken, a
     /// name is derived from the endpoint's id. For other endpoints, a taken name is an error.
-    fn free_name(&self, make: &Make) -> Result<String, Refusal> {
+    fn free_name(&self, make: &CreateEndpoint) -> Result<String, Refusal> {
         let is_free = |name: &String| !self.endpoints.has_name(make.network, name);
         let own = || format!("ep-{}", make.id.short());
         if let Some(container) = &make.container {
@@ -479,7 +479,7 @@ impl Node {
 }
 
 /// Checks that a container engine's repeated request matches the existing endpoint.
-fn check_matches(endpoint: &Endpoint, make: &Make) -> Result<(), Refusal> {
+fn check_matches(endpoint: &Endpoint, make: &CreateEndpoint) -> Result<(), Refusal> {
     let same = make.addresses.named().all(|address| endpoint.has(address))
         && (make.mac.is_none() || make.mac == endpoint.mac);
     let id = make.engine.as_ref().map(|of| of.engine_endpoint.clone());

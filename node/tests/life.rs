@@ -8,8 +8,8 @@ use weft_api::{Boot, ClusterId, Definition, EndpointId, Mac, NodeId, Space, Writ
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{Key, KeyRing};
 use weft_node::endpoints::{
-    AddressPlan, AllocatedBy, Answer, Call, Container, Done, End, EndpointCommand, EngineEndpoint,
-    FamilyPolicy, Leave, Make, Operation, Place, PlacedBy, Refusal, Reply,
+    AddressPlan, AllocatedBy, Answer, Call, Container, CreateEndpoint, Done, End, EndpointCommand,
+    EngineEndpoint, FamilyPolicy, Leave, Operation, Place, PlacedBy, Refusal, Reply,
 };
 use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 
@@ -196,8 +196,8 @@ impl Host {
     }
 }
 
-fn make(definition: &Definition, id: u8) -> Make {
-    Make {
+fn make(definition: &Definition, id: u8) -> CreateEndpoint {
+    CreateEndpoint {
         id: EndpointId::from_bytes([id; 16]),
         network: definition.id,
         name: Some(format!("e{id}")),
@@ -224,7 +224,7 @@ fn place(id: u8) -> Box<Place> {
     })
 }
 
-fn of_engine(definition: &Definition, id: u8, addresses: &[std::net::IpAddr]) -> Make {
+fn of_engine(definition: &Definition, id: u8, addresses: &[std::net::IpAddr]) -> CreateEndpoint {
     let engine = EngineEndpoint {
         engine_network: "n".to_owned(),
         engine_endpoint: format!("engine's {id}"),
@@ -234,7 +234,7 @@ fn of_engine(definition: &Definition, id: u8, addresses: &[std::net::IpAddr]) ->
     };
     let addresses = AddressPlan::of(definition, addresses, &[], FamilyPolicy::LeftOut)
         .expect("addresses of the network");
-    Make { addresses, engine: Some(engine), place: None, ..make(definition, id) }
+    CreateEndpoint { addresses, engine: Some(engine), place: None, ..make(definition, id) }
 }
 
 const fn book(definition: &Definition, pool: ipnetwork::IpNetwork, id: u8) -> ReservationRequest {
@@ -359,7 +359,7 @@ fn a_network_is_kept_for_a_moment_after_its_last_container_and_used_by_the_next(
         let key = AttachmentKey { container_id: format!("c{id}"), ifname: "eth0".to_owned() };
         let container =
             Container { key, configuration: String::new(), named: Vec::new(), names: Vec::new() };
-        Make { container: Some(container), ..make(&blue, id) }
+        CreateEndpoint { container: Some(container), ..make(&blue, id) }
     };
     for id in 1..=2 {
         let made = host.ask(|node, call, now| node.make_endpoint(container(id), call, now));

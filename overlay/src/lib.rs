@@ -66,6 +66,6 @@ pub use weft_planner::FailedHosts;
 pub use weft_planner::{
     Addresses, Claimant, Conflict, ContainerEnd, Counters, DefaultRoute, Drift, Event, FarEnd,
     HandOver, Host, Kind, Knowledge, PEER_TABLE, PEERS_MAX, PeerRecord, PlanError, Planner,
-    RECORD_BYTES_MAX, RecordError, Refusal, Repair, Sandbox, Subject, access, decode_table_entry,
-    fake_kernel, mtu, names, observed, op, publish, wireguard,
+    RECORD_BYTES_MAX, RecordError, Refusal, Repair, Sandbox, Subject, SyncState, access,
+    decode_table_entry, fake_kernel, mtu, names, observed, op, publish, wireguard,
 };

@@ -17,8 +17,8 @@ use weft_overlay::observed::Observed;
 use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
 use weft_overlay::publish::{Protocol, PublishedPort};
 use weft_overlay::{
-    Addresses, ContainerEnd, DefaultRoute, Event, HandOver, Host, Knowledge, PEER_TABLE,
-    PeerRecord, Planner, Repair, Sandbox, names,
+    Addresses, ContainerEnd, DefaultRoute, Event, HandOver, Host, PEER_TABLE, PeerRecord, Planner,
+    Repair, Sandbox, SyncState, names,
 };
 
 /// One host's data plane, with one sandbox.
@@ -152,7 +152,7 @@ impl DataPlane {
     }
 
     async fn reconcile(&mut self, planner: &Planner) -> Repair {
-        let repair = planner.reconcile(&self.observe().await, Knowledge::Complete);
+        let repair = planner.reconcile(&self.observe().await, SyncState::Complete);
         self.apply(repair.ops.clone()).await;
         repair
     }

@@ -142,7 +142,7 @@ impl App {
         let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
-        let overlay = overlay.telling(journal.clone());
+        let overlay = overlay.with_journal(journal.clone());
         let own = std::iter::once(&config.socket)
             .chain(config.docker.as_ref().map(|docker| &docker.socket));
         let plugins =

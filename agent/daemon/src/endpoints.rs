@@ -12,7 +12,7 @@ use weft_api::control::{
 };
 use weft_api::{Definition, EndpointId};
 use weft_node::endpoints::{
-    AddressPlan, Container, End, Endpoint, EndpointCommand, FamilyPolicy, Leave, Make,
+    AddressPlan, Container, CreateEndpoint, End, Endpoint, EndpointCommand, FamilyPolicy, Leave,
 };
 
 use crate::control::{Answer, EndpointRef, ErrorKind, NetworkRef, resolve};
@@ -164,7 +164,7 @@ impl Endpoints {
             None => None,
         };
         let (place, lock) = entrance.unzip();
-        let make = Make {
+        let make = CreateEndpoint {
             id: random_endpoint_id()?,
             network: definition.id,
             name: request.name,

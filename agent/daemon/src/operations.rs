@@ -111,7 +111,7 @@ impl Operations {
         match work {
             Operation::MakeNetwork(definition) => self.create_network(definition).await?,
             Operation::EndNetwork(network) => self.delete_network(network).await,
-            Operation::LetGo(network) => self.overlay.let_go(network).await,
+            Operation::LetGo(network) => self.overlay.release_network(network).await,
             Operation::Allocate { definition, endpoint, wanted, mac } => {
                 return match self.third_party.allocate(&definition, endpoint, *wanted, mac).await {
                     Ok(done) => Ok(done),
@@ -215,7 +215,7 @@ impl Operations {
         let mut pause = JOIN_RETRY;
         let value = loop {
             let (key, end) = (sandbox.key.clone(), container_end(&sandbox, taken));
-            let entered = self.overlay.enter(endpoint.network, endpoint.id, key, end).await;
+            let entered = self.overlay.join_sandbox(endpoint.network, endpoint.id, key, end).await;
             left -= 1;
             match entered {
                 Ok(record) => break record,
@@ -234,7 +234,8 @@ impl Operations {
             if taken == SetupMode::First {
                 // Undo the join here, because the node's state machine assumes that a failed
                 // operation leaves nothing behind.
-                if let Err(error) = self.overlay.exit(endpoint.network, endpoint.id).await {
+                if let Err(error) = self.overlay.leave_sandbox(endpoint.network, endpoint.id).await
+                {
                     tracing::warn!(endpoint = %endpoint.id, %error, "cannot undo the join");
                 }
                 return Err(error);
@@ -265,9 +266,9 @@ impl Operations {
             return self.third_party.leave(endpoint).await;
         }
         if keep {
-            self.overlay.keep(network).await;
+            self.overlay.retain_network(network).await;
         }
-        if let Err(error) = self.overlay.exit(network, endpoint).await {
+        if let Err(error) = self.overlay.leave_sandbox(network, endpoint).await {
             tracing::warn!(%endpoint, %error, "cannot fully remove the endpoint from its sandbox");
         }
     }

@@ -21,9 +21,10 @@ use weft_overlay::netlink::wireguard::PeerState;
 use weft_overlay::op::Limits;
 use weft_overlay::publish::PublishedPort;
 use weft_overlay::wireguard::{Encryption, PublicKey};
-use weft_overlay::{Addresses, ContainerEnd, Knowledge, PlanError};
+use weft_overlay::{Addresses, ContainerEnd, PlanError, SyncState};
 
 mod announcements;
+mod compat;
 mod contract;
 pub mod options;
 pub mod portmap;
@@ -48,33 +49,33 @@ enum Request {
     Plan(Plan),
     /// Checks that the policy filter can be loaded.
     CheckPolicies {
-        answer: Answer<Result<PolicyStatus, NetlinkError>>,
+        answer: Reply<Result<PolicyStatus, NetlinkError>>,
     },
     Join {
         network: NetworkId,
         endpoint: EndpointId,
         sandbox_key: String,
         far: ContainerEnd,
-        answer: Answer<Vec<u8>>,
+        answer: Reply<Vec<u8>>,
     },
     /// Sets whether containers on the host's own bridges, such as `docker0`, must be blocked from
     /// the VXLAN port. They must while the cluster has an unencrypted network.
     GuardBridges(bool),
     CheckAccess {
         ports: Vec<weft_api::access::PortMapping>,
-        answer: Answer<Result<(), NetlinkError>>,
+        answer: Reply<Result<(), NetlinkError>>,
     },
     EncryptedPeers {
         greeted: BTreeSet<PublicKey>,
-        answer: Answer<BTreeMap<PublicKey, PeerState>>,
+        answer: Reply<BTreeMap<PublicKey, PeerState>>,
     },
     TrafficByHost {
         hosts: BTreeSet<IpAddr>,
-        answer: Answer<BTreeMap<IpAddr, Traffic>>,
+        answer: Reply<BTreeMap<IpAddr, Traffic>>,
     },
     TunnelTraffic {
         networks: Vec<(NetworkId, Vec<Vni>)>,
-        answer: Answer<BTreeMap<NetworkId, TunnelTraffic>>,
+        answer: Reply<BTreeMap<NetworkId, TunnelTraffic>>,
     },
 }
 
@@ -82,7 +83,7 @@ enum Request {
 /// closure returns a `Completion`, the task runs it after those operations are applied.
 type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
 
-type Answer<T> = oneshot::Sender<Result<T, DriverError>>;
+type Reply<T> = oneshot::Sender<Result<T, DriverError>>;
 
 /// A handle to the overlay task. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -123,8 +124,8 @@ impl OverlayDriver {
     /// Sets whether this node has the records of all remote endpoints. Only then may the repair of
     /// kernel state delete entries that match no record.
     pub async fn set_synced(&self, complete: bool) {
-        let knowledge = if complete { Knowledge::Complete } else { Knowledge::Partial };
-        self.submit(move |task| task.knowledge = knowledge).await;
+        let sync_state = if complete { SyncState::Complete } else { SyncState::Partial };
+        self.submit(move |task| task.sync_state = sync_state).await;
     }
 
     /// Sets the addresses of the unreachable and the live members. The repair of kernel state keeps
@@ -135,19 +136,19 @@ impl OverlayDriver {
     }
 
     /// Keeps a network's devices in the kernel after its last endpoint leaves.
-    pub async fn keep(&self, network: NetworkId) {
+    pub async fn retain_network(&self, network: NetworkId) {
         self.submit(move |task| {
-            if let Err(error) = task.planner.keep(network) {
+            if let Err(error) = task.planner.retain_network(network) {
                 tracing::debug!(%error, "cannot retain network");
             }
         })
         .await;
     }
 
-    /// Undoes [`OverlayDriver::keep`]. If no endpoint of the network is in a sandbox, removes the
+    /// Undoes [`OverlayDriver::retain_network`]. If no endpoint of the network is in a sandbox, removes the
     /// network's devices before it returns. Does nothing for a network of another driver.
-    pub async fn let_go(&self, network: NetworkId) {
-        if let Err(error) = self.plan(move |task| task.planner.let_go(network)).await {
+    pub async fn release_network(&self, network: NetworkId) {
+        if let Err(error) = self.plan(move |task| task.planner.release_network(network)).await {
             tracing::debug!(%network, %error, "cannot release network");
         }
     }
@@ -214,7 +215,7 @@ impl OverlayDriver {
     ///
     /// # Errors
     /// The kernel query fails, or the agent is starting.
-    pub async fn look(&self, network: NetworkId) -> Result<Kernel, DriverError> {
+    pub async fn inspect(&self, network: NetworkId) -> Result<Kernel, DriverError> {
         let look = move |reply| {
             Request::Plan(Box::new(move |_| Some(Completion::Inspect(network, reply))))
         };
@@ -272,7 +273,7 @@ impl OverlayDriver {
     ///
     /// # Errors
     /// The planner or the kernel rejects the join, which is then rolled back.
-    pub async fn enter(
+    pub async fn join_sandbox(
         &self,
         network: NetworkId,
         endpoint: EndpointId,
@@ -286,7 +287,11 @@ impl OverlayDriver {
     ///
     /// # Errors
     /// The endpoint has no sandbox, or its kernel state cannot be fully removed.
-    pub async fn exit(&self, network: NetworkId, endpoint: EndpointId) -> Result<(), DriverError> {
+    pub async fn leave_sandbox(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<(), DriverError> {
         self.plan(move |task| {
             task.joined.remove(&endpoint);
             task.planner.leave(network, endpoint)
@@ -375,7 +380,7 @@ impl OverlayDriver {
         let _ = self.requests.send(Request::Plan(Box::new(plan))).await;
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(Answer<T>) -> Request) -> Result<T, DriverError> {
+    async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DriverError> {
         let (answer, result) = oneshot::channel();
         self.requests.send(request(answer)).await.map_err(|_| stopping())?;
         result.await.map_err(|_| stopping())?

@@ -197,7 +197,7 @@ impl ProbeSockets {
     async fn wait_until_down(&self) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match probe::stands(&self.namespace).await {
+            match probe::exists(&self.namespace).await {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => tracing::debug!(%error, "cannot check the probe device"),

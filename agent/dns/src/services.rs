@@ -132,9 +132,9 @@ impl Balancer {
             None => {
                 let mut services = Services::open(&self.namespace).await?;
                 // Keep an earlier resolver's rules until this resolver has received all records.
-                let stands = services.stand().await?;
-                self.is_clear = !stands;
-                let is_kept = stands && !is_complete;
+                let is_installed = services.is_installed().await?;
+                self.is_clear = !is_installed;
+                let is_kept = is_installed && !is_complete;
                 if is_kept || (self.is_clear && behind.is_empty()) {
                     return Ok(());
                 }

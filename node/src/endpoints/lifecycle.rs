@@ -35,7 +35,7 @@ pub struct Call(pub u64);
 
 /// A request to create an endpoint.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Make {
+pub struct CreateEndpoint {
     /// A new, unique id. If addresses were reserved for the endpoint, the endpoint takes the id
     /// from those reservations instead.
     pub id: EndpointId,
@@ -83,7 +83,7 @@ pub struct Place {
 pub enum EndpointCommand {
     /// Create the endpoint. If its container engine has already created it, return the existing
     /// one.
-    Make(Box<Make>),
+    Make(Box<CreateEndpoint>),
     /// Join a sandbox. If a container engine specifies a different sandbox than the current one,
     /// the endpoint leaves the current sandbox first.
     Join(Box<Place>),
@@ -247,7 +247,7 @@ pub(crate) struct Transition {
     pub(crate) wait: Wait,
     /// The time until which to wait for a conflict with another node's endpoint to clear.
     pub(crate) conflict_deadline: Option<Instant>,
-    pub(crate) make: Option<Box<Make>>,
+    pub(crate) make: Option<Box<CreateEndpoint>>,
     pub(crate) entry: Option<JoinTarget>,
     pub(crate) taken: super::SetupMode,
 }

@@ -9,8 +9,8 @@ use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
 use crate::endpoints::{
-    AllocatedBy, Choice, JoinTarget, Make, Operation, Refusal, Requester, Sandbox, SetupMode,
-    Stage, Step, Subject, User, Wait,
+    AllocatedBy, Choice, CreateEndpoint, JoinTarget, Operation, Refusal, Requester, Sandbox,
+    SetupMode, Stage, Step, Subject, User, Wait,
 };
 use crate::node::Node;
 use crate::swarm::has_swarm_ipam;
@@ -53,7 +53,7 @@ impl Node {
         self.start_operation(Subject::Endpoint(id), work);
     }
 
-    fn make_mut(&mut self, id: EndpointId) -> Option<&mut Make> {
+    fn make_mut(&mut self, id: EndpointId) -> Option<&mut CreateEndpoint> {
         self.endpoints.life_mut(id)?.transition.as_mut()?.make.as_deref_mut()
     }
 

@@ -26,4 +26,23 @@ pub(crate) mod dns_redirect {
 
 pub(crate) mod services {
     pub use crate::firewall::services::ServiceBackends as Behind;
+    use crate::kernel::error::NetlinkError;
+
+    impl crate::firewall::services::Services {
+        /// The former name of [`Self::is_installed`].
+        ///
+        /// # Errors
+        /// The same as that method's.
+        pub async fn stand(&mut self) -> Result<bool, NetlinkError> {
+            self.is_installed().await
+        }
+    }
+}
+
+pub(crate) mod probe {
+    pub use crate::kernel::probe::exists as stands;
+}
+
+pub(crate) mod route {
+    pub use crate::kernel::route::{RouteLookup as Way, route_to as way_to};
 }

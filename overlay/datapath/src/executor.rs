@@ -231,10 +231,12 @@ impl Executor {
                 let network = self.connections.network(namespace).await?;
                 qdisc::ensure_limits(&mut network.connection, port, shaper, limits).await
             }
-            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way).await,
-            KernelOp::RemoveWayOut { way, .. } => {
+            KernelOp::EnsureWayOut { namespace, way: egress } => {
+                self.ensure_egress(namespace, egress).await
+            }
+            KernelOp::RemoveWayOut { way: egress, .. } => {
                 let (host, firewall) = self.connections.outside().await?;
-                egress::remove(host, firewall, &way.host_link, &way.pools).await
+                egress::remove(host, firewall, &egress.host_link, &egress.pools).await
             }
             KernelOp::EnsurePublished { endpoint, ports } => {
                 self.ports.hold(&self.connections.host, *endpoint, ports)?;
@@ -412,12 +414,16 @@ impl Executor {
         Ok(found?.is_some())
     }
 
-    async fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), NetlinkError> {
+    async fn ensure_egress(
+        &mut self,
+        namespace: &str,
+        egress: &Egress,
+    ) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let host = Side { connection: both.host, namespace: both.host_namespace };
         let network =
             Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
-        egress::ensure(host, network, both.firewall, way, self.filters.for_link(namespace)).await
+        egress::ensure(host, network, both.firewall, egress, self.filters.for_link(namespace)).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with

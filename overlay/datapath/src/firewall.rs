@@ -188,7 +188,7 @@ impl Firewall {
     /// missing.
     pub(crate) async fn ensure(
         &mut self,
-        ways: &[&Egress],
+        egresses: &[&Egress],
     ) -> Result<Vec<IpNetwork>, NetlinkError> {
         let mut changes = Vec::new();
         for base in shared() {
@@ -202,9 +202,9 @@ impl Firewall {
             changes.push(rule::add_chain(&postrouting, hook));
         }
         let mut added = Vec::new();
-        for way in ways {
-            for pool in &way.pools {
-                let comment = masquerade_comment(&way.host_link, *pool);
+        for egress in egresses {
+            for pool in &egress.pools {
+                let comment = masquerade_comment(&egress.host_link, *pool);
                 if !present.contains(&comment) {
                     let expressions = masquerade(*pool);
                     changes.push(rule::add_rule(&postrouting, Place::Tail, &comment, expressions));

@@ -12,7 +12,7 @@ use weft_api::{EndpointId, Mac, Vni};
 use crate::names;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort, ObservedVxlan};
 use crate::op::{
-    Bridge, Egress, EndpointLink, FdbEntry, HandOver, HandedLink, KernelOp, Limits, Neighbour,
+    Bridge, Egress, EndpointLink, EngineLink, FdbEntry, HandOver, KernelOp, Limits, Neighbour,
     Origin, Place, Vxlan,
 };
 use crate::publish::PublishedPort;
@@ -106,9 +106,11 @@ impl FakeKernel {
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
                 self.ensure_limits(namespace, port, shaper, *limits)
             }
-            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way),
-            KernelOp::RemoveWayOut { way, .. } => {
-                self.remove_egress(&way.host_link);
+            KernelOp::EnsureWayOut { namespace, way: egress } => {
+                self.ensure_egress(namespace, egress)
+            }
+            KernelOp::RemoveWayOut { way: egress, .. } => {
+                self.remove_egress(&egress.host_link);
                 Ok(())
             }
             KernelOp::EnsurePublished { endpoint, ports } => self.publish(*endpoint, ports),
@@ -291,7 +293,7 @@ impl FakeKernel {
         Ok(())
     }
 
-    fn ensure_handed(&mut self, namespace: &str, link: &HandedLink) -> Result<(), FakeError> {
+    fn ensure_handed(&mut self, namespace: &str, link: &EngineLink) -> Result<(), FakeError> {
         self.need_bridge(namespace, &link.bridge)?;
         let there = self.namespace(namespace)?;
         match (there.ports.get_mut(&link.port), link.hand_over) {
@@ -355,9 +357,9 @@ impl FakeKernel {
         Ok(())
     }
 
-    fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), FakeError> {
-        self.namespace(namespace)?.way_out = Some(way.network_link.clone());
-        self.egress_links.insert(way.host_link.clone(), (namespace.to_owned(), way.clone()));
+    fn ensure_egress(&mut self, namespace: &str, egress: &Egress) -> Result<(), FakeError> {
+        self.namespace(namespace)?.way_out = Some(egress.network_link.clone());
+        self.egress_links.insert(egress.host_link.clone(), (namespace.to_owned(), egress.clone()));
         Ok(())
     }
 

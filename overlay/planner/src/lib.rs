@@ -23,7 +23,7 @@ mod released_addresses;
 mod segment;
 pub mod wireguard;
 
-pub use compat::FarEnd;
+pub use compat::{FarEnd, Knowledge};
 pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
 pub use error::{PlanError, Refusal};
 pub use network::{Network, gateway_mac};
@@ -31,7 +31,7 @@ pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};
 pub use planner::presence::{FailedHosts, Presence};
 pub use planner::{Counters, Event, Host, LocalEndpoint, Planner};
-pub use reconcile::{Drift, Kind, Knowledge, Repair};
+pub use reconcile::{Drift, Kind, Repair, SyncState};
 pub use record::{PEER_TABLE, PeerRecord, RECORD_BYTES_MAX, RecordError, decode_table_entry};
 
 /// The maximum number of remote endpoints per network.

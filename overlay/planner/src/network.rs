@@ -10,7 +10,7 @@ use crate::error::PlanError;
 use crate::mtu::{self, Families};
 use crate::names;
 use crate::op::{
-    Egress, EndpointLink, HandOver, HandedLink, KernelOp, Limits, Origin, Place, Route,
+    Egress, EndpointLink, EngineLink, HandOver, KernelOp, Limits, Origin, Place, Route,
 };
 use crate::peer_db::{Change, PeerDb, SegmentIndex};
 use crate::planner::Host;
@@ -28,7 +28,7 @@ pub struct Network {
     pub(crate) mtu: u32,
     pub(crate) segments: Vec<Segment>,
     /// The network's egress (NAT gateway); `None` if the network is internal or has no gateway.
-    pub way: Option<Egress>,
+    pub egress: Option<Egress>,
     pub(crate) endpoints: BTreeMap<EndpointId, Endpoint>,
     pub(crate) joined: usize,
     /// Whether to keep the network's namespace even while no endpoint is joined.
@@ -69,7 +69,7 @@ impl Network {
             .filter(|p| p.gateway.is_some())
             .map(|p| p.net)
             .collect();
-        let way = (!definition.internal && !pools.is_empty()).then(|| Egress {
+        let egress = (!definition.internal && !pools.is_empty()).then(|| Egress {
             host_link: names::host_link(id),
             network_link: names::network_link(id),
             mtu,
@@ -81,7 +81,7 @@ impl Network {
             mac,
             mtu,
             segments,
-            way,
+            egress,
             endpoints: BTreeMap::new(),
             joined: 0,
             kept: false,
@@ -106,7 +106,7 @@ impl Network {
 
     /// Recomputes the network's MTU from the uplink's, unless the definition sets an MTU. Returns
     /// whether the MTU changed.
-    pub(crate) fn follow(&mut self, host: &Host) -> bool {
+    pub(crate) fn update_mtu(&mut self, host: &Host) -> bool {
         let maximum = mtu::largest(host, self.encrypted);
         let Ok(mtu) = mtu::of_network(self.requested_mtu, self.families, maximum) else {
             return false;
@@ -115,8 +115,8 @@ impl Network {
             segment.bridge.mtu = mtu;
             segment.vxlan.mtu = mtu;
         }
-        if let Some(way) = &mut self.way {
-            way.mtu = mtu;
+        if let Some(egress) = &mut self.egress {
+            egress.mtu = mtu;
         }
         std::mem::replace(&mut self.mtu, mtu) != mtu
     }
@@ -189,14 +189,14 @@ impl Network {
             namespace: namespace.clone(),
             vxlan: s.vxlan.clone(),
         });
-        let way = self
-            .way
-            .iter()
-            .map(|way| KernelOp::EnsureWayOut { namespace: namespace.clone(), way: way.clone() });
+        let egress = self.egress.iter().map(|egress| KernelOp::EnsureWayOut {
+            namespace: namespace.clone(),
+            way: egress.clone(),
+        });
         std::iter::once(KernelOp::EnsureNamespace { name: namespace.clone() })
             .chain(bridges)
             .chain(vxlans)
-            .chain(way)
+            .chain(egress)
     }
 
     /// The operations that undo [`Self::build`]. VXLAN devices are removed before the namespace,
@@ -204,16 +204,16 @@ impl Network {
     /// until then.
     pub(crate) fn tear_down(&self) -> impl Iterator<Item = KernelOp> {
         let namespace = &self.namespace;
-        let way = self
-            .way
-            .iter()
-            .map(|way| KernelOp::RemoveWayOut { namespace: namespace.clone(), way: way.clone() });
+        let egress = self.egress.iter().map(|egress| KernelOp::RemoveWayOut {
+            namespace: namespace.clone(),
+            way: egress.clone(),
+        });
         let vxlans = self.segments.iter().map(|s| KernelOp::RemoveLink {
             place: Place::Network(namespace.clone()),
             name: s.vxlan.name.clone(),
         });
         let last = KernelOp::RemoveNamespace { name: namespace.clone() };
-        way.chain(vxlans).chain(std::iter::once(last))
+        egress.chain(vxlans).chain(std::iter::once(last))
     }
 
     /// The operations that write the FDB and neighbour entries of all known peers.
@@ -234,10 +234,10 @@ impl Network {
         })
     }
 
-    /// Borrows the peer database, and the `Programmer` that turns its changes into operations.
-    pub(crate) fn programming(&mut self) -> (&mut PeerDb, Programmer<'_>) {
+    /// Borrows the peer database, and the `EntryPlanner` that turns its changes into operations.
+    pub(crate) fn peers_and_entries(&mut self) -> (&mut PeerDb, EntryPlanner<'_>) {
         let Self { peers, namespace, segments, endpoints, .. } = self;
-        (peers, Programmer { namespace, segments, endpoints })
+        (peers, EntryPlanner { namespace, segments, endpoints })
     }
 
     /// The joined endpoints and their container sides.
@@ -288,8 +288,8 @@ impl Network {
         }
     }
 
-    fn handed(&self, id: EndpointId, endpoint: &Endpoint, hand_over: HandOver) -> HandedLink {
-        HandedLink {
+    fn handed(&self, id: EndpointId, endpoint: &Endpoint, hand_over: HandOver) -> EngineLink {
+        EngineLink {
             port: names::port(id),
             bridge: self.segments[endpoint.peer.segment].bridge.name.clone(),
             host_link: names::handed(id),
@@ -347,13 +347,13 @@ impl Network {
 
 /// Turns changes to a network's FDB and neighbour entries into kernel operations.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Programmer<'a> {
+pub(crate) struct EntryPlanner<'a> {
     namespace: &'a str,
     segments: &'a [Segment],
     endpoints: &'a BTreeMap<EndpointId, Endpoint>,
 }
 
-impl Programmer<'_> {
+impl EntryPlanner<'_> {
     pub(crate) fn op(self, change: Change) -> KernelOp {
         let namespace = self.namespace.to_owned();
         let device = |index: SegmentIndex| self.segments[index].vxlan.name.clone();

@@ -52,10 +52,10 @@ pub(crate) fn apply(
         return Err(Refusal::Full(network.id));
     }
     let built = network.is_built();
-    let (peers, programmer) = network.programming();
+    let (peers, entries) = network.peers_and_entries();
     peers.set_peer(endpoint, peer, |change| {
         if built {
-            ops.push_back(programmer.op(change));
+            ops.push_back(entries.op(change));
         }
     });
     Ok(source)

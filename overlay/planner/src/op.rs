@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, Mac, Vni};
 
-pub use crate::compat::WayOut;
+pub use crate::compat::{HandedLink, WayOut};
 use crate::publish::PublishedPort;
 use crate::wireguard::{PublicKey, Wireguard};
 
@@ -131,7 +131,7 @@ pub struct EndpointLink {
 /// A veth pair for a container engine. The engine moves the container end into the sandbox and
 /// configures it. Until then, the container end is down and in the host's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HandedLink {
+pub struct EngineLink {
     /// Name of the bridge end, in the network's namespace.
     pub port: String,
     /// The name of the bridge that the veth pair is attached to.
@@ -302,7 +302,7 @@ pub enum KernelOp {
         /// The network's namespace.
         namespace: String,
         /// The desired configuration.
-        link: HandedLink,
+        link: EngineLink,
     },
     /// Apply bandwidth limits to an endpoint's bridge port. Traffic from the endpoint passes
     /// through a shaper: a separate `ifb` device, which is not deleted with the port.

@@ -166,7 +166,7 @@ impl PeerDb {
     /// Compares a VXLAN segment's neighbour entries from before an agent restart with the current
     /// records, and announces changed MACs. An address without a record is remembered as released,
     /// so that it is announced if it is later assigned with a new MAC.
-    pub(crate) fn recall<'a>(
+    pub(crate) fn restore_neighbours<'a>(
         &mut self,
         segment: SegmentIndex,
         before: impl Iterator<Item = &'a Neighbour>,

@@ -21,7 +21,7 @@ use crate::observed::Observed;
 use crate::op::{KernelOp, Limits, Place};
 use crate::peer_db::Conflict;
 use crate::publish::PublishedPort;
-use crate::reconcile::{self, Knowledge, Repair};
+use crate::reconcile::{self, Repair, SyncState};
 use crate::record::PEER_TABLE;
 use crate::wireguard::{self, Encryption, PublicKey, Wireguard};
 
@@ -149,7 +149,7 @@ impl Planner {
         self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
         let Self { host, networks, ops, .. } = self;
         for network in networks.values_mut() {
-            if network.follow(host) && network.is_built() {
+            if network.update_mtu(host) && network.is_built() {
                 ops.extend(network.build());
                 let joined = network.joined().map(|(id, ..)| id);
                 ops.extend(joined.filter_map(|id| network.ensure_endpoint(id)));
@@ -217,7 +217,7 @@ impl Planner {
             return Err(PlanError::NetworkBusy { network, endpoints });
         }
         self.set_forwarding(network, false);
-        self.let_go(network)?;
+        self.release_network(network)?;
         self.networks.remove(&network);
         self.vnis.retain(|_, by| *by != network);
         if self.has_wireguard && !self.networks.values().any(|network| network.encrypted) {
@@ -249,17 +249,17 @@ impl Planner {
     ///
     /// # Errors
     /// The network is unknown.
-    pub fn keep(&mut self, network: NetworkId) -> Result<(), PlanError> {
+    pub fn retain_network(&mut self, network: NetworkId) -> Result<(), PlanError> {
         let network = self.network_mut(network)?;
         network.kept = network.is_built();
         Ok(())
     }
 
-    /// Undoes [`Self::keep`], and removes the network's namespace if nothing else needs it.
+    /// Undoes [`Self::retain_network`], and removes the network's namespace if nothing else needs it.
     ///
     /// # Errors
     /// The network is unknown.
-    pub fn let_go(&mut self, network: NetworkId) -> Result<(), PlanError> {
+    pub fn release_network(&mut self, network: NetworkId) -> Result<(), PlanError> {
         let Self { networks, ops, .. } = self;
         let found = networks.get_mut(&network).ok_or(PlanError::NoNetwork(network))?;
         if std::mem::take(&mut found.kept) && !found.is_built() {
@@ -372,15 +372,15 @@ impl Planner {
         ops.extend(network.ensure_endpoint(endpoint));
         ops.extend(network.ensure_limits(endpoint));
         if !first {
-            let (peers, programmer) = network.programming();
-            peers.join(endpoint, own, |change| ops.push_back(programmer.op(change)));
+            let (peers, entries) = network.peers_and_entries();
+            peers.join(endpoint, own, |change| ops.push_back(entries.op(change)));
         }
         network.settle(endpoint);
         Ok(record)
     }
 
     /// Takes an endpoint out of its sandbox. When a network's last endpoint leaves, the network's
-    /// namespace is removed, unless [`Self::keep`] was called or the host forwards traffic into the
+    /// namespace is removed, unless [`Self::retain_network`] was called or the host forwards traffic into the
     /// network. The caller deletes the endpoint's record from the peer table.
     ///
     /// # Errors
@@ -408,8 +408,8 @@ impl Planner {
         }
         network.joined -= 1;
         if network.is_built() {
-            let (peers, programmer) = network.programming();
-            peers.leave(endpoint, |change| ops.push_back(programmer.op(change)));
+            let (peers, entries) = network.peers_and_entries();
+            peers.leave(endpoint, |change| ops.push_back(entries.op(change)));
         } else {
             network.peers.leave(endpoint, |_| {});
             ops.extend(network.tear_down());
@@ -510,8 +510,8 @@ impl Planner {
 
     /// Compares the kernel state with the desired state. Drain and execute [`Self::poll_output`]
     /// before observing, or pending operations count as drift.
-    pub fn reconcile(&self, observed: &Observed, knowledge: Knowledge) -> Repair {
-        self.reconcile_without(observed, knowledge, &BTreeSet::new())
+    pub fn reconcile(&self, observed: &Observed, sync_state: SyncState) -> Repair {
+        self.reconcile_without(observed, sync_state, &BTreeSet::new())
     }
 
     /// Like [`Self::reconcile`], but keeps the kernel entries for `unreachable` hosts whose records
@@ -519,25 +519,25 @@ impl Planner {
     pub fn reconcile_without(
         &self,
         observed: &Observed,
-        knowledge: Knowledge,
+        sync_state: SyncState,
         unreachable: &BTreeSet<IpAddr>,
     ) -> Repair {
-        reconcile::reconcile(&self.networks, self.wireguard(), observed, (knowledge, unreachable))
+        reconcile::reconcile(&self.networks, self.wireguard(), observed, (sync_state, unreachable))
     }
 
     /// Loads the neighbour entries from before an agent restart, and announces changed MACs to
     /// local endpoints, which may have cached the old MACs. Call it once, after all endpoints
     /// rejoin.
-    pub fn recall(&mut self, before: &Observed) {
+    pub fn restore_neighbours(&mut self, before: &Observed) {
         let Self { networks, ops, .. } = self;
         for network in networks.values_mut().filter(|network| network.is_built()) {
             let Some(there) = before.namespaces.get(&network.namespace) else { continue };
             let devices: Vec<_> = network.segments.iter().map(|s| s.vxlan.name.clone()).collect();
             for (index, device) in devices.iter().enumerate() {
                 let Some(vxlan) = there.vxlans.get(device) else { continue };
-                let (peers, programmer) = network.programming();
-                peers.recall(index, vxlan.neighbours.iter(), |change| {
-                    ops.push_back(programmer.op(change));
+                let (peers, entries) = network.peers_and_entries();
+                peers.restore_neighbours(index, vxlan.neighbours.iter(), |change| {
+                    ops.push_back(entries.op(change));
                 });
             }
         }

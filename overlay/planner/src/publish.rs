@@ -126,9 +126,9 @@ impl Network {
         if endpoint.far.is_none() {
             return Err(PlanError::NotJoined(id));
         }
-        let way = self.way.as_ref().ok_or(PlanError::NoWayOut(self.id))?;
+        let egress = self.egress.as_ref().ok_or(PlanError::NoWayOut(self.id))?;
         let own = endpoint.addresses().map(|address| address.ip());
-        Ok(own.filter(|ip| way.pools.iter().any(|pool| pool.contains(*ip))).collect())
+        Ok(own.filter(|ip| egress.pools.iter().any(|pool| pool.contains(*ip))).collect())
     }
 
     /// Validates the ports that an endpoint is about to publish.

@@ -15,7 +15,7 @@ use crate::wireguard::Wireguard;
 
 /// Whether the planner has received all peer records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Knowledge {
+pub enum SyncState {
     /// The cluster's endpoint tables have not synced since startup. FDB and neighbour entries
     /// without a record are kept, so that an agent restart does not interrupt traffic.
     Partial,
@@ -97,7 +97,7 @@ pub(crate) fn reconcile(
     networks: &BTreeMap<NetworkId, Network>,
     wireguard: Option<Wireguard>,
     observed: &Observed,
-    (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
+    (sync_state, unreachable): (SyncState, &BTreeSet<IpAddr>),
 ) -> Repair {
     let built: BTreeMap<&str, &Network> =
         networks.values().filter(|n| n.is_built()).map(|n| (n.namespace.as_str(), n)).collect();
@@ -119,7 +119,7 @@ pub(crate) fn reconcile(
         links.bridges();
         let fresh = links.vxlans();
         links.way_out(observed);
-        entries(network, there, &fresh, (knowledge, unreachable), &mut repair);
+        entries(network, there, &fresh, (sync_state, unreachable), &mut repair);
         Links { network, there, repair: &mut repair }.ports();
         published(network, observed, &mut repair);
     }
@@ -209,8 +209,8 @@ fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repai
     for (name, there) in observed.namespaces.iter().filter(|(name, _)| leftover(name)) {
         repair.drift(Kind::Namespace).stray += 1;
         if there.way_out.is_some() && !observed.host_links.contains(name) {
-            let way = egress_from_name(name);
-            repair.ops.push(KernelOp::RemoveWayOut { namespace: name.clone(), way });
+            let egress = egress_from_name(name);
+            repair.ops.push(KernelOp::RemoveWayOut { namespace: name.clone(), way: egress });
         }
         repair.ops.extend(there.vxlans.keys().map(|device| KernelOp::RemoveLink {
             place: Place::Network(name.clone()),
@@ -318,20 +318,20 @@ impl Links<'_> {
         let namespace = self.namespace();
         let host_end = observed.host_links.contains(&namespace);
         let inner = self.there.way_out.as_deref();
-        let Some(way) = &self.network.way else {
+        let Some(egress) = &self.network.egress else {
             if host_end || inner.is_some() {
                 self.repair.drift(Kind::WayOut).stray += 1;
-                let way = egress_from_name(&namespace);
-                self.repair.ops.push(KernelOp::RemoveWayOut { namespace, way });
+                let egress = egress_from_name(&namespace);
+                self.repair.ops.push(KernelOp::RemoveWayOut { namespace, way: egress });
             }
             return;
         };
         match (host_end, inner) {
-            (true, Some(name)) if name == way.network_link => return,
+            (true, Some(name)) if name == egress.network_link => return,
             (false, None) => self.repair.drift(Kind::WayOut).missing += 1,
             (true | false, _) => self.repair.drift(Kind::WayOut).wrong += 1,
         }
-        self.repair.ops.push(KernelOp::EnsureWayOut { namespace, way: way.clone() });
+        self.repair.ops.push(KernelOp::EnsureWayOut { namespace, way: egress.clone() });
     }
 
     fn ports(&mut self) {
@@ -396,7 +396,7 @@ fn entries(
     network: &Network,
     there: &ObservedNamespace,
     fresh: &BTreeSet<SegmentIndex>,
-    (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
+    (sync_state, unreachable): (SyncState, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
     // An unreachable host's FDB and neighbour entries are kept only if none of that host's endpoint
@@ -406,7 +406,7 @@ fn entries(
     if !unheard.is_empty() {
         network.peers.endpoint_hosts().for_each(|host| _ = unheard.remove(&host));
     }
-    let is_complete = knowledge == Knowledge::Complete;
+    let is_complete = sync_state == SyncState::Complete;
     for (index, segment) in network.segments.iter().enumerate() {
         let device = &segment.vxlan.name;
         let none = (BTreeSet::new(), BTreeSet::new());

@@ -11,7 +11,7 @@ use weft_planner::fake_kernel::FakeKernel;
 use weft_planner::observed::Observed;
 use weft_planner::op::KernelOp;
 use weft_planner::{
-    Addresses, DefaultRoute, Event, Host, Knowledge, PEER_TABLE, PeerRecord, Planner, Sandbox,
+    Addresses, DefaultRoute, Event, Host, PEER_TABLE, PeerRecord, Planner, Sandbox, SyncState,
 };
 
 const PEERS: u32 = 10_000;
@@ -125,11 +125,11 @@ fn plan(criterion: &mut Criterion) {
     assert!(failures.is_empty(), "the fake kernel does all it is asked");
     let observed = kernel.observe();
     criterion.bench_function("reconcile 10,000 peers, none drifted", |bencher| {
-        bencher.iter(|| black_box(planner.reconcile(black_box(&observed), Knowledge::Complete)));
+        bencher.iter(|| black_box(planner.reconcile(black_box(&observed), SyncState::Complete)));
     });
     let nothing = Observed::default();
     criterion.bench_function("reconcile 10,000 peers, all missing", |bencher| {
-        bencher.iter(|| black_box(planner.reconcile(black_box(&nothing), Knowledge::Complete)));
+        bencher.iter(|| black_box(planner.reconcile(black_box(&nothing), SyncState::Complete)));
     });
     let homes = [peer(5_000, 3), peer(5_000, 4)];
     let mut turn = 0;

@@ -367,15 +367,15 @@ async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() 
     let pool = firm.subnets[0].pool;
     let subnet = pool.to_string();
     let aside = pool.iter().nth(200).expect("a host address").to_string();
-    let set_aside = |caller: &Caller, pool: &Value| {
+    let reserve = |caller: &Caller, pool: &Value| {
         let body = json!({"PoolID": pool, "Address": aside, "Options": null});
         caller.call("IpamDriver.RequestAddress", body);
     };
     let theirs = callers[1].whole_network(&engine_id(1), "firm", &subnet);
-    set_aside(&callers[1], &theirs);
+    reserve(&callers[1], &theirs);
     let own = callers[0].pool("firm", &subnet);
     let gateway = callers[0].gateway(&own, "");
-    set_aside(&callers[0], &own);
+    reserve(&callers[0], &own);
     let before = in_use(client, "firm").await.expect("a pool");
     // The other engine removes its network before this engine creates its own.
     callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);

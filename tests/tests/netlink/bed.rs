@@ -11,7 +11,7 @@ use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::{make_anonymous, release_directory, run_in};
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, bridge, link, veth};
 use weft_overlay::op::{
-    Bridge, Egress, EndpointLink, FdbEntry, Flooded, HandOver, HandedLink, KernelOp, Neighbour,
+    Bridge, Egress, EndpointLink, EngineLink, FdbEntry, Flooded, HandOver, KernelOp, Neighbour,
     Origin, Place, Route, Vxlan,
 };
 
@@ -219,8 +219,8 @@ impl Host {
         }
     }
 
-    pub(crate) fn handed_link(&self, number: u8, hand_over: HandOver) -> HandedLink {
-        HandedLink {
+    pub(crate) fn handed_link(&self, number: u8, hand_over: HandOver) -> EngineLink {
+        EngineLink {
             port: format!("p{number}"),
             bridge: BRIDGE.to_owned(),
             host_link: names::handed(EndpointId::from_bytes([number; 16])),

@@ -105,7 +105,7 @@ async fn virtual_ip_reaches_all_backends_and_preserves_the_client_address() {
     let mut stream = run_in(&client.sandbox, open).unwrap().unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     services.serve(&BTreeMap::new()).await.unwrap();
-    assert!(!services.stand().await.unwrap());
+    assert!(!services.is_installed().await.unwrap());
     std::io::Write::write_all(&mut stream, b"more").unwrap();
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let mut answer = String::new();

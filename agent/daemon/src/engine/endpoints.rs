@@ -9,8 +9,8 @@ use serde_json::Value;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, Mac};
 use weft_node::endpoints::{
-    AddressPlan, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint, FamilyPolicy,
-    Leave, Make, Place, PlacedBy, Sandbox,
+    AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
+    FamilyPolicy, Leave, Place, PlacedBy, Sandbox,
 };
 
 use crate::boot::host_boot;
@@ -118,7 +118,7 @@ impl EngineEndpoints {
             wanted;
         let unasked =
             if addresses.is_empty() { FamilyPolicy::LastResort } else { FamilyPolicy::LeftOut };
-        let make = Make {
+        let make = CreateEndpoint {
             id: random_endpoint_id()?,
             network: definition.id,
             // The short form of the id, truncated as Docker does.

@@ -110,7 +110,7 @@ impl Driver for OverlayDriver {
     ) -> Result<(), DriverError> {
         let far = far_end_from(sandbox_key, options)?;
         let handed = matches!(far, ContainerEnd::Handed(_));
-        let record = self.enter(nid, eid, sandbox_key.to_owned(), far).await?;
+        let record = self.join_sandbox(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
             // The engine moves the interface into the container itself. Report only the interface's
             // current name and its name prefix in the container. The caller decides whether the
@@ -126,7 +126,7 @@ impl Driver for OverlayDriver {
     }
 
     async fn leave(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError> {
-        self.exit(nid, eid).await
+        self.leave_sandbox(nid, eid).await
     }
 
     async fn program_external_connectivity(

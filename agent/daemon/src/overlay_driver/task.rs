@@ -22,12 +22,12 @@ use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
 use weft_overlay::{
-    ContainerEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names,
+    ContainerEnd, HandOver, PEER_TABLE, PlanError, Planner, Subject, SyncState, names,
 };
 
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
-use super::{Answer, Request, plan_error};
+use super::{Reply, Request, plan_error};
 use crate::journal::Journal;
 
 pub(super) use inspect::InspectReply;
@@ -80,7 +80,7 @@ pub struct OverlayTask {
     requests: mpsc::Receiver<Request>,
     reconcile_every: Duration,
     vanished: mpsc::Sender<Vanished>,
-    pub(super) knowledge: Knowledge,
+    pub(super) sync_state: SyncState,
     pub(super) unreachable: unreachable::UnreachableHosts,
     /// After an agent restart, keeps the kernel state that was read at startup until all endpoints
     /// have rejoined their sandboxes.
@@ -113,20 +113,20 @@ struct Planned {
 
 /// The work that remains for a request after its operations are applied.
 pub(super) enum Completion {
-    Answer(Answer<()>),
+    Reply(Reply<()>),
     /// Retries publishing host ports that were in use. The ports may still be reserved for a
     /// container that no longer exists.
     PublishAgain {
         network: NetworkId,
         endpoint: EndpointId,
         bindings: Vec<PortBinding>,
-        answer: Answer<()>,
+        answer: Reply<()>,
     },
     /// Publishes ports, and unpublishes all of them on failure.
     Publish {
         network: NetworkId,
         endpoint: EndpointId,
-        answer: Answer<()>,
+        answer: Reply<()>,
     },
     /// Inspects a network after all other requests are complete.
     Inspect(NetworkId, InspectReply),
@@ -136,7 +136,7 @@ pub(super) enum Completion {
         endpoint: EndpointId,
         record: Vec<u8>,
         undo: Undo,
-        answer: Answer<Vec<u8>>,
+        answer: Reply<Vec<u8>>,
     },
 }
 
@@ -173,7 +173,7 @@ impl OverlayTask {
             requests,
             reconcile_every,
             vanished,
-            knowledge: Knowledge::Partial,
+            sync_state: SyncState::Partial,
             unreachable: unreachable::UnreachableHosts::default(),
             restore_state: RestoreState::Restoring(Box::default()),
             joined: BTreeMap::new(),
@@ -190,7 +190,7 @@ impl OverlayTask {
 
     /// Records repairs and conflicts in `journal`.
     #[must_use]
-    pub fn telling(self, journal: Journal) -> Self {
+    pub fn with_journal(self, journal: Journal) -> Self {
         Self { journal, ..self }
     }
 
@@ -301,13 +301,15 @@ impl OverlayTask {
     async fn answer(&mut self, then: Completion, failure: Option<&NetlinkError>) {
         let refused = |error: &NetlinkError| DriverError::from(netlink_error(error));
         match (then, failure) {
-            (Completion::Answer(answer), None) => drop(answer.send(Ok(()))),
-            (Completion::Answer(answer), Some(error)) => drop(answer.send(Err(refused(error)))),
+            (Completion::Reply(answer), None) => drop(answer.send(Ok(()))),
+            (Completion::Reply(answer), Some(error)) => drop(answer.send(Err(refused(error)))),
             (Completion::PublishAgain { network, endpoint, bindings, answer }, _) => {
                 let outcome = self.publish_again(network, endpoint, &bindings).await;
                 drop(answer.send(outcome));
             }
-            (Completion::Inspect(network, reply), _) => drop(reply.send(self.look(network).await)),
+            (Completion::Inspect(network, reply), _) => {
+                drop(reply.send(self.inspect(network).await))
+            }
             (Completion::Publish { answer, .. }, None) => drop(answer.send(Ok(()))),
             (Completion::Publish { network, endpoint, answer }, Some(error)) => {
                 let error = refused(error);
@@ -400,7 +402,7 @@ impl OverlayTask {
 
     pub(super) fn end_restoring(&mut self) {
         match std::mem::replace(&mut self.restore_state, RestoreState::Restored) {
-            RestoreState::Restoring(before) => self.planner.recall(&before),
+            RestoreState::Restoring(before) => self.planner.restore_neighbours(&before),
             RestoreState::Restored => {}
         }
     }
@@ -410,7 +412,7 @@ impl OverlayTask {
         (network, endpoint): (NetworkId, EndpointId),
         sandbox_key: String,
         far: ContainerEnd,
-        answer: Answer<Vec<u8>>,
+        answer: Reply<Vec<u8>>,
     ) -> Option<Completion> {
         let (sandbox, undo) = (Sandbox::of(&far), Undo::of(&far));
         match self.planner.join(network, endpoint, far) {
@@ -517,15 +519,15 @@ fn changes_links(operation: &KernelOp) -> bool {
 /// `Completion` that replies after the kernel operations are applied.
 pub(super) fn complete_or_refuse(
     planned: Result<(), PlanError>,
-    answer: Answer<()>,
+    answer: Reply<()>,
 ) -> Option<Completion> {
     match planned {
-        Ok(()) => Some(Completion::Answer(answer)),
+        Ok(()) => Some(Completion::Reply(answer)),
         Err(error) => refuse(plan_error(error), answer),
     }
 }
 
-fn refuse<T>(error: DriverError, answer: Answer<T>) -> Option<Completion> {
+fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
     drop(answer.send(Err(error)));
     None
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use weft_api::Mac;
 use weft_api::control::TraceHop;
 use weft_overlay::netlink::neigh::CachedNeighbour;
-use weft_overlay::netlink::route::Way;
+use weft_overlay::netlink::route::RouteLookup;
 use weft_overlay::observed::{ObservedNamespace, ObservedVxlan};
 use weft_overlay::op::KernelOp;
 
@@ -114,7 +114,7 @@ pub struct Interface {
     /// The interface's addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// The route to each destination, or `None` if there is none.
-    pub ways: BTreeMap<IpAddr, Option<Way>>,
+    pub ways: BTreeMap<IpAddr, Option<RouteLookup>>,
     /// The interface's neighbour table.
     pub memory: Vec<CachedNeighbour>,
 }

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{Mac, Vni};
 use weft_overlay::netlink::neigh::CachedNeighbour;
-use weft_overlay::netlink::route::Way;
+use weft_overlay::netlink::route::RouteLookup;
 use weft_overlay::observed::{ObservedPort, ObservedVxlan};
 use weft_overlay::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
 
@@ -60,7 +60,7 @@ fn healthy() -> HostObservation {
             up: true,
             mtu: 1450,
             addresses: BTreeSet::from([own]),
-            ways: BTreeMap::from([(to, Some(Way { link: 2, via: None }))]),
+            ways: BTreeMap::from([(to, Some(RouteLookup { link: 2, via: None }))]),
             memory: vec![CachedNeighbour { ip: to, mac: Some(FAR) }],
         }),
         port: "wp1".to_owned(),

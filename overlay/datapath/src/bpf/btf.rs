@@ -29,7 +29,7 @@ struct Btf<'a> {
 }
 
 /// The layouts of a map's key and value.
-pub(super) fn of_map(object: &[u8], map: &str) -> [Layout; 2] {
+pub(crate) fn of_map(object: &[u8], map: &str) -> [Layout; 2] {
     let btf = Btf::parse(object);
     let is_map = |words: &Vec<usize>| kind(words[1]) == VAR && btf.name(words[0]) == map;
     let definition = btf.layout(btf.types.iter().position(is_map).expect("the map exists"));

@@ -110,7 +110,7 @@ impl MacAddress {
 }
 
 fn cast<A: IntoBytes + Immutable, B: FromBytes>(from: &A) -> B {
-    B::read_from_bytes(from.as_bytes()).ok().expect("`CType::Bytes` has the size of its type")
+    B::read_from_bytes(from.as_bytes()).expect("`CType::Bytes` has the size of its type")
 }
 
 /// A hash map, an LRU map, an LPM trie or an array, which all use the same system calls. A trie's

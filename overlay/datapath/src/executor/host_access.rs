@@ -139,12 +139,12 @@ impl HostAccess {
     fn reserve_ports(&mut self, host: &Namespace, planner: &Planner) -> AccessRules {
         let forwarding = planner.accessed_networks().filter(|(_, access)| access.forwards());
         let networks = forwarding.filter_map(|(network, access)| {
-            let way = network.way.as_ref()?;
+            let egress = network.egress.as_ref()?;
             let mut access = access.clone();
             planner.remove_failed_backends(network, &mut access);
             // Clear the fields about other hosts, because the NAT rules do not depend on them.
             (access.hosts, access.kubernetes_nodes) = Default::default();
-            Some((way.host_link.clone(), (way.pools.clone(), access)))
+            Some((egress.host_link.clone(), (egress.pools.clone(), access)))
         });
         let mut rules = AccessRules { host: planner.local_address(), networks: networks.collect() };
         let services = rules.networks.values_mut().flat_map(|(_, one)| one.published.values_mut());
@@ -181,10 +181,10 @@ async fn route_pods_to_host(
 ) -> Result<(), NetlinkError> {
     for (network, _) in planner.accessed_networks().filter(|(_, access)| access.is_kubernetes) {
         let connection = &mut sockets.network(&network.namespace).await?.connection;
-        if let Some(way) = &network.way
-            && let Some(link) = link::find(connection, &way.network_link).await?
+        if let Some(egress) = &network.egress
+            && let Some(link) = link::find(connection, &egress.network_link).await?
         {
-            egress::route_marked_to_host(connection, link.index, &way.pools).await?;
+            egress::route_marked_to_host(connection, link.index, &egress.pools).await?;
         }
     }
     Ok(())

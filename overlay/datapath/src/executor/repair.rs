@@ -60,17 +60,17 @@ impl Executor {
         mut ops: Vec<KernelOp>,
     ) -> Vec<KernelOp> {
         self.netfilter.restore_bridge_guard(&mut self.connections, observed).await;
-        let (mut ways, mut published) = (Vec::new(), BTreeMap::new());
+        let (mut egresses, mut published) = (Vec::new(), BTreeMap::new());
         for op in &ops {
             match op {
-                KernelOp::EnsureWayOut { way, .. } => ways.push(way),
+                KernelOp::EnsureWayOut { way: egress, .. } => egresses.push(egress),
                 KernelOp::EnsurePublished { endpoint, ports } => {
                     published.insert(*endpoint, ports);
                 }
                 _ => {}
             }
         }
-        match self.restore_together(&ways, &published).await {
+        match self.restore_together(&egresses, &published).await {
             Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
             Err(error) if error.lost_responses() => self.connections.reset(),
             Err(error) => tracing::debug!(%error, "falling back to restoring rules individually"),
@@ -80,12 +80,12 @@ impl Executor {
 
     async fn restore_together(
         &mut self,
-        ways: &[&Egress],
+        egresses: &[&Egress],
         published: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
     ) -> Result<(), NetlinkError> {
-        if !ways.is_empty() {
+        if !egresses.is_empty() {
             let (host, firewall) = self.connections.outside().await?;
-            egress::restore(host, firewall, ways).await?;
+            egress::restore(host, firewall, egresses).await?;
             self.adapt_to_host().await;
         }
         if published.is_empty() {

@@ -75,7 +75,7 @@ impl Services {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub async fn stand(&mut self) -> Result<bool, NetlinkError> {
+    pub async fn is_installed(&mut self) -> Result<bool, NetlinkError> {
         let mut stands = false;
         for family in [Family::Ip, Family::Ip6] {
             stands |= !self.firewall.rules(&chain(family, OUTPUT)).await?.is_empty();
@@ -89,7 +89,7 @@ impl Services {
     /// The kernel refuses.
     pub async fn are_gone(&mut self) -> Result<bool, NetlinkError> {
         let any_written = self.written.as_ref().is_some_and(|written| !written.is_empty());
-        Ok(any_written && !self.stand().await?)
+        Ok(any_written && !self.is_installed().await?)
     }
 
     /// Removes all load balancing tables, which also breaks open load-balanced connections.

@@ -8,7 +8,7 @@ mod mtu;
 
 use weft_api::Mac;
 use weft_planner::names;
-use weft_planner::op::{EndpointLink, HandOver, HandedLink};
+use weft_planner::op::{EndpointLink, EngineLink, HandOver};
 
 use super::connection::Connection;
 use super::error::NetlinkError;
@@ -99,7 +99,7 @@ pub(crate) async fn ensure_filtered(
 pub async fn ensure_handed(
     network: &mut Connection,
     host: (&mut Connection, &Namespace),
-    wanted: &HandedLink,
+    wanted: &EngineLink,
 ) -> Result<(), NetlinkError> {
     ensure_filtered_for_engine(network, host, wanted, ()).await
 }
@@ -107,7 +107,7 @@ pub async fn ensure_handed(
 pub(crate) async fn ensure_filtered_for_engine(
     network: &mut Connection,
     (host, host_namespace): (&mut Connection, &Namespace),
-    wanted: &HandedLink,
+    wanted: &EngineLink,
     filters: impl PrepareLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;

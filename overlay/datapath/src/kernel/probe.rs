@@ -10,6 +10,7 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 use super::namespace::{Namespace, make_anonymous};
 use super::{link, sysctl};
+pub use crate::compat::probe::*;
 
 /// The VNI of the packets that test whether tunnels between hosts work. The kernel accepts VNI 0,
 /// and no network can use it: [`weft_api::Vni`] starts at 1, and Docker's VNIs at 4096.
@@ -52,7 +53,7 @@ pub async fn make(host: &Namespace, port: u16, local: IpAddr) -> Result<Namespac
 ///
 /// # Errors
 /// When the kernel query fails.
-pub async fn stands(namespace: &Namespace) -> Result<bool, NetlinkError> {
+pub async fn exists(namespace: &Namespace) -> Result<bool, NetlinkError> {
     let found = link::find(&mut Connection::open(namespace).await?, LINK).await?;
     Ok(found.is_some_and(|link| link.up))
 }

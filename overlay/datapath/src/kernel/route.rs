@@ -17,6 +17,7 @@ use super::address::family;
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::identifiers::{POOL_METRIC, TABLES};
+pub use crate::compat::route::*;
 
 /// The errors of a route lookup for an unreachable address. The last three are for a packet that
 /// fails the reverse path filter, a deleted input link, and a kernel without IPv6.
@@ -295,7 +296,7 @@ pub(crate) async fn resolve(
 
 /// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Way {
+pub struct RouteLookup {
     /// Index of the link.
     pub link: u32,
     /// The gateway; `None` if the address is on the link.
@@ -306,8 +307,13 @@ pub struct Way {
 ///
 /// # Errors
 /// When the kernel refuses for another reason.
-pub async fn way_to(connection: &mut Connection, ip: IpAddr) -> Result<Option<Way>, NetlinkError> {
-    Ok(resolve(connection, ip, None).await?.map(|Resolved { link, via, .. }| Way { link, via }))
+pub async fn route_to(
+    connection: &mut Connection,
+    ip: IpAddr,
+) -> Result<Option<RouteLookup>, NetlinkError> {
+    Ok(resolve(connection, ip, None)
+        .await?
+        .map(|Resolved { link, via, .. }| RouteLookup { link, via }))
 }
 
 /// Whether there is a default route in either address family.

@@ -156,7 +156,7 @@ impl Installed {
 fn prefixes(network: &Network, access: &NetworkAccess) -> BTreeMap<IpNetwork, AddressInfo> {
     let mut prefixes: BTreeMap<IpNetwork, AddressInfo> = BTreeMap::new();
     let in_pool = if access.is_kubernetes { maps::IN_POOL } else { 0 };
-    let pools = network.way.iter().flat_map(|way| &way.pools).map(|pool| (*pool, 0));
+    let pools = network.egress.iter().flat_map(|egress| &egress.pools).map(|pool| (*pool, 0));
     let local = network.local_endpoints().flat_map(|endpoint| endpoint.addresses);
     let backends = access.published.values().flat_map(|service| &service.containers);
     let local = local.map(|ip| (ip.into(), maps::LOCAL));

@@ -104,29 +104,29 @@ pub(crate) async fn ensure(
     mut host: Side<'_>,
     mut network: Side<'_>,
     firewall: &mut Firewall,
-    way: &Egress,
+    egress: &Egress,
     filters: impl link::PrepareLink,
 ) -> Result<(), NetlinkError> {
-    let outer = link::find(host.connection, &way.host_link).await?;
-    let inner = link::find(network.connection, &way.network_link).await?;
+    let outer = link::find(host.connection, &egress.host_link).await?;
+    let inner = link::find(network.connection, &egress.network_link).await?;
     let whole = matches!((&outer, &inner), (Some(a), Some(b)) if are_pair(a, b));
     if !whole {
         if let Some(outer) = &outer {
             ours(outer)?;
-            link::remove(host.connection, &way.host_link).await?;
+            link::remove(host.connection, &egress.host_link).await?;
         }
-        link::remove(network.connection, &way.network_link).await?;
+        link::remove(network.connection, &egress.network_link).await?;
         let end =
             |name: &str, mac| veth::End { name: name.to_owned(), mac: Some(mac), group: GROUP };
-        let near = end(&way.host_link, HOST_MAC);
-        let far = end(&way.network_link, NETWORK_MAC);
-        veth::create(host.connection, &near, &far, network.namespace, way.mtu).await?;
+        let near = end(&egress.host_link, HOST_MAC);
+        let far = end(&egress.network_link, NETWORK_MAC);
+        veth::create(host.connection, &near, &far, network.namespace, egress.mtu).await?;
     }
-    filters.prepare(network.connection, &way.network_link).await?;
-    let completed = complete(&mut host, &mut network, firewall, way).await;
+    filters.prepare(network.connection, &egress.network_link).await?;
+    let completed = complete(&mut host, &mut network, firewall, egress).await;
     if completed.is_err() && !whole {
         // Report the original error, not a cleanup error.
-        let _ = remove(host.connection, firewall, &way.host_link, &way.pools).await;
+        let _ = remove(host.connection, firewall, &egress.host_link, &egress.pools).await;
     }
     let restored = completed?;
     if whole {
@@ -139,12 +139,12 @@ pub(crate) async fn ensure(
 async fn ensure_rules(
     host: &mut Connection,
     firewall: &mut Firewall,
-    ways: &[&Egress],
+    egresses: &[&Egress],
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
-    for way in ways {
-        rules::add(host, &way.pools).await?;
+    for egress in egresses {
+        rules::add(host, &egress.pools).await?;
     }
-    firewall.ensure(ways).await
+    firewall.ensure(egresses).await
 }
 
 /// Checks that a link is one of Weft's egress links, so that another program's link of the same
@@ -164,18 +164,18 @@ async fn complete(
     host: &mut Side<'_>,
     network: &mut Side<'_>,
     firewall: &mut Firewall,
-    way: &Egress,
+    egress: &Egress,
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
     // Add rules before routes. Otherwise packets could pass unfiltered, and a pool's route could
     // override one of the host's own routes.
-    Firewall::open(network.namespace).await?.guard_sources(&way.pools).await?;
-    let restored = ensure_rules(host.connection, firewall, &[way]).await?;
-    let inner = set_end(network, &way.network_link, way, &ON_NETWORK).await?;
-    let outer = set_end(host, &way.host_link, way, &ON_HOST).await?;
-    route_to_host(network.connection, inner, &way.pools, MAIN).await?;
-    route_pools(host.connection, &way.pools, outer).await?;
-    rules::remove_outdated(host.connection, &way.pools).await?;
-    forward(host.namespace, &way.pools)?;
+    Firewall::open(network.namespace).await?.guard_sources(&egress.pools).await?;
+    let restored = ensure_rules(host.connection, firewall, &[egress]).await?;
+    let inner = set_end(network, &egress.network_link, egress, &ON_NETWORK).await?;
+    let outer = set_end(host, &egress.host_link, egress, &ON_HOST).await?;
+    route_to_host(network.connection, inner, &egress.pools, MAIN).await?;
+    route_pools(host.connection, &egress.pools, outer).await?;
+    rules::remove_outdated(host.connection, &egress.pools).await?;
+    forward(host.namespace, &egress.pools)?;
     Ok(restored)
 }
 
@@ -226,14 +226,14 @@ async fn route_pools(
 pub(crate) async fn restore(
     host: &mut Connection,
     firewall: &mut Firewall,
-    ways: &[&Egress],
+    egresses: &[&Egress],
 ) -> Result<(), NetlinkError> {
-    let restored = ensure_rules(host, firewall, ways).await?;
+    let restored = ensure_rules(host, firewall, egresses).await?;
     firewall.forget_unmasqueraded(host, &restored).await;
-    for way in ways {
-        let outer = link::find(host, &way.host_link).await?;
+    for egress in egresses {
+        let outer = link::find(host, &egress.host_link).await?;
         if let Some(outer) = outer.filter(|outer| outer.up && ours(outer).is_ok()) {
-            route_pools(host, &way.pools, outer.index).await?;
+            route_pools(host, &egress.pools, outer.index).await?;
         }
     }
     Ok(())
@@ -242,12 +242,12 @@ pub(crate) async fn restore(
 async fn set_end(
     side: &mut Side<'_>,
     name: &str,
-    way: &Egress,
+    egress: &Egress,
     transit: &Transit,
 ) -> Result<u32, NetlinkError> {
     let key = |family: &str, key: &str| format!("{family}/conf/{name}/{key}");
     let settings = [(key("ipv6", "disable_ipv6"), "0"), (key("ipv6", "accept_ra"), "0")];
-    if has_family(&way.pools, Family::V6) {
+    if has_family(&egress.pools, Family::V6) {
         sysctl::write_all(side.namespace, &settings)?;
     }
     if transit.loopback == Loopback::Routed {
@@ -258,17 +258,17 @@ async fn set_end(
         sysctl::write_all(side.namespace, &settings)?;
     }
     let found = link::get(side.connection, name).await?;
-    if found.mtu != way.mtu {
-        link::set_mtu(side.connection, name, way.mtu).await?;
+    if found.mtu != egress.mtu {
+        link::set_mtu(side.connection, name, egress.mtu).await?;
     }
     if !found.up {
         link::set_up(side.connection, name).await?;
     }
     let mut ends: Vec<(IpNetwork, IpAddr)> = Vec::new();
-    if has_family(&way.pools, Family::V4) {
+    if has_family(&egress.pools, Family::V4) {
         ends.push((IpNetwork::from(IpAddr::V4(transit.v4.0)), transit.v4.1.into()));
     }
-    if has_family(&way.pools, Family::V6) {
+    if has_family(&egress.pools, Family::V6) {
         ends.push((IpNetwork::from(IpAddr::V6(transit.v6.0)), transit.v6.1.into()));
     }
     for (own, peer) in ends {

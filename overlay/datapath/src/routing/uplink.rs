@@ -160,7 +160,7 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         add(name, vxlan::ensure(&mut outside, &mut inside, &network, &wanted).await);
     }
     let pools = ["10.0.0.0/8", "fd00::/8"].map(|pool| pool.parse().expect("a pool"));
-    let way = Egress {
+    let egress = Egress {
         host_link: "probe-h".to_owned(),
         network_link: "probe-n".to_owned(),
         mtu,
@@ -170,7 +170,7 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         Ok(mut firewall) => {
             let host = Side { connection: &mut outside, namespace: &host };
             let network = Side { connection: &mut inside, namespace: &network };
-            egress::ensure(host, network, &mut firewall, &way, ()).await
+            egress::ensure(host, network, &mut firewall, &egress, ()).await
         }
         Err(error) => Err(error),
     };

@@ -71,13 +71,13 @@ fn set_hosts(network: &mut Network, hosts: BTreeMap<NodeId, IpAddr>) -> Vec<Kern
     let changed = before.keys().chain(hosts.keys());
     let changed = changed.filter(|node| before.get(node) != hosts.get(node));
     let (is_built, segments) = (network.is_built(), network.segments.len());
-    let (peers, programmer) = network.programming();
+    let (peers, entries) = network.peers_and_entries();
     let mut ops = Vec::new();
     for (node, segment) in changed.flat_map(|node| (0..segments).map(move |index| (*node, index))) {
         let (mac, stamp) = (host_mac(node), Stamp { lamport: 0, node });
         let peer = |vtep| Peer { segment, v4: None, v6: None, mac, vtep, stamp, replaces: None };
         peers.set_peer(peer_id(node, segment), hosts.get(&node).copied().map(peer), |change| {
-            ops.extend(is_built.then(|| programmer.op(change)));
+            ops.extend(is_built.then(|| entries.op(change)));
         });
     }
     ops

@@ -35,7 +35,7 @@ impl Planner {
     /// The networks that have a NAT gateway on this host.
     #[doc(hidden)]
     pub fn egress_networks(&self) -> impl Iterator<Item = &Network> {
-        self.networks.values().filter(|network| network.is_built() && network.way.is_some())
+        self.networks.values().filter(|network| network.is_built() && network.egress.is_some())
     }
 
     /// The IP addresses of an endpoint that is handed to a container engine.
@@ -43,7 +43,7 @@ impl Planner {
     pub fn addresses_of(
         &self,
         namespace: &str,
-        link: &crate::op::HandedLink,
+        link: &crate::op::EngineLink,
     ) -> Option<Vec<IpAddr>> {
         let network = self.networks.values().find(|network| network.namespace == namespace)?;
         let mut candidates = network.endpoints.iter().filter(|(_, e)| e.peer.mac == link.mac);
@@ -57,7 +57,7 @@ impl Planner {
     pub fn accessed_networks(&self) -> impl Iterator<Item = (&Network, &NetworkAccess)> {
         self.access.networks.iter().filter_map(|(id, access)| {
             let network = self.networks.get(id)?;
-            (network.is_built() && network.way.is_some()).then_some((network, access))
+            (network.is_built() && network.egress.is_some()).then_some((network, access))
         })
     }
 

@@ -12,8 +12,8 @@ use weft_ipam::Error as Short;
 use weft_networkdb::Outcome;
 use weft_node::ReservationRequest;
 use weft_node::endpoints::{
-    AddressPlan, AllocatedBy, Answer, Call, Container, End, EndpointCommand, EngineEndpoint,
-    FamilyPolicy, Make, Place, PlacedBy, Refusal, Reply,
+    AddressPlan, AllocatedBy, Answer, Call, Container, CreateEndpoint, End, EndpointCommand,
+    EngineEndpoint, FamilyPolicy, Place, PlacedBy, Refusal, Reply,
 };
 
 use super::Nodes;
@@ -94,7 +94,7 @@ impl EndpointRequest {
         })
     }
 
-    fn make(&self, definition: &Definition, addresses: &[IpAddr]) -> Make {
+    fn make(&self, definition: &Definition, addresses: &[IpAddr]) -> CreateEndpoint {
         let unasked =
             if addresses.is_empty() { FamilyPolicy::Given } else { FamilyPolicy::LeftOut };
         let wanted = AddressPlan::of(definition, addresses, &[], unasked);
@@ -110,7 +110,7 @@ impl EndpointRequest {
             published: None,
         };
         let client = self.client();
-        Make {
+        CreateEndpoint {
             id: self.id,
             network: self.network,
             name: Some(short),

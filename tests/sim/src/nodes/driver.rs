@@ -94,7 +94,7 @@ impl Nodes {
                 self.must(host, "delete a network", ended);
             }
             // Ignore the result of releasing the network's devices, because no caller waits for it.
-            Operation::LetGo(network) => drop(planner.let_go(network)),
+            Operation::LetGo(network) => drop(planner.release_network(network)),
             Operation::MakeEndpoint { endpoint, taken, .. } => {
                 let addresses = addresses(&endpoint);
                 let made = planner.create_endpoint(endpoint.network, endpoint.id, addresses);
@@ -129,7 +129,7 @@ impl Nodes {
             }
             Operation::Leave { network, endpoint, keep } => {
                 if keep {
-                    let kept = planner.keep(network);
+                    let kept = planner.retain_network(network);
                     self.must(host, "keep a network", kept);
                 }
                 let process = self.process_mut(host);

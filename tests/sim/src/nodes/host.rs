@@ -11,7 +11,7 @@ use weft_node::Node;
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{Call, Endpoint};
 use weft_planner::fake_kernel::FakeKernel;
-use weft_planner::{Knowledge, Planner};
+use weft_planner::{Planner, SyncState};
 
 use super::calls::PendingCall;
 use super::clock::Clock;
@@ -64,7 +64,7 @@ pub(super) struct Host {
 pub(super) struct Process {
     pub(super) node: Node,
     pub(super) planner: Planner,
-    pub(super) knowledge: Knowledge,
+    pub(super) knowledge: SyncState,
     /// Calls that await a response.
     pub(super) calls: BTreeMap<Call, PendingCall>,
     pub(super) next_call: u64,
@@ -170,7 +170,7 @@ impl Process {
             gone: gone.map(|member| member.id).collect(),
             node,
             planner,
-            knowledge: Knowledge::Partial,
+            knowledge: SyncState::Partial,
             calls: BTreeMap::new(),
             next_call: 0,
             claims: BTreeMap::new(),

@@ -7,7 +7,7 @@ use weft_names::Update;
 use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy};
 use weft_node::Effect;
 use weft_node::endpoints::Reservation;
-use weft_planner::Knowledge;
+use weft_planner::SyncState;
 
 use super::crash::{CrashPoint, RECONCILE, REUSE_DELAY};
 use super::host::Host;
@@ -136,7 +136,7 @@ impl Nodes {
                 if let Some(process) =
                     there.process.as_mut().filter(|_| there.generation == generation)
                 {
-                    process.knowledge = Knowledge::Complete;
+                    process.knowledge = SyncState::Complete;
                     process.node.delete_strays(local);
                     self.drain(host);
                 }

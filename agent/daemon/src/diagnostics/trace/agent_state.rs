@@ -180,7 +180,7 @@ impl Diagnostics {
 
     async fn plan(&self, question: PathRequest) -> Answer<(Plan, Result<Kernel, DriverError>)> {
         let plan = self.core.with_node(move |node, _| Plan::of(node, question)).await??;
-        let kernel = self.overlay.look(plan.walk.endpoint.network).await;
+        let kernel = self.overlay.inspect(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn inspect(
 /// Returns the next hop to an address, if ARP or neighbour discovery for it got no reply.
 pub(super) async fn unresolved(namespace: &Namespace, to: IpAddr) -> Option<IpAddr> {
     let mut connection = Connection::open(namespace).await.ok()?;
-    let way = route::way_to(&mut connection, to).await.ok()??;
+    let way = route::route_to(&mut connection, to).await.ok()??;
     let next = way.via.unwrap_or(to);
     let neighbours = neigh::remembered(&mut connection, way.link).await.ok()?;
     neighbours.iter().any(|one| one.ip == next && one.mac.is_none()).then_some(next)
@@ -67,7 +67,7 @@ async fn try_inspect(
     let own = addresses.into_iter().filter(|(link, _)| *link == index);
     let mut ways = BTreeMap::new();
     for ip in to {
-        ways.insert(*ip, route::way_to(&mut connection, *ip).await?);
+        ways.insert(*ip, route::route_to(&mut connection, *ip).await?);
     }
     let memory = neigh::remembered(&mut connection, index).await?;
     let addresses = own.map(|(_, address)| address.ip()).collect();

@@ -16,12 +16,12 @@ pub(in crate::overlay_driver) type InspectReply = oneshot::Sender<Result<Kernel,
 impl OverlayTask {
     /// Reads a network's kernel state without changing it. All earlier requests have been applied,
     /// so any difference from the desired state was caused by another program.
-    pub(super) async fn look(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
+    pub(super) async fn inspect(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
         if matches!(self.restore_state, RestoreState::Restoring(_)) {
             return Err(Error::unavailable("the agent is starting").into());
         }
         let mut observed = self.executor.observe().await.map_err(|e| netlink_error(&e))?;
-        let mut amiss = self.planner.reconcile(&observed, self.knowledge).ops;
+        let mut amiss = self.planner.reconcile(&observed, self.sync_state).ops;
         let name = names::namespace(network);
         amiss.retain(|op| concerns(op, &name));
         let there = observed.namespaces.remove(&name).unwrap_or_default();

@@ -7,7 +7,7 @@ use weft_overlay::netlink::NetlinkError;
 use weft_overlay::publish::PUBLISHED_MAX;
 
 use super::{
-    Answer, Completion, DriverError, GracePeriod, OverlayTask, PortBinding, RestoreState,
+    Completion, DriverError, GracePeriod, OverlayTask, PortBinding, Reply, RestoreState,
     netlink_error, plan_error, refuse,
 };
 
@@ -31,7 +31,7 @@ impl OverlayTask {
         network: NetworkId,
         endpoint: EndpointId,
         bindings: Vec<PortBinding>,
-        answer: Answer<()>,
+        answer: Reply<()>,
     ) -> Option<Completion> {
         match self.publish(network, endpoint, &bindings) {
             Ok(()) => Some(Completion::Publish { network, endpoint, answer }),

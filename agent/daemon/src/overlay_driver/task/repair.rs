@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
 use weft_overlay::netlink::watch::Notification;
-use weft_overlay::{Drift, Knowledge, names};
+use weft_overlay::{Drift, SyncState, names};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
@@ -52,10 +52,10 @@ impl OverlayTask {
         let took = start.elapsed();
         self.leave_vanished(&observed, GracePeriod::Full).await;
         let unreachable = self.unreachable.all();
-        if self.knowledge == Knowledge::Complete {
+        if self.sync_state == SyncState::Complete {
             self.planner.note_synced(&observed, &unreachable);
         }
-        let repair = self.planner.reconcile_without(&observed, self.knowledge, &unreachable);
+        let repair = self.planner.reconcile_without(&observed, self.sync_state, &unreachable);
         for (kind, drift) in &repair.drift {
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");

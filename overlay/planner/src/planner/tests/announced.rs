@@ -98,7 +98,7 @@ fn nothing_is_announced_at_the_build_or_by_a_reconciliation() {
     delete(&mut planner, 1, 7);
     join(&mut planner, 1, "10.1.0.11/24", mac(11));
     assert_eq!(announcements(&mut planner), [], "no local endpoint existed before");
-    let repair = planner.reconcile(&Observed::default(), Knowledge::Complete);
+    let repair = planner.reconcile(&Observed::default(), SyncState::Complete);
     assert!(!repair.ops.is_empty());
     assert!(!repair.ops.iter().any(|op| matches!(op, KernelOp::Announce { .. })));
 }
@@ -120,7 +120,7 @@ fn state_before_restart(address: &str, mac: Mac) -> Observed {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record(&format!("{address}/24"), mac, "192.0.2.5", 9));
     let mut kernel = FakeKernel::new();
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Partial);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Partial);
     assert_eq!(kernel.apply_all(&repair.ops), []);
     kernel.observe()
 }
@@ -132,7 +132,7 @@ fn mac_change_during_restart_is_announced() {
     join(&mut planner, 2, "10.1.0.12/24", mac(12));
     set(&mut planner, 1, 6, &record("10.1.0.5/24", mac(6), "192.0.2.5", 20));
     assert_eq!(announcements(&mut planner), [], "the earlier MAC is not known yet");
-    planner.recall(&before);
+    planner.restore_neighbours(&before);
     assert_eq!(announcements(&mut planner), [announce(&[1, 2], "10.1.0.5", mac(6))]);
 }
 
@@ -141,7 +141,7 @@ fn mac_from_before_restart_is_compared_with_later_records() {
     let before = state_before_restart("10.1.0.5", mac(5));
     for (now, expected) in [(mac(5), vec![]), (mac(6), vec![announce(&[1], "10.1.0.5", mac(6))])] {
         let mut planner = joined();
-        planner.recall(&before);
+        planner.restore_neighbours(&before);
         assert_eq!(announcements(&mut planner), []);
         set(&mut planner, 1, 6, &record("10.1.0.5/24", now, "192.0.2.5", 20));
         assert_eq!(announcements(&mut planner), expected, "{now}");
@@ -153,7 +153,7 @@ fn unchanged_mac_is_not_announced_after_restart() {
     let before = state_before_restart("10.1.0.5", mac(5));
     let mut planner = joined();
     set(&mut planner, 1, 6, &record("10.1.0.5/24", mac(5), "192.0.2.5", 20));
-    planner.recall(&before);
-    planner.recall(&Observed::default());
+    planner.restore_neighbours(&before);
+    planner.restore_neighbours(&Observed::default());
     assert_eq!(announcements(&mut planner), []);
 }

@@ -69,12 +69,12 @@ fn only_encrypted_networks_use_and_keep_the_wireguard_device() {
     planner.leave(nid(2), eid(2)).unwrap();
     drained(&mut planner, &mut kernel);
     assert!(kernel.observe().wireguard.is_some());
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
     planner.delete_endpoint(nid(2), eid(2)).unwrap();
     planner.delete_network(nid(2)).unwrap();
     drained(&mut planner, &mut kernel);
     assert_eq!(kernel.observe().wireguard, None);
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
 }
 
 #[test]
@@ -88,10 +88,10 @@ fn silent_roamed_peer_is_reset_to_advertised_endpoint() {
     for peer in there.device.encryption.peers.values_mut() {
         peer.endpoint = "198.51.100.7:9".parse().unwrap();
     }
-    assert!(planner.reconcile(&observed, Knowledge::Complete).is_clean(), "both have sessions");
+    assert!(planner.reconcile(&observed, SyncState::Complete).is_clean(), "both have sessions");
     let silent = PublicKey::from_bytes([3; 32]);
     observed.wireguard.as_mut().unwrap().silent.insert(silent);
-    let ops = planner.reconcile(&observed, Knowledge::Complete).ops;
+    let ops = planner.reconcile(&observed, SyncState::Complete).ops;
     let [KernelOp::EnsureWireguard { moved, .. }] = &ops[..] else { panic!("{ops:?}") };
     assert_eq!(*moved, BTreeSet::from([silent]));
 }
@@ -126,12 +126,12 @@ fn unencrypted_vxlan_is_replaced_and_lost_device_recreated() {
     let mut observed = kernel.observe();
     let there = observed.namespaces.values_mut().flat_map(|n| n.vxlans.values_mut());
     there.for_each(|vxlan| vxlan.shape.origin = Origin::Host);
-    let repair = planner.reconcile(&observed, Knowledge::Complete);
+    let repair = planner.reconcile(&observed, SyncState::Complete);
     assert!(matches!(repair.ops[0], KernelOp::RemoveLink { .. }), "{repair:?}");
     kernel.apply(&KernelOp::RemoveWireguard).unwrap();
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(repair.drift[&Kind::Wireguard].missing, 1);
     assert_eq!(kernel.apply_all(&repair.ops), []);
     assert_eq!(origins(&kernel, nid(2)), [Origin::Wireguard]);
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::op::HandedLink;
+use crate::op::EngineLink;
 use crate::reconcile::{Drift, Kind};
 
 const ENGINES: &str = "/var/run/docker/netns/1a2b";
@@ -34,7 +34,7 @@ fn known() -> Planner {
 fn clean(planner: &Planner, kernel: &FakeKernel) -> bool {
     let observed = kernel.observe();
     planner.vanished(&observed).is_empty()
-        && planner.reconcile(&observed, Knowledge::Complete).is_clean()
+        && planner.reconcile(&observed, SyncState::Complete).is_clean()
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn the_engine_gets_mac_and_mtu_and_sets_the_rest() {
     let mut planner = known();
     let bytes = planner.join(nid(1), eid(1), HandOver::First).unwrap();
     assert_eq!(PeerRecord::decode(&bytes).unwrap().v6, Some(net("fd01::11/64")));
-    let link = HandedLink {
+    let link = EngineLink {
         port: names::port(eid(1)),
         bridge: "wb1001".to_owned(),
         host_link: names::handed(eid(1)),
@@ -107,7 +107,7 @@ fn vanished_port_is_reported_and_not_recreated() {
     kernel.vanish_sandbox(ENGINES.as_ref());
     let observed = kernel.observe();
     assert_eq!(planner.vanished(&observed), [(nid(1), eid(1))]);
-    let repair = planner.reconcile(&observed, Knowledge::Complete);
+    let repair = planner.reconcile(&observed, SyncState::Complete);
     assert_eq!(repair, Repair::default());
     planner.leave(nid(1), eid(1)).unwrap();
     execute(&mut planner, &mut kernel);
@@ -127,7 +127,7 @@ fn down_port_of_handed_endpoint_is_repaired() {
     let port = there.ports.get_mut(&names::port(eid(1))).unwrap();
     port.carrier = false;
     port.up = false;
-    let repair = planner.reconcile(&observed, Knowledge::Complete);
+    let repair = planner.reconcile(&observed, SyncState::Complete);
     let wrong = Drift { wrong: 1, ..Drift::default() };
     assert_eq!(repair.drift, BTreeMap::from([(Kind::Port, wrong)]));
     match &repair.ops[..] {
@@ -142,7 +142,7 @@ fn recreated_bridge_reattaches_handed_port() {
     let whole = kernel.observe();
     let place = Place::Network(names::namespace(nid(1)));
     kernel.apply(&KernelOp::RemoveLink { place, name: "wb1001".to_owned() }).unwrap();
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(kernel.apply_all(&repair.ops), []);
     assert_eq!(kernel.observe(), whole);
 }
@@ -151,7 +151,7 @@ fn recreated_bridge_reattaches_handed_port() {
 fn orphaned_container_end_is_removed_with_its_port() {
     let (_, mut kernel) = waiting();
     let crashed = Planner::new(host());
-    let repair = crashed.reconcile(&kernel.observe(), Knowledge::Partial);
+    let repair = crashed.reconcile(&kernel.observe(), SyncState::Partial);
     let stray = Drift { stray: 1, ..Drift::default() };
     assert_eq!(repair.drift[&Kind::Handed], stray);
     let first = KernelOp::RemoveLink { place: Place::Host, name: names::handed(eid(1)) };
@@ -166,7 +166,7 @@ fn handed_link_is_orphaned_once_endpoint_is_placed() {
     let mut planner = known();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
     drain(&mut planner);
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(repair.drift[&Kind::Handed].stray, 1);
 }
 

@@ -36,13 +36,13 @@ fn kept_network_outlives_last_leave_and_tracks_peers() {
     let mut kernel = FakeKernel::new();
     planner.leave(nid(1), eid(1)).unwrap();
     drain(&mut planner);
-    planner.keep(nid(1)).unwrap();
+    planner.retain_network(nid(1)).unwrap();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
-    planner.keep(nid(1)).unwrap();
+    planner.retain_network(nid(1)).unwrap();
     planner.leave(nid(1), eid(1)).unwrap();
     execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe().namespaces[&names::namespace(nid(1))].ports.len(), 0);
-    assert_eq!(planner.reconcile(&kernel.observe(), Knowledge::Complete).ops, []);
+    assert_eq!(planner.reconcile(&kernel.observe(), SyncState::Complete).ops, []);
     set(&mut planner, 1, 9, &record("10.1.0.99/24", mac(99), "192.0.2.9", 60));
     execute(&mut planner, &mut kernel);
     let fdb = |kernel: &FakeKernel| {
@@ -54,7 +54,7 @@ fn kept_network_outlives_last_leave_and_tracks_peers() {
     assert!(!ops.iter().any(|op| matches!(op, KernelOp::EnsureNamespace { .. })), "{ops:?}");
     assert_eq!(kernel.apply_all(&ops), []);
 
-    planner.let_go(nid(1)).unwrap();
+    planner.release_network(nid(1)).unwrap();
     assert_eq!(drain(&mut planner), [], "it is in use");
     planner.leave(nid(1), eid(1)).unwrap();
     execute(&mut planner, &mut kernel);
@@ -64,7 +64,7 @@ fn kept_network_outlives_last_leave_and_tracks_peers() {
 #[test]
 fn kept_network_is_removed_when_released_or_deleted() {
     let ends: [fn(&mut Planner); 2] = [
-        |planner| planner.let_go(nid(1)).unwrap(),
+        |planner| planner.release_network(nid(1)).unwrap(),
         |planner| {
             planner.delete_endpoint(nid(1), eid(1)).unwrap();
             planner.delete_network(nid(1)).unwrap();
@@ -72,14 +72,14 @@ fn kept_network_is_removed_when_released_or_deleted() {
     ];
     for end in ends {
         let mut planner = joined();
-        planner.keep(nid(1)).unwrap();
+        planner.retain_network(nid(1)).unwrap();
         planner.leave(nid(1), eid(1)).unwrap();
         let ops = drain(&mut planner);
         assert!(!ops.iter().any(|op| matches!(op, KernelOp::RemoveNamespace { .. })), "{ops:?}");
         end(&mut planner);
         let ops = drain(&mut planner);
         assert!(matches!(ops.last(), Some(KernelOp::RemoveNamespace { .. })), "{ops:?}");
-        planner.let_go(nid(2)).unwrap();
+        planner.release_network(nid(2)).unwrap();
         assert_eq!(planner.poll_output(), None, "an unbuilt network needs no teardown");
     }
 }

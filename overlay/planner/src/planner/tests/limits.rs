@@ -38,8 +38,8 @@ fn join_applies_limits_and_leave_removes_them() {
     let mut kernel = FakeKernel::new();
     let mut planner = limited(&mut kernel);
     assert_eq!(rates(&kernel), Some(both_ways().rates()));
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
-    planner.keep(nid(1)).unwrap();
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
+    planner.retain_network(nid(1)).unwrap();
     planner.leave(nid(1), eid(1)).unwrap();
     execute(&mut planner, &mut kernel);
     let there = &kernel.observe().namespaces[&names::namespace(nid(1))];
@@ -54,7 +54,7 @@ fn lost_limits_are_restored_and_orphaned_shaper_removed() {
     for gone in [names::shaper(eid(1)), names::port(eid(1))] {
         let op = KernelOp::RemoveLink { place: namespace.clone(), name: gone };
         kernel.apply(&op).unwrap();
-        let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+        let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
         assert!(!repair.is_clean());
         assert_eq!(kernel.apply_all(&repair.ops), []);
         assert_eq!(rates(&kernel), Some(both_ways().rates()));
@@ -66,10 +66,10 @@ fn lost_limits_are_restored_and_orphaned_shaper_removed() {
         limits: both_ways(),
     };
     kernel.apply(&stray).unwrap();
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(repair.drift[&Kind::Limits].stray, 1);
     assert_eq!(kernel.apply_all(&repair.ops), []);
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
 }
 
 #[test]

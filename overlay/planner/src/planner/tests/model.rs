@@ -444,7 +444,7 @@ proptest! {
             prop_assert_eq!(&observed, &model.expected(), "after {:?}", action);
             prop_assert_eq!(planner.vanished(&observed), vec![], "after {:?}", action);
             model.check_neighbour_caches(&mut kernel);
-            let repair = planner.reconcile(&observed, Knowledge::Complete);
+            let repair = planner.reconcile(&observed, SyncState::Complete);
             prop_assert_eq!(repair, Repair::default(), "after {:?}", action);
         }
     }
@@ -463,11 +463,11 @@ proptest! {
         }
         model.vanish(&mut planner, &mut kernel);
         let damaged = kernel.observe();
-        let repair = planner.reconcile(&damaged, Knowledge::Complete);
+        let repair = planner.reconcile(&damaged, SyncState::Complete);
         prop_assert_eq!(repair.drift.is_empty(), repair.ops.is_empty());
         prop_assert_eq!(kernel.apply_all(&repair.ops), vec![]);
         prop_assert_eq!(kernel.observe(), model.expected());
-        let again = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+        let again = planner.reconcile(&kernel.observe(), SyncState::Complete);
         prop_assert_eq!(again, Repair::default());
     }
 
@@ -482,7 +482,7 @@ proptest! {
             for (endpoint, record) in order.into_iter().filter_map(|at| records.get(at)) {
                 let _ = receive(&mut planner, 1, **endpoint + 10, record);
             }
-            let repair = planner.reconcile(&Observed::default(), Knowledge::Complete);
+            let repair = planner.reconcile(&Observed::default(), SyncState::Complete);
             repair.ops
         };
         prop_assert_eq!(receive_all(order), receive_all((0..5).collect()));

@@ -97,7 +97,7 @@ fn lost_ports_are_restored_and_orphans_removed() {
     kernel.apply(&KernelOp::RemovePublished { endpoint: eid(1) }).unwrap();
     let ports = BTreeSet::from([port(7070, "10.1.0.99")]);
     kernel.apply(&KernelOp::EnsurePublished { endpoint: eid(9), ports }).unwrap();
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Partial);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Partial);
     let drift = Drift { missing: 1, stray: 1, wrong: 0 };
     assert_eq!(repair.drift, BTreeMap::from([(Kind::Published, drift)]));
     assert_eq!(kernel.apply_all(&repair.ops), []);

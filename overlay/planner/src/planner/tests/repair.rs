@@ -20,10 +20,10 @@ fn drift_after(ops: &[KernelOp]) -> (Vec<KernelOp>, BTreeMap<Kind, Drift>) {
     let (planner, mut kernel) = converged();
     let whole = kernel.observe();
     assert_eq!(kernel.apply_all(ops), []);
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(kernel.apply_all(&repair.ops), []);
     assert_eq!(kernel.observe(), whole);
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
     (repair.ops, repair.drift)
 }
 
@@ -43,8 +43,8 @@ fn stray(stray: u64) -> Drift {
 fn a_kernel_as_desired_is_adopted_with_no_operation() {
     let (_, kernel) = converged();
     let (restarted, _) = converged();
-    for knowledge in [Knowledge::Partial, Knowledge::Complete] {
-        let repair = restarted.reconcile(&kernel.observe(), knowledge);
+    for sync_state in [SyncState::Partial, SyncState::Complete] {
+        let repair = restarted.reconcile(&kernel.observe(), sync_state);
         assert_eq!(repair, Repair::default());
     }
 }
@@ -53,8 +53,8 @@ fn a_kernel_as_desired_is_adopted_with_no_operation() {
 fn restart_keeps_peer_entries_until_tables_sync() {
     let (_, mut kernel) = converged();
     let restarted = joined_alone();
-    assert!(restarted.reconcile(&kernel.observe(), Knowledge::Partial).is_clean());
-    let repair = restarted.reconcile(&kernel.observe(), Knowledge::Complete);
+    assert!(restarted.reconcile(&kernel.observe(), SyncState::Partial).is_clean());
+    let repair = restarted.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(repair.drift, BTreeMap::from([(Kind::Fdb, stray(1)), (Kind::Neighbour, stray(1))]));
     assert_eq!(kernel.apply_all(&repair.ops), []);
 }
@@ -93,7 +93,7 @@ fn a_second_destination_of_one_mac_is_removed_and_the_right_one_stays() {
     let fdb = &mut there.vxlans.get_mut("wx1001").unwrap().fdb;
     fdb.insert(FdbEntry { mac: mac(5), vtep: ip("192.0.2.4") });
     fdb.insert(FdbEntry { mac: mac(5), vtep: ip("192.0.2.6") });
-    let repair = planner.reconcile(&observed, Knowledge::Partial);
+    let repair = planner.reconcile(&observed, SyncState::Partial);
     assert_eq!(repair.ops, [remove_fdb(mac(5), "192.0.2.4"), remove_fdb(mac(5), "192.0.2.6")]);
 }
 
@@ -117,10 +117,10 @@ fn new_source_address_recreates_device_and_entries() {
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
     drain(&mut planner);
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Complete);
     assert_eq!(repair.drift[&Kind::Vxlan], wrong(2));
     assert_eq!(kernel.apply_all(&repair.ops), []);
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn port_without_carrier_is_repaired() {
     let mut observed = kernel.observe();
     let there = observed.namespaces.get_mut(&names::namespace(nid(1))).unwrap();
     there.ports.get_mut(&names::port(eid(1))).unwrap().carrier = false;
-    let repair = planner.reconcile(&observed, Knowledge::Complete);
+    let repair = planner.reconcile(&observed, SyncState::Complete);
     assert!(matches!(&repair.ops[..], [KernelOp::EnsureEndpoint { .. }]));
     assert_eq!(repair.drift, BTreeMap::from([(Kind::Port, wrong(1))]));
 }
@@ -155,7 +155,7 @@ fn partial_egress_is_repaired() {
     let (planner, kernel) = converged();
     let mut observed = kernel.observe();
     observed.host_links.clear();
-    let repair = planner.reconcile(&observed, Knowledge::Complete);
+    let repair = planner.reconcile(&observed, SyncState::Complete);
     assert!(matches!(&repair.ops[..], [KernelOp::EnsureWayOut { .. }]));
     assert_eq!(repair.drift, BTreeMap::from([(Kind::WayOut, wrong(1))]));
 }
@@ -175,13 +175,13 @@ fn orphaned_network_is_removed_first() {
     dead.create_endpoint(nid(9), eid(9), own).unwrap();
     dead.join(nid(9), eid(9), sandbox(9)).unwrap();
     execute(&mut dead, &mut kernel);
-    let repair = planner.reconcile(&kernel.observe(), Knowledge::Partial);
+    let repair = planner.reconcile(&kernel.observe(), SyncState::Partial);
     assert_eq!(
         repair.drift,
         BTreeMap::from([(Kind::Namespace, stray(1)), (Kind::WayOut, stray(1))])
     );
     let name = names::namespace(nid(9));
-    let way = Egress {
+    let egress = Egress {
         host_link: names::host_link(nid(9)),
         network_link: names::network_link(nid(9)),
         mtu: 0,
@@ -190,7 +190,7 @@ fn orphaned_network_is_removed_first() {
     assert_eq!(
         repair.ops,
         [
-            KernelOp::RemoveWayOut { namespace: name.clone(), way },
+            KernelOp::RemoveWayOut { namespace: name.clone(), way: egress },
             KernelOp::RemoveLink { place: Place::Network(name.clone()), name: "wx9001".to_owned() },
             KernelOp::RemoveNamespace { name },
         ]
@@ -204,7 +204,7 @@ fn unrecognised_names_are_left_alone() {
     let (planner, mut kernel) = converged();
     let name = "weft-lab".to_owned();
     kernel.apply(&KernelOp::EnsureNamespace { name }).unwrap();
-    assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
+    assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn the_port_of_an_endpoint_that_left_while_the_agent_was_down_is_removed() {
     planner.join(nid(1), eid(2), sandbox(2)).unwrap();
     execute(&mut planner, &mut kernel);
     let (restarted, _) = converged();
-    let repair = restarted.reconcile(&kernel.observe(), Knowledge::Complete);
+    let repair = restarted.reconcile(&kernel.observe(), SyncState::Complete);
     let place = Place::Network(names::namespace(nid(1)));
     assert_eq!(repair.ops, [KernelOp::RemoveLink { place, name: names::port(eid(2)) }]);
 }
