@@ -13,6 +13,7 @@ use crate::Hostnames;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "lines are encoded and decoded one at a time")]
 enum Line<'c> {
     Container(NetworkId, EndpointId, Option<Cow<'c, Container>>),
     Complete(bool),

@@ -32,13 +32,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use netlink_packet_core::NLM_F_CREATE;
 use weft_api::EndpointId;
-use weft_planner::publish::PublishedPort;
+use weft_planner::publish::{Protocol, PublishedPort};
 
-use super::expression::{Expressions, Is, Meta, Side, Verdict};
-use super::message::Family;
-use super::rule::{self, ChainId, Hook, Place, Rule};
-use super::{Base, Firewall, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours, out_of_window};
+use super::expression::{Expressions, Field, Is, Meta, Side, Verdict};
+use super::maps::{self, SetDefinition};
+use super::message::{Attributes, Family, NftMessage, Verb};
+use super::rule::{self, ChainId, Change, Hook, Place, Rule};
+use super::{Base, Firewall, INPUT_HOOK, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
@@ -147,7 +149,7 @@ impl Firewall {
             let others = rules.iter().filter_map(parse).filter(|(id, _)| !wanted.contains_key(id));
             let all =
                 others.map(|(_, port)| port).chain(wanted.values().copied().flatten().copied());
-            changes.extend(out_of_window::protect(all));
+            changes.extend(drop_invalid(all));
         }
         self.transact_all("publish ports", changes).await?;
         self.forget_withdrawn(&withdrawn).await;
@@ -194,8 +196,7 @@ impl Firewall {
         let rules = self.rules(&published()).await?;
         let of_endpoint = |rule: &Rule| parse(rule).is_some_and(|(id, _)| id == endpoint);
         let (gone, kept): (Vec<Rule>, Vec<Rule>) = rules.into_iter().partition(of_endpoint);
-        let mut changes =
-            out_of_window::protect(kept.iter().filter_map(parse).map(|(_, port)| port));
+        let mut changes = drop_invalid(kept.iter().filter_map(parse).map(|(_, port)| port));
         if kept.is_empty() {
             // Delete the base chains before the chain that they jump to.
             let base = base().map(|base| base.chain);
@@ -228,5 +229,89 @@ impl Firewall {
             found.values_mut().for_each(BTreeSet::clear);
         }
         Ok(found)
+    }
+}
+
+/// The set of published TCP host ports. Type 13 is `inet_service`.
+const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: 13, length: 2 };
+const DESTINATION_PORT: Field = Field::transport(2, 2);
+
+/// Returns the changes that drop invalid TCP segments for exactly these ports. The changes are
+/// valid whatever rules are installed. Without a TCP port, the chain and the set are removed.
+///
+/// Such segments skip DNAT and reach the host's own TCP stack, which would send a reset and end the
+/// client's connection. The container itself would have ignored the segments.
+fn drop_invalid(ports: impl Iterator<Item = PublishedPort>) -> Vec<Change> {
+    let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
+    let ports: BTreeSet<u16> = tcp.map(|port| port.host_port).collect();
+    let chain = ours("out-of-window");
+    let mut changes = vec![
+        PORTS.add(Family::Inet, TABLE, 1),
+        rule::add_chain(&chain, Hook { kind: "filter", number: INPUT_HOOK, priority: 0 }),
+        rule::flush_chain(&chain),
+    ];
+    if ports.is_empty() {
+        let set = Attributes::default().text(1, TABLE).text(2, PORTS.set);
+        changes.push(rule::delete_chain(&chain));
+        changes.push((NftMessage::new(Verb::DelSet, Family::Inet, set), 0));
+        return changes;
+    }
+    let keys = ports.iter().map(|port| port.to_be_bytes().to_vec()).collect();
+    changes.push(rule::flush_set(Family::Inet, TABLE, PORTS.set));
+    changes.extend(maps::members((Family::Inet, TABLE, PORTS.set), Verb::NewElement, keys));
+    let invalid = Expressions::default().invalid_connection().transport(Protocol::Tcp as u8);
+    let drop = invalid.together(&[DESTINATION_PORT]).all_among(PORTS.set).verdict(Verdict::Drop);
+    changes.push(rule::add_rule(&chain, Place::Tail, "weft invalid", drop));
+    changes
+}
+
+/// Name of the timeout policy and of the chain that assigns it.
+const HALF_CLOSED: &str = "half-closed";
+/// NFT_OBJECT_CT_TIMEOUT.
+const OBJECT_TYPE: u32 = 7;
+/// `CTA_TIMEOUT_TCP_FIN_WAIT`.
+const FIN_WAIT: u16 = 4;
+/// `CTA_TIMEOUT_TCP_CLOSE_WAIT`.
+const CLOSE_WAIT: u16 = 5;
+/// The conntrack timeout while a FIN has not been acknowledged.
+const FIN_WAIT_SECONDS: u32 = 300;
+/// The conntrack timeout of a half-closed connection. The timeout exceeds TCP's default keepalive
+/// time of two hours. It must be finite, because clients that vanish without a FIN leave their
+/// entries in the host's conntrack table.
+const CLOSE_WAIT_SECONDS: u32 = 7500;
+
+impl Firewall {
+    /// Installs the timeout policy. A kernel without `CONFIG_NF_CONNTRACK_TIMEOUT` keeps its
+    /// defaults.
+    ///
+    /// By default conntrack forgets a half-closed connection, and its DNAT, after one or two idle
+    /// minutes. A client that has shut down its sending side would never receive a slow response.
+    pub(super) async fn keep_half_closed(&mut self) {
+        let timeouts = Attributes::default()
+            .number(FIN_WAIT, FIN_WAIT_SECONDS)
+            .number(CLOSE_WAIT, CLOSE_WAIT_SECONDS);
+        // Declare the policy as IPv4, because `nft` cannot load a saved ruleset with `l3proto
+        // inet`. The kernel applies the policy to both address families anyway.
+        let policy = Attributes::default()
+            .bytes(1, &(Family::Ip as u16).to_be_bytes())
+            .bytes(2, &[Protocol::Tcp as u8])
+            .nest(3, timeouts);
+        let object =
+            Attributes::default().text(1, TABLE).text(2, HALF_CLOSED).number(3, OBJECT_TYPE);
+        let assign = Expressions::default()
+            .group(Meta::OutGroup, Is::Equal, EGRESS_GROUP)
+            .redirected()
+            .push("objref", Attributes::default().number(1, OBJECT_TYPE).text(2, HALF_CLOSED));
+        let chain = ours(HALF_CLOSED);
+        let changes = vec![
+            (NftMessage::new(Verb::NewObject, Family::Inet, object.nest(4, policy)), NLM_F_CREATE),
+            rule::add_chain(&chain, Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 0 }),
+            rule::flush_chain(&chain),
+            rule::add_rule(&chain, Place::Tail, "weft half-closed", assign),
+        ];
+        if let Err(error) = self.transact(|| "set conntrack timeouts".to_owned(), changes).await {
+            tracing::info!(%error, "cannot set conntrack timeouts; published ports use the host's \
+                 timeouts");
+        }
     }
 }
