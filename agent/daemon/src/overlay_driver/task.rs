@@ -209,7 +209,7 @@ impl OverlayTask {
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
         let mut maintain_at = Instant::now();
-        let mut knowledge = self.knowledge;
+        let mut sync_state = self.sync_state;
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
@@ -241,7 +241,7 @@ impl OverlayTask {
                     self.executor.maintain(&self.planner, Instant::now()).await;
                     maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
                     // No backend counts as withdrawn before a scan, and a busy host scans rarely.
-                    if std::mem::replace(&mut knowledge, self.knowledge) != self.knowledge {
+                    if std::mem::replace(&mut sync_state, self.sync_state) != self.sync_state {
                         schedule.request(Instant::now());
                     }
                 }
