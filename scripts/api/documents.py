@@ -69,7 +69,8 @@ class Documents:
         local = document["index"].get(str(number))
         if local is not None and local["crate_id"] == 0:
             return Item(crate, number)
-        entry = document["paths"][str(number)]
+        # rustdoc omits the types that derive macros declare inside anonymous constants.
+        entry = document["paths"].get(str(number), {"path": ["_"]})
         if entry["path"][0] not in self.documents:
             return tuple(entry["path"])
         found = self.definitions.get((entry["kind"], *entry["path"]))
