@@ -15,6 +15,7 @@ pub mod membership;
 pub mod merge;
 pub mod policy;
 pub mod programs;
+pub mod shortage;
 pub mod swarm;
 pub mod tunnels;
 

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -257,8 +256,9 @@ fn install_failing_loads(testbed: &mut Testbed) -> PathBuf {
     let weft = weft_binary();
     let script =
         format!("#!/bin/sh\nFAIL_LOADS={switch:?} LD_PRELOAD={library:?} exec {weft:?} \"$@\"\n");
-    fs::write(&launcher, script).expect("the launcher");
-    fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755)).expect("the launcher");
+    fs::write(&source, script).expect("the launcher");
+    // A concurrent fork could inherit an executable that this process writes, causing ETXTBSY.
+    testbed.hosts[0].run_agent(Command::new("install").args([&source, &launcher])).done();
     testbed.hosts[0].install(&launcher);
     switch
 }

@@ -64,6 +64,7 @@ impl Diagnostics {
         let alarms = self.core.with_core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
         checks.extend(self.cluster_checks(depth).await?);
+        doctor::shortage::correct_hints(&mut checks);
         if depth == DoctorDepth::Quick {
             let passed = checks.iter_mut().filter(|check| check.status == CheckStatus::Ok);
             passed.for_each(|check| check.detail.clear());
