@@ -145,7 +145,7 @@ impl OverlayDriver {
         .await;
     }
 
-    /// Undoes [`OverlayDriver::retain_network`]. If no endpoint of the network is in a sandbox, removes the
+    /// Undoes [`Self::retain_network`]. If no endpoint of the network is in a sandbox, removes the
     /// network's devices before it returns. Does nothing for a network of another driver.
     pub async fn release_network(&self, network: NetworkId) {
         if let Err(error) = self.plan(move |task| task.planner.release_network(network)).await {

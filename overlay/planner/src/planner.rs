@@ -255,7 +255,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Undoes [`Self::retain_network`], and removes the network's namespace if nothing else needs it.
+    /// Undoes [`Self::retain_network`], and removes the namespace if nothing else needs it.
     ///
     /// # Errors
     /// The network is unknown.
@@ -380,8 +380,8 @@ impl Planner {
     }
 
     /// Takes an endpoint out of its sandbox. When a network's last endpoint leaves, the network's
-    /// namespace is removed, unless [`Self::retain_network`] was called or the host forwards traffic into the
-    /// network. The caller deletes the endpoint's record from the peer table.
+    /// namespace is removed, unless [`Self::retain_network`] was called or the host forwards
+    /// traffic into the network. The caller deletes the endpoint's record from the peer table.
     ///
     /// # Errors
     /// The endpoint is unknown or not joined.
