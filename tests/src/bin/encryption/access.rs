@@ -49,6 +49,6 @@ pub(crate) async fn hosts_and_outside_clients_reach_a_container() {
         reporter::reaches(client.namespace(), (*address, PORT).into()).await;
     }
     let seen = capture.end();
-    assert_eq!(seen.plain, 0, "cleartext packets of an encrypted network");
+    assert_eq!(seen.plain + seen.probes, 0, "cleartext packets of an encrypted network");
     assert!(seen.encrypted > 0);
 }

@@ -200,12 +200,17 @@ async fn a_thousand_peers_are_set() -> Duration {
 const SHORT: Duration = Duration::from_secs(3);
 
 async fn only_ciphertext_is_on_the_wire(testbed: &Testbed, secret: &Pair, plain: &Pair) {
-    let capture = Capture::on(&testbed.hosts[0]);
-    secret.talk().await;
-    secret.near.0.reaches_in_full(&secret.far(), 1390).await;
-    let seen = capture.end();
-    assert_eq!(seen.plain, 0, "cleartext packets of an encrypted network");
-    assert!(seen.encrypted > 0);
+    eventually("a capture includes a background probe", async || {
+        let capture = Capture::on(&testbed.hosts[0]);
+        secret.talk().await;
+        secret.near.0.reaches_in_full(&secret.far(), 1390).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let seen = capture.end();
+        assert_eq!(seen.plain, 0, "cleartext packets of an encrypted network");
+        assert!(seen.encrypted > 0);
+        (seen.probes > 0).then_some(())
+    })
+    .await;
     assert_eq!(secret.near.0.link("eth0").await.mtu, 1390);
     let capture = Capture::on(&testbed.hosts[0]);
     plain.talk().await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use weft_api::Vni;
 use weft_api::control::EndpointResource;
 use weft_overlay::netlink::namespace::run_in;
+use weft_overlay::netlink::probe;
 use weft_tests::testbed::tap::{Overheard, Tap};
 use weft_tests::testbed::{Host, Sandbox};
 
@@ -23,7 +24,10 @@ pub(crate) struct Capture(Tap);
 
 /// The result of a capture.
 pub(crate) struct Captured {
+    /// VXLAN packets other than `probes`.
     pub(crate) plain: usize,
+    /// The agents probe the VXLAN port in the background while any network is unencrypted.
+    pub(crate) probes: usize,
     pub(crate) encrypted: usize,
     vxlan: Vec<Overheard>,
 }
@@ -37,7 +41,9 @@ impl Capture {
         let (vxlan, others): (Vec<_>, Vec<_>) =
             self.0.end().into_iter().partition(|packet| packet.to.port() == VXLAN_PORT);
         let encrypted = others.iter().filter(|packet| packet.to.port() == WIREGUARD_PORT).count();
-        Captured { plain: vxlan.len(), encrypted, vxlan }
+        let vni = &probe::VNI.to_be_bytes()[1..];
+        let probes = vxlan.iter().filter(|packet| packet.payload.get(4..7) == Some(vni)).count();
+        Captured { plain: vxlan.len() - probes, probes, encrypted, vxlan }
     }
 }
 
