@@ -66,6 +66,15 @@ impl Publisher {
     }
 }
 
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        let last = self.snapshots.borrow();
+        if let Some(Err(error)) = last.node.map(|id| self.file.store_backends(id, &last.catalog)) {
+            tracing::warn!(%error, "cannot store the backends for a rollback");
+        }
+    }
+}
+
 fn writer(node: &Node) -> Writer {
     (node.id(), node.db().member(node.id()).map_or(0, |own| own.boot.counter))
 }

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use serde_json::json;
 use weft_api::NodeId;
 use weft_node::catalog::Catalog;
 
@@ -89,6 +90,22 @@ impl CatalogFile {
         Ok(())
     }
 
+    /// Writes the peers' backends as release 0.3.0 reads them, so that a rollback does not close
+    /// the published ports until the peers' records arrive.
+    pub(super) fn store_backends(&self, own: NodeId, catalog: &Catalog) -> io::Result<()> {
+        let mut backends = Vec::new();
+        for (network, all) in catalog.networks() {
+            let selected = all.backends().into_iter();
+            let selected = selected.flat_map(|(ip, all)| all.into_iter().map(move |it| (ip, it)));
+            for (ip, it) in selected.filter(|(_, it)| it.node != own) {
+                let names = json!({"names": it.names, "addresses": it.addresses, "serves": [ip]});
+                backends.push(json!({"network": network, "node": it.node, "hostnames": names}));
+            }
+        }
+        let [_, path] = &self.legacy;
+        if backends.is_empty() { Ok(()) } else { fs::write(path, serde_json::to_vec(&backends)?) }
+    }
+
     pub(super) fn remove(&mut self) {
         self.log = None;
         self.legacy.iter().chain([&self.path]).for_each(|path| drop(fs::remove_file(path)));
@@ -97,7 +114,6 @@ impl CatalogFile {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;

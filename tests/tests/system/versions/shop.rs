@@ -112,6 +112,10 @@ async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_ro
             connections.push(stream);
         }
         testbed.hosts[host].stop();
+        if host == 0 {
+            let stored = std::fs::read_to_string(testbed.hosts[0].run_dir().join("backends.json"));
+            assert!(stored.unwrap().contains("10.74.0.200"), "0.3.0 starts with these backends");
+        }
         testbed.hosts[host].install(program);
         testbed.hosts[host].start(&[]);
         testbed.settled().await;
