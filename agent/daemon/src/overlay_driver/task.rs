@@ -284,7 +284,7 @@ impl OverlayTask {
         if matches!(self.restore_state, RestoreState::Restored)
             && std::mem::take(&mut self.is_access_outdated)
         {
-            self.executor.ensure_access(&self.planner, false).await;
+            self.executor.sync_access(&self.planner, false).await;
         }
         // Complete the requests that read the kernel's state last, after all other requests of this
         // batch.

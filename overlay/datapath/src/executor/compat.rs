@@ -51,6 +51,17 @@ impl Executor {
         self.filters.read_engine_addresses(planner, ops);
     }
 
+    /// Applies the state from [`Planner::set_access`] to the kernel. Call it after executing the
+    /// planner's operations. With `verify`, it also restores rules and filters that other programs
+    /// removed.
+    pub async fn ensure_access(&mut self, planner: &Planner, verify: bool) {
+        if verify {
+            self.filters.maintain(planner, Instant::now());
+            drop(self.observe().await);
+        }
+        self.sync_access(planner, verify).await;
+    }
+
     /// Sets the compiled policies, which [`Self::ensure_policies`] applies. Set a network's table
     /// before its devices are created.
     pub fn set_policies(&mut self, tables: BTreeMap<NetworkId, Arc<Table>>) {
@@ -61,6 +72,7 @@ impl Executor {
     /// `verify`, it also retries after a failure, and restores missing filters.
     pub async fn ensure_policies(&mut self, planner: &Planner, verify: bool) {
         if verify {
+            self.filters.maintain(planner, Instant::now());
             drop(self.observe().await);
         }
         self.sync_filters(planner).await;

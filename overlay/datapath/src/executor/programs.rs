@@ -80,7 +80,8 @@ impl Executor {
     /// Applies the state from [`Planner::set_access`] to the kernel. Call it after executing the
     /// planner's operations. With `verify`, it also restores rules that other programs removed;
     /// [`Self::observe`] restores the filters.
-    pub async fn ensure_access(&mut self, planner: &Planner, verify: bool) {
+    #[doc(hidden)]
+    pub async fn sync_access(&mut self, planner: &Planner, verify: bool) {
         let accessed = planner.accessed_networks().map(|(network, _)| network.namespace.clone());
         self.filters.desired_mut().accessed = Some(accessed.collect());
         self.sync_filters(planner).await;

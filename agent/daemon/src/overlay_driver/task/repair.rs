@@ -81,7 +81,7 @@ impl OverlayTask {
         let operations = self.executor.restore_rules(&observed, repair.ops).await;
         let failed = !self.apply(operations).await.is_empty();
         self.allow_multihoming().await;
-        self.executor.ensure_access(&self.planner, true).await;
+        self.executor.sync_access(&self.planner, true).await;
         self.note_conflicts();
         Scan { took, failed }
     }
