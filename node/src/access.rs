@@ -4,6 +4,8 @@
 //! The records have the kind [`FactKind::ACCESS`]. The highest version wins, and a removed record
 //! stays as a version without a value until its network is deleted.
 
+#[doc(hidden)]
+pub mod declarations;
 mod desired;
 
 use std::collections::BTreeMap;

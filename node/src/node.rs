@@ -350,7 +350,10 @@ impl Node {
         } else if let Db::Deleted(network) = output {
             self.tracker.set_services(*network, Vec::new());
         } else if let Db::Defined(_)
-        | Db::Fact { kind: FactKind::ALLOCATION | FactKind::RANGES, .. } = output
+        | Db::Fact {
+            kind: FactKind::ALLOCATION | FactKind::RANGES | FactKind::ACCESS,
+            ..
+        } = output
         {
             self.are_services_outdated = true;
         }

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use weft_api::{Definition, NetworkId};
 use weft_ipam::{Purpose, Space};
 
+use crate::access::declarations;
 use crate::hostnames::is_hostname;
 use crate::node::Node;
 
@@ -83,12 +84,29 @@ pub fn here(node: &Node) -> Vec<Service> {
 
 /// Returns the services of a network.
 pub fn of_network(node: &Node, definition: &Definition) -> Vec<Service> {
+    group(node, definition, |ServiceName { name, port }| {
+        let port = declarations::settings(node, definition.id, &name).map_or(port, |it| it.port);
+        ServiceName { name, port }
+    })
+}
+
+/// Like [`of_network`], with the health check ports under which the virtual IPs are reserved.
+#[doc(hidden)]
+pub fn reservations(node: &Node, definition: &Definition) -> Vec<Service> {
+    group(node, definition, |name| name)
+}
+
+fn group(
+    node: &Node,
+    definition: &Definition,
+    key: impl Fn(ServiceName) -> ServiceName,
+) -> Vec<Service> {
     let mut services: BTreeMap<ServiceName, Vec<IpAddr>> = BTreeMap::new();
     for subnet in &definition.subnets {
         let space = Space::Subnet { network: definition.id, pool: subnet.pool };
         for (address, purpose) in node.ipam().allocations(space) {
             if let Some(name) = ServiceName::of(&purpose) {
-                services.entry(name).or_default().push(address);
+                services.entry(key(name)).or_default().push(address);
             }
         }
     }

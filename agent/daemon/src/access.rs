@@ -24,7 +24,6 @@ use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
 use crate::dns_state::DnsState;
-use crate::engine::EngineEndpoints;
 use crate::journal::Journal;
 use crate::settings::Settings;
 use crate::supervisor::RequestTasks;
@@ -42,7 +41,6 @@ pub(crate) struct HostAccess {
     access_changes: watch::Sender<()>,
     dns: Arc<DnsState>,
     definitions: Arc<Definitions>,
-    engine_endpoints: Arc<EngineEndpoints>,
     services: Arc<Services>,
     diagnostics: Arc<Diagnostics>,
     sync: Arc<AccessSync>,
@@ -61,7 +59,6 @@ impl HostAccess {
         access_changes: watch::Sender<()>,
         dns: Arc<DnsState>,
         definitions: Arc<Definitions>,
-        engine_endpoints: Arc<EngineEndpoints>,
         services: Arc<Services>,
         diagnostics: Arc<Diagnostics>,
         sync: Arc<AccessSync>,
@@ -74,7 +71,6 @@ impl HostAccess {
             access_changes,
             dns,
             definitions,
-            engine_endpoints,
             services,
             diagnostics,
             sync,

@@ -235,7 +235,6 @@ impl App {
             controller.access_changes.clone(),
             controller.dns.clone(),
             controller.definitions.clone(),
-            controller.engine_endpoints.clone(),
             controller.services.clone(),
             diagnostics.clone(),
             sync.clone(),

@@ -156,7 +156,6 @@ impl Controller {
             journal.clone(),
             definitions.clone(),
             addresses.clone(),
-            engine_endpoints.clone(),
         ));
         let restorer = Arc::new(Restorer {
             core: core.clone(),
@@ -252,7 +251,6 @@ impl Controller {
             self.endpoints.clone(),
             self.engine_endpoints.clone(),
             self.holds.clone(),
-            self.services.clone(),
             config,
         )
     }

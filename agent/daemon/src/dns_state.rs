@@ -24,6 +24,8 @@ const STUCK_REPORT_PERIOD: Duration = Duration::from_secs(300);
 pub(crate) struct DnsState {
     /// Notified when endpoints join or leave, or when the engine reports new names.
     pub(crate) changed: Notify,
+    /// Notified when the engine sends a signal to a container.
+    pub(crate) signalled: Notify,
     containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,

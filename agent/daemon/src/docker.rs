@@ -49,7 +49,6 @@ use crate::addresses::Addresses;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::discovery::Services;
 use crate::dns_state::DnsState;
 use crate::endpoints::Endpoints;
 use crate::engine::{EngineEndpoints, Holds};
@@ -86,7 +85,6 @@ pub struct Plugin {
     endpoints: Arc<Endpoints>,
     engine_endpoints: Arc<EngineEndpoints>,
     holds: Arc<Holds>,
-    services: Arc<Services>,
     scope: Scope,
     /// The plugin's name in the engine.
     name: String,
@@ -142,7 +140,6 @@ impl Plugin {
         endpoints: Arc<Endpoints>,
         engine_endpoints: Arc<EngineEndpoints>,
         holds: Arc<Holds>,
-        services: Arc<Services>,
         config: &config::Docker,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -159,7 +156,6 @@ impl Plugin {
             endpoints,
             engine_endpoints,
             holds,
-            services,
             scope: config.scope,
             name: config.name.clone(),
             engine: config.engine.clone(),
@@ -185,7 +181,6 @@ impl Plugin {
             endpoints: self.endpoints.clone(),
             engine_endpoints: self.engine_endpoints.clone(),
             holds: self.holds.clone(),
-            services: self.services.clone(),
             scope: Scope::Global,
             name: SWARM_PLUGIN.to_owned(),
             engine: self.engine.clone(),

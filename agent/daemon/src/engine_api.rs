@@ -1,6 +1,7 @@
 //! Reads the Docker Engine's running containers, their names and their health.
 
 mod containers;
+mod details;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,11 +14,12 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_names::TASKS;
 
 pub(crate) use containers::{ContainerNetwork, Containers};
+pub(crate) use details::Details;
 
 /// The events that change a container's names, networks or health.
 const EVENTS: &str = concat!(
     r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect","#,
-    r#""pause","unpause","health_status"]}"#
+    r#""pause","unpause","health_status","kill"]}"#
 );
 /// The size of the cache of network properties.
 const CACHED_NETWORKS_MAX: usize = 1024;
@@ -25,20 +27,22 @@ const CACHED_NETWORKS_MAX: usize = 1024;
 const SERVICE: &str = "com.docker.swarm.service.name";
 /// The label with the name of a Swarm task's stack.
 const STACK: &str = "com.docker.stack.namespace";
-/// The label that adds a container to a Weft service.
-const LABEL: &str = "weft.service";
-/// The container label that requests fixed virtual addresses for the Weft service in `LABEL`.
-const ADDRESS_LABEL: &str = "weft.service.ip";
-/// The container label that lists a service's published ports. Labels with further options, such as
-/// `weft.publish.sticky`, start with the same text.
-pub(crate) const PUBLISH_LABEL: &str = "weft.publish";
 
 /// Reads containers from an engine.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineApi {
     pub(crate) client: Engine,
-    /// Whether networks are internal, by id. That never changes.
-    internal: Arc<Mutex<BTreeMap<String, bool>>>,
+    /// The properties of networks, by id. They never change.
+    networks: Arc<Mutex<BTreeMap<String, Network>>>,
+}
+
+/// A container as the engine reports it. All fields are empty if the container is deleted.
+#[derive(Debug, Default)]
+pub(crate) struct Inspection {
+    pub(crate) places: Vec<ContainerNetwork>,
+    pub(crate) labels: Vec<(String, String)>,
+    /// `None` unless the container is running.
+    pub(crate) details: Option<Details>,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +74,9 @@ struct HostConfig {
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct State {
+    running: bool,
+    restarting: bool,
+    started_at: String,
     paused: bool,
     health: Option<Health>,
 }
@@ -85,6 +92,7 @@ struct Health {
 struct ContainerConfig {
     #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
+    stop_signal: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -118,11 +126,12 @@ struct EndpointSettings {
     dns_names: Option<Vec<String>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Network {
     #[serde(default)]
     internal: bool,
+    labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]
@@ -144,7 +153,7 @@ struct Actor {
 
 impl EngineApi {
     pub(crate) async fn connect(socket: &Path) -> Result<Self, EngineError> {
-        Ok(Self { client: Engine::connect(socket).await?, internal: Arc::default() })
+        Ok(Self { client: Engine::connect(socket).await?, networks: Arc::default() })
     }
 
     /// Lists the ids of running containers.
@@ -153,43 +162,45 @@ impl EngineApi {
         Ok(listed.into_iter().map(|container| container.id).collect())
     }
 
-    /// Reads a container's networks with its names in each, and its labels. A deleted container has
-    /// neither.
-    pub(crate) async fn inspect(
-        &self,
-        id: &str,
-    ) -> Result<(Vec<ContainerNetwork>, Vec<(String, String)>), EngineError> {
+    pub(crate) async fn inspect(&self, id: &str) -> Result<Inspection, EngineError> {
         let path = format!("/containers/{}/json", segment(id));
         let container: Container = match self.client.read(&path).await {
             Err(EngineError::Absent { .. }) => return Ok(Default::default()),
             read => read?,
         };
         let labels = container.config.labels.clone().into_iter().flatten().collect();
+        let is_running = container.state.running && !container.state.restarting;
+        let mut details = Details::of(&container);
         let mut places = places_of(container);
         for place in places.iter_mut().filter(|place| place.service.is_none()) {
             // Tolerate a failure to inspect the network. A proxy in front of the Docker socket may
             // allow only requests for containers and events, and DNS names must still work.
-            place.is_internal = self.is_internal(&place.network).await.unwrap_or_else(|error| {
+            let network = self.network(&place.network).await.unwrap_or_else(|error| {
                 tracing::debug!(network = place.network, %error, "cannot inspect the network");
-                false
+                Network::default()
             });
+            place.is_internal = network.internal;
+            let misplaced = details::weft_labels(network.labels.unwrap_or_default());
+            if !misplaced.is_empty() {
+                details.network_labels.insert(place.network_name.clone(), misplaced);
+            }
         }
-        Ok((places, labels))
+        Ok(Inspection { places, labels, details: is_running.then_some(details) })
     }
 
-    async fn is_internal(&self, id: &str) -> Result<bool, EngineError> {
-        let cache = || self.internal.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = cache().get(id).copied();
-        if let Some(is_internal) = cached {
-            return Ok(is_internal);
+    async fn network(&self, id: &str) -> Result<Network, EngineError> {
+        let cache = || self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().get(id).cloned();
+        if let Some(network) = cached {
+            return Ok(network);
         }
         let network: Network = self.client.read(&format!("/networks/{}", segment(id))).await?;
         let mut cache = cache();
         if cache.len() >= CACHED_NETWORKS_MAX {
             cache.clear();
         }
-        cache.insert(id.to_owned(), network.internal);
-        Ok(network.internal)
+        cache.insert(id.to_owned(), network.clone());
+        Ok(network)
     }
 
     /// Subscribes to events that may change a container's names.
@@ -206,17 +217,13 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
     let mut labels = container.config.labels.unwrap_or_default();
     let service = labels.remove(SERVICE);
-    // A Swarm task belongs to its Swarm service, so ignore the task's label `weft.service`.
-    let label = labels.remove(LABEL).filter(|_| service.is_none());
     // In the Docker stack `shop`, the service `shop_web` also has the alias `web`.
     let alias = labels.remove(STACK).zip(service.as_ref());
     let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
     let of_service = service.as_deref().into_iter().chain(alias);
     let of_service: Vec<String> =
         of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
-    let service_addresses = labels.remove(ADDRESS_LABEL).unwrap_or_default();
-    labels.retain(|key, _| key.starts_with(PUBLISH_LABEL));
-    let State { paused, health } = container.state;
+    let State { paused, health, .. } = container.state;
     let health = health.unwrap_or_default().status;
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
@@ -238,9 +245,6 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
             is_unhealthy,
             is_starting,
             service: service.clone(),
-            label: label.clone(),
-            service_addresses: service_addresses.clone(),
-            publish: labels.clone(),
         }
     });
     places.filter(|place| !place.endpoint.is_empty()).collect()
@@ -257,6 +261,8 @@ fn parse_link(link: &str) -> Option<(String, String)> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     Exited,
+    /// The engine sent the container this signal.
+    Signalled(i32),
     /// The container left the network with this id.
     Disconnected(String),
     /// The container must be inspected.
@@ -278,12 +284,17 @@ impl Events {
             serde_json::from_slice(&line).map_err(|error| self.engine.bad_response(error))?;
         let Actor { id, mut attributes } = event.actor;
         let change = match event.action.as_str() {
+            "kill" => Change::Signalled(
+                attributes.get("signal").and_then(|it| it.parse().ok()).unwrap_or(0),
+            ),
             "die" => Change::Exited,
             "disconnect" => Change::Disconnected(id.clone()),
             _ => Change::Other,
         };
-        // A network event has the container's id in its attributes.
-        Ok(Some((attributes.remove("container").unwrap_or(id), change)))
+        // A network event has the container's id in its attributes. Other events have labels there.
+        let container =
+            attributes.remove("container").filter(|_| event.action.ends_with("connect"));
+        Ok(Some((container.unwrap_or(id), change)))
     }
 }
 

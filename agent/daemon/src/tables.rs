@@ -261,7 +261,8 @@ impl Tables {
                     "use 1 to {TABLE_BYTES_MAX} printable characters, without a slash"
                 )));
         }
-        if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE].contains(&table) {
+        let labels = weft_node::access::declarations::TABLE;
+        if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE, labels].contains(&table) {
             return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
                 .with_hint("use another table name"));
         }

@@ -8,7 +8,7 @@ use weft_api::{NetworkId, NodeId};
 use weft_names::TASKS;
 use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
-use super::{exposures, published};
+use super::{declarations, exposures, published};
 use crate::Node;
 use crate::catalog::{Container, Network, select_backends};
 
@@ -35,6 +35,7 @@ pub fn desired(node: &Node) -> Access {
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
         add_backends(node.id(), &node.catalog().network(*id), access);
+        skip_other_targets(node, *id, access);
     }
     let mut access = Access::default();
     (access.node, access.networks) = (node.id(), networks);
@@ -64,6 +65,25 @@ fn add_backends(own: NodeId, network: &Network, access: &mut NetworkAccess) {
     if access.is_exposed {
         let addresses = |(ip, all): (_, BTreeMap<_, _>)| (ip, all.into_keys().collect());
         access.virtual_ips = backends.into_iter().map(addresses).collect();
+    }
+}
+
+/// Removes the backends whose labels name none of the published target ports, unless no other
+/// backend is left. They exist while a deployment changes the port on which a server listens.
+fn skip_other_targets(node: &Node, network: NetworkId, access: &mut NetworkAccess) {
+    let declarers = declarations::of_network(node, network);
+    for (name, PublishedService { publication, backends, .. }) in &mut access.published {
+        let is_target = |port| publication.ports.iter().any(|one| one.target == port);
+        let others = declarers.iter().filter(|one| {
+            let own = one.declaration.publication.as_ref();
+            one.declaration.service == *name
+                && own.is_some_and(|own| !own.ports.iter().any(|port| is_target(port.target)))
+        });
+        let others = others.filter_map(|one| node.catalog().container(network, one.endpoint));
+        let skipped: BTreeSet<_> = others.flat_map(|one| &one.addresses).collect();
+        if backends.keys().any(|ip| !skipped.contains(ip)) {
+            backends.retain(|ip, _| !skipped.contains(ip));
+        }
     }
 }
 

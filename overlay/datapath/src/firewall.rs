@@ -52,6 +52,7 @@ mod matches;
 mod message;
 mod peers;
 mod published;
+mod retries;
 mod rule;
 pub mod services;
 pub(crate) mod trace;

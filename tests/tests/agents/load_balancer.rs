@@ -4,4 +4,5 @@ mod fixture;
 mod flows;
 mod outages;
 mod restarts;
+mod retries;
 mod translation;

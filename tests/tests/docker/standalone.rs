@@ -10,6 +10,7 @@ mod options;
 mod outages;
 mod policy;
 mod ports;
+mod redeployment;
 mod restarts;
 mod services;
 mod trace;

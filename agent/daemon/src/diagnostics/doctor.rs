@@ -124,6 +124,7 @@ impl Diagnostics {
             ]
         });
         checks.extend(health.await?.concat());
+        checks.extend(self.services.label_checks());
         checks.extend(self.access_checks().await?);
         checks.extend(self.policy_checks().await?);
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));

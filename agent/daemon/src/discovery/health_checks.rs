@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
 use weft_node::SERVES_MAX;
+use weft_node::access::declarations::health_check_ports;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
 use weft_overlay::netlink::namespace::run_in;
@@ -28,12 +29,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent health checks.
 const CONCURRENT_CHECKS: usize = 16;
 
+/// For each container whose labels set its health check: the service and the port.
+type LabelledPorts = BTreeMap<EndpointId, (String, Option<u16>)>;
+
 /// The results of the previous round of checks.
 #[derive(Debug, Default)]
 struct LastRound {
     /// The core's revision at which `services` and `candidates` were read.
     revision: Option<Revision>,
     services: Vec<Service>,
+    ports: LabelledPorts,
     endpoints: EndpointChanges,
     candidates: BTreeMap<EndpointId, Arc<Candidate>>,
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
@@ -87,12 +92,14 @@ impl HealthChecker {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = self.dns.signalled.notified() => {}
             }
         }
     }
 
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
         self.read_changes(known).await?;
+        let draining = self.draining(known).await?;
         let ours = {
             let containers = self.dns.containers();
             let to_check = known.candidates.values().filter_map(|one| {
@@ -105,6 +112,7 @@ impl HealthChecker {
                     Some(id) if containers.is_unhealthy(id) => {
                         Some(Arc::new(Candidate { services: Vec::new(), ..Candidate::clone(one) }))
                     }
+                    _ if draining.contains_key(&one.endpoint) => Some(one.clone()),
                     _ => one.needs_check.then(|| one.clone()),
                 }
             });
@@ -116,7 +124,10 @@ impl HealthChecker {
             .buffer_unordered(CONCURRENT_CHECKS)
             .collect::<Vec<_>>();
         let mut inconclusive = BTreeSet::new();
-        for ((serves, is_inconclusive), candidate) in checked.await {
+        for ((mut serves, is_inconclusive), candidate) in checked.await {
+            if let Some(kept) = draining.get(&candidate.endpoint) {
+                serves.retain(|address| kept.contains(address));
+            }
             inconclusive.extend(is_inconclusive.then_some(candidate.endpoint));
             if serves != candidate.published {
                 self.endpoints.set_served(candidate.endpoint, serves).await?;
@@ -124,6 +135,33 @@ impl HealthChecker {
         }
         known.inconclusive = inconclusive;
         Ok(())
+    }
+
+    /// Returns the containers that are stopping, each with the virtual IPs that it keeps serving
+    /// because they have no other backend.
+    async fn draining(&self, known: &LastRound) -> Answer<BTreeMap<EndpointId, Vec<IpAddr>>> {
+        let stopping: BTreeMap<_, _> = {
+            let containers = self.dns.containers();
+            let stopping = known.candidates.values().filter(|one| {
+                one.engine_endpoint.as_ref().is_some_and(|id| containers.is_stopping(id))
+            });
+            stopping.map(|one| (one.endpoint, one.clone())).collect()
+        };
+        if stopping.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
+        let kept = stopping.values().map(|candidate| {
+            let (network, mut kept) =
+                (catalog.network(candidate.network), candidate.published.clone());
+            for (id, other) in network.containers() {
+                if other.is_reachable && !stopping.contains_key(&id) {
+                    kept.retain(|address| !other.serves.contains(address));
+                }
+            }
+            (candidate.endpoint, kept)
+        });
+        Ok(kept.collect())
     }
 
     /// Reads the services and the changed candidates, if the core's state has changed since the
@@ -135,14 +173,15 @@ impl HealthChecker {
             let changes = (revision != before).then(|| {
                 let services = node.into_iter().flat_map(|node| node.catalog().services());
                 let services = services.cloned().collect();
-                (services, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
+                let ports = node.map(health_check_ports).unwrap_or_default();
+                (services, ports, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
             });
             (revision, endpoints, changes)
         });
         let changes;
         (known.revision, known.endpoints, changes) = read.await?;
-        if let Some((services, candidates)) = changes {
-            known.update(services, candidates);
+        if let Some((services, ports, candidates)) = changes {
+            known.update(services, ports, candidates);
         }
         Ok(())
     }
@@ -153,23 +192,30 @@ type ServicesByName<'a> = BTreeMap<(NetworkId, String), Vec<&'a Service>>;
 
 impl LastRound {
     /// Stores the services and the changed candidates.
-    fn update(&mut self, services: Vec<Service>, candidates: Vec<Change<Candidate>>) {
+    fn update(
+        &mut self,
+        services: Vec<Service>,
+        ports: LabelledPorts,
+        candidates: Vec<Change<Candidate>>,
+    ) {
         let mut by_name = ServicesByName::new();
         for service in &services {
             let key = (service.network, service.name.name.to_ascii_lowercase());
             by_name.entry(key).or_default().push(service);
         }
-        if self.services != services {
-            self.candidates.values_mut().for_each(|one| Arc::make_mut(one).select(&by_name));
+        if self.services != services || self.ports != ports {
+            self.candidates
+                .values_mut()
+                .for_each(|one| Arc::make_mut(one).select(&by_name, &ports));
         }
         for (id, candidate) in candidates {
             self.candidates.remove(&id);
             if let Some(mut candidate) = candidate {
-                candidate.select(&by_name);
+                candidate.select(&by_name, &ports);
                 self.candidates.insert(id, Arc::new(candidate));
             }
         }
-        self.services = services;
+        (self.services, self.ports) = (services, ports);
     }
 }
 
@@ -190,9 +236,13 @@ impl Candidate {
     }
 
     /// Selects the services that have one of the container's names.
-    fn select(&mut self, by_name: &ServicesByName<'_>) {
+    fn select(&mut self, by_name: &ServicesByName<'_>, ports: &LabelledPorts) {
         let named = self.names.iter().filter_map(|name| by_name.get(&(self.network, name.clone())));
-        self.services = named.flatten().map(|one| (one.addresses.clone(), one.name.port)).collect();
+        let port = |service: &Service| {
+            let own = ports.get(&self.endpoint).filter(|(name, _)| *name == service.name.name);
+            own.map_or(service.name.port, |(_, port)| *port)
+        };
+        self.services = named.flatten().map(|one| (one.addresses.clone(), port(one))).collect();
         let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
         self.needs_check =
             self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);

@@ -1,15 +1,17 @@
 //! Services: virtual addresses that load-balance over all containers with one name, on all hosts.
 
-use std::net::IpAddr;
-use std::sync::Arc;
+mod labels;
 
-use weft_agent_client::views::Severity;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
 use weft_agent_diagnostics::health;
-use weft_api::control::{ControlError, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_ipam::Want;
+use weft_node::access::declarations::Settings;
 use weft_node::access::{self, Published};
-use weft_node::services::{Service, ServiceName, of_network};
+use weft_node::services::{Service, ServiceName, of_network, reservations};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
 
@@ -18,7 +20,6 @@ use crate::containers::container_views;
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::engine::EngineEndpoints;
 use crate::journal::Journal;
 
 /// Creates, lists and deletes services.
@@ -28,7 +29,8 @@ pub(crate) struct Services {
     journal: Journal,
     definitions: Arc<Definitions>,
     addresses: Arc<Addresses>,
-    engine_endpoints: Arc<EngineEndpoints>,
+    /// The warnings about labels without effect.
+    label_checks: Mutex<Vec<Check>>,
 }
 
 impl Services {
@@ -37,9 +39,8 @@ impl Services {
         journal: Journal,
         definitions: Arc<Definitions>,
         addresses: Arc<Addresses>,
-        engine_endpoints: Arc<EngineEndpoints>,
     ) -> Self {
-        Self { core, journal, definitions, addresses, engine_endpoints }
+        Self { core, journal, definitions, addresses, label_checks: Mutex::new(Vec::new()) }
     }
 
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
@@ -47,7 +48,7 @@ impl Services {
     }
 
     /// Creates a service by allocating one virtual address per address family. A family without
-    /// an address in `fixed` gets the first free one.
+    /// an address in `fixed` gets the first free one. Labels no longer change the service.
     pub(crate) async fn create_service_at(
         &self,
         request: ServiceCreate,
@@ -65,12 +66,7 @@ impl Services {
         if request.port == Some(0) {
             return Err(ControlError::invalid("the health check port must not be 0"));
         }
-        if !Definition::is_built_in(&definition.driver) || definition.ipam != IPAM {
-            let network = &definition.name;
-            return Err(ControlError::invalid(format!("`{network}` uses a third-party plugin"))
-                .with_hint("services require a network with Weft's built-in drivers"));
-        }
-        check_allocator(&definition)?;
+        check_service_support(&definition)?;
         let existing = self.services_named(&definition, &name.name).await?;
         if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
             let (name, network) = (&name.name, &definition.name);
@@ -89,27 +85,12 @@ impl Services {
             let hint = format!("run `weft service rm {name} --network {network}` first");
             return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
         }
-        for (subnet, want) in requests(&definition, fixed)? {
-            let mut held = existing.iter().flat_map(|service| &service.addresses);
-            if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
-                continue;
-            }
-            let within = subnet.range.filter(|_| want == Want::First);
-            let allocated = self
-                .addresses
-                .allocate_held(definition.id, subnet.pool, want, within, name.purpose())
-                .await;
-            if let Err(error) = allocated {
-                if existing.is_empty() {
-                    self.release_service(&definition, &name.name).await?;
-                }
-                return Err(error);
-            }
-        }
-        if existing.is_empty() {
-            self.journal
-                .note_network(&definition.name, &format!("has a new service `{}`", name.name));
-        }
+        let is_new = existing.is_empty();
+        let take_over = move |old: Option<Settings>| {
+            old.filter(|_| !is_new).map(|old| Settings { follows_labels: false, ..old })
+        };
+        self.edit_settings(definition.id, &name.name, take_over).await?;
+        self.allocate(&definition, &name, fixed, &existing).await?;
         let made: Vec<ServiceResource> = if existing.is_empty() {
             // A new service has no healthy backend yet, so the network's containers are not read.
             let own = self.services_named(&definition, &name.name).await?;
@@ -123,59 +104,41 @@ impl Services {
         })
     }
 
-    /// Creates the service that a Docker container's label requests, if the container is in a Weft
-    /// network. No caller waits for the result, so a refusal is recorded as an event. Returns
-    /// `false` if the call should be retried.
-    pub(crate) async fn create_labelled_service(
+    /// Allocates a virtual IP in each address family that the `existing` services lack.
+    async fn allocate(
         &self,
-        engine_endpoint: &str,
-        label: &str,
-        addresses: &str,
-    ) -> bool {
-        let Ok(Some(endpoint)) = self.engine_endpoints.find(engine_endpoint).await else {
-            return true;
-        };
-        let made = async {
-            let label = label.trim();
-            let (name, port) = label.split_once(':').map_or((label, None), |(n, p)| (n, Some(p)));
-            let port = port.map(|port| port.trim().parse()).transpose();
-            let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
-            if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
-                return Err(ControlError::invalid(
-                    "as the service name, use one of the container's names or aliases in this \
-                     network",
-                ));
+        network: &Definition,
+        name: &ServiceName,
+        fixed: &[IpAddr],
+        existing: &[Service],
+    ) -> Answer<()> {
+        for (subnet, want) in requests(network, fixed)? {
+            let mut held = existing.iter().flat_map(|service| &service.addresses);
+            if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
+                continue;
             }
-            let addresses = addresses.split([',', ' ']).filter(|text| !text.is_empty());
-            let addresses: Result<Vec<IpAddr>, _> = addresses.map(str::parse).collect();
-            let mut addresses = addresses
-                .map_err(|_| ControlError::invalid("`weft.service.ip` is not an IP address"))?;
-            // The address label applies to all of the container's networks, so drop the addresses
-            // that belong to other networks.
-            let network = endpoint.network;
-            let elsewhere = self.definitions.all().await?;
-            let elsewhere = elsewhere.iter().filter(|one| one.id != network);
-            let pools: Vec<_> = elsewhere.flat_map(|one| &one.subnets).map(|s| s.pool).collect();
-            addresses.retain(|address| !pools.iter().any(|pool| pool.contains(*address)));
-            let request =
-                ServiceCreate { name: name.to_owned(), network: network.to_string(), port };
-            self.create_service_at(request, &addresses).await
-        };
-        let Err(error) = made.await else { return true };
-        if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
-            return false;
+            let within = subnet.range.filter(|_| want == Want::First);
+            let allocated =
+                self.addresses.allocate_held(network.id, subnet.pool, want, within, name.purpose());
+            if let Err(error) = allocated.await {
+                if existing.is_empty() {
+                    self.release(network, &name.name, |_| true).await?;
+                }
+                return Err(error);
+            }
         }
-        tracing::warn!(endpoint = %endpoint.id, label, %error, "cannot create service from label");
-        let text = format!("has an unusable label `weft.service={label}`: {error}");
-        self.journal.note_endpoint(Severity::Warning, &endpoint, &text);
-        true
+        if existing.is_empty() {
+            self.journal.note_network(&network.name, &format!("has a new service `{}`", name.name));
+        }
+        Ok(())
     }
 
     /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.definitions.resolve(network).await?;
+        self.edit_settings(definition.id, name, |_| None).await?;
         let was_published = self.set_published(definition.id, name, None).await?;
-        if self.release_service(&definition, &name.to_ascii_lowercase()).await? || was_published {
+        if self.release(&definition, &name.to_ascii_lowercase(), |_| true).await? || was_published {
             self.journal
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));
             return Ok(());
@@ -204,10 +167,21 @@ impl Services {
         written.await?.map_err(|error| ControlError::invalid(error.to_string()))
     }
 
-    async fn release_service(&self, definition: &Definition, name: &str) -> Answer<bool> {
-        let existing = self.services_named(definition, name).await?;
+    /// Releases the selected virtual IPs of a service. Returns whether the service existed.
+    async fn release(
+        &self,
+        definition: &Definition,
+        name: &str,
+        selects: impl Fn(IpAddr) -> bool,
+    ) -> Answer<bool> {
+        let network = definition.clone();
+        let mut existing = self.core.with_node(move |node, _| reservations(node, &network)).await?;
+        existing.retain(|service| service.name.name == name);
         for service in &existing {
             for address in &service.addresses {
+                if !selects(*address) {
+                    continue;
+                }
                 let mut subnets = definition.subnets.iter();
                 let of = subnets.find(|subnet| subnet.pool.contains(*address));
                 let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
@@ -246,6 +220,15 @@ impl Services {
             })
             .await
     }
+}
+
+/// Checks that Weft can allocate and balance virtual IPs in a network.
+pub(crate) fn check_service_support(network: &Definition) -> Answer<()> {
+    if !Definition::is_built_in(&network.driver) || network.ipam != IPAM {
+        return Err(ControlError::invalid(format!("`{}` uses a third-party plugin", network.name))
+            .with_hint("services require a network with Weft's built-in drivers"));
+    }
+    check_allocator(network)
 }
 
 /// Selects the subnet and the address for each address family of a new service.

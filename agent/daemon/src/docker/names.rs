@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::engine::EngineError;
 
 use super::Plugin;
-use crate::engine_api::{Change, EngineApi};
+use crate::engine_api::{Change, EngineApi, Inspection};
 
 /// Maximum number of concurrent inspections. Inspecting a starting container blocks until it has
 /// started.
@@ -53,10 +53,13 @@ struct ChangeQueue {
 impl ChangeQueue {
     fn add(&mut self, id: String, change: Change) {
         // Handling an exit or an inspection replaces all cached data about the container, so the
-        // container's queued changes can be dropped. A network disconnect replaces only an
-        // identical queued disconnect.
-        let is_partial = matches!(change, Change::Disconnected(_));
-        self.waiting.retain(|(other, queued)| *other != id || (is_partial && *queued != change));
+        // container's queued changes can be dropped. Any other change replaces only an
+        // identical one. An inspection does not show signals, so they stay queued.
+        let is_partial = matches!(change, Change::Disconnected(_) | Change::Signalled(_));
+        self.waiting.retain(|(other, queued)| {
+            let stays = is_partial || matches!(queued, Change::Signalled(_));
+            *other != id || (stays && *queued != change)
+        });
         self.waiting.push_back((id, change));
     }
 
@@ -91,6 +94,7 @@ impl Plugin {
                 if runs {
                     let ended = self.follow_engine(&mut pause).await;
                     self.state.follows_engine.store(false, Ordering::Relaxed);
+                    self.dns.containers_mut().forget_details();
                     calls.mark_unchanged();
                     if let Err(error) = ended {
                         self.note_unreadable(&error);
@@ -218,7 +222,14 @@ impl Plugin {
         let names = &self.dns;
         let mut places = names.containers().places(id).to_vec();
         match change {
-            Change::Exited => places.clear(),
+            Change::Exited => {
+                names.containers_mut().put_details(id, None);
+                places.clear();
+            }
+            Change::Signalled(signal) => {
+                names.containers_mut().note_signal(id, signal);
+                names.signalled.notify_one();
+            }
             Change::Disconnected(network) => places.retain(|place| place.network != network),
             Change::Other => return self.read_names(engine, id).await,
         }
@@ -230,7 +241,7 @@ impl Plugin {
 
     /// Copies a container's names and labels to its endpoints. Returns false if a retry is needed.
     async fn read_names(&self, engine: &EngineApi, id: &str) -> bool {
-        let (places, labels) = match engine.inspect(id).await {
+        let Inspection { places, labels, details } = match engine.inspect(id).await {
             Ok(inspected) => inspected,
             Err(error) => {
                 tracing::debug!(container = id, %error, "cannot read container names; will retry");
@@ -244,20 +255,12 @@ impl Plugin {
                 tracing::warn!(container = id, %error, "cannot apply container names");
             }
         }
-        let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();
         let names = &self.dns;
         if names.containers_mut().put(id, places) {
             names.changed.notify_one();
         }
-        let mut is_done = true;
-        for place in labelled {
-            let label = place.label.unwrap_or_default();
-            is_done &= self
-                .services
-                .create_labelled_service(&place.endpoint, &label, &place.service_addresses)
-                .await;
-        }
+        names.containers_mut().put_details(id, details);
         self.access_changes.send_replace(());
-        is_done
+        true
     }
 }

@@ -4,6 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Details;
+
 /// Docker's default network, which has no DNS names.
 const DEFAULT_BRIDGE: &str = "bridge";
 
@@ -32,13 +34,6 @@ pub(crate) struct ContainerNetwork {
     pub(crate) is_starting: bool,
     /// The Swarm service, if the container is a task.
     pub(crate) service: Option<String>,
-    /// The Weft service that the container's label requests: `NAME` or `NAME:PORT`.
-    pub(crate) label: Option<String>,
-    /// The value of the label `weft.service.ip`: fixed virtual addresses for the Weft service in
-    /// `label`.
-    pub(crate) service_addresses: String,
-    /// The labels that publish the container's service.
-    pub(crate) publish: BTreeMap<String, String>,
 }
 
 impl ContainerNetwork {
@@ -64,6 +59,7 @@ impl ContainerNetwork {
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
     places: BTreeMap<String, Vec<ContainerNetwork>>,
+    details: BTreeMap<String, Details>,
     by_endpoint: BTreeMap<String, String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub(crate) is_loading: bool,
@@ -90,6 +86,7 @@ impl Containers {
 
     /// Removes all containers except `ids`. Returns whether any were removed.
     pub(crate) fn retain(&mut self, ids: &BTreeSet<String>) -> bool {
+        self.details.retain(|id, _| ids.contains(id));
         let gone: Vec<String> =
             self.places.keys().filter(|id| !ids.contains(*id)).cloned().collect();
         for id in &gone {
@@ -103,10 +100,45 @@ impl Containers {
         self.places.values().flatten()
     }
 
-    /// Returns the attachments of each container whose labels publish a service.
-    pub(crate) fn publishing(&self) -> Vec<Vec<ContainerNetwork>> {
-        let is_labelled = |place: &ContainerNetwork| !place.publish.is_empty();
-        self.places.values().filter(|places| places.iter().any(is_labelled)).cloned().collect()
+    /// Stores a container's details, or removes them.
+    pub(crate) fn put_details(&mut self, id: &str, details: Option<Details>) {
+        let before = self.details.remove(id);
+        if let Some(mut new) = details {
+            let same_run = before.filter(|old| old.started_at == new.started_at);
+            new.signalled_at = same_run.and_then(|old| old.signalled_at);
+            self.details.insert(id.to_owned(), new);
+        }
+    }
+
+    /// Removes the details of all containers, which may exit unnoticed from now on.
+    pub(crate) fn forget_details(&mut self) {
+        self.details.clear();
+    }
+
+    pub(crate) fn note_signal(&mut self, id: &str, signal: i32) {
+        if let Some(details) = self.details.get_mut(id) {
+            details.note_signal(signal);
+        }
+    }
+
+    /// Whether an endpoint's container has received its stop signal.
+    pub(crate) fn is_stopping(&self, endpoint: &str) -> bool {
+        let details = self.by_endpoint.get(endpoint).and_then(|id| self.details.get(id));
+        details.is_some_and(Details::is_stopping)
+    }
+
+    /// Lists the containers to which `weft.*` labels may apply, oldest first. Each comes with the
+    /// network id and the endpoint id of its attachments.
+    pub(crate) fn labelled(&self) -> Vec<(Details, Vec<(String, String)>)> {
+        let labelled = self.details.iter().filter(|(_, one)| {
+            one.swarm_service.is_some() || !one.labels.is_empty() || !one.network_labels.is_empty()
+        });
+        let ids = |place: &ContainerNetwork| (place.network.clone(), place.endpoint.clone());
+        let all =
+            labelled.map(|(id, one)| (one.clone(), self.places(id).iter().map(ids).collect()));
+        let mut all: Vec<_> = all.collect();
+        all.sort_by(|one, other| one.0.started_at.cmp(&other.0.started_at));
+        all
     }
 
     /// Returns the attachments of Swarm tasks, each with its service name.

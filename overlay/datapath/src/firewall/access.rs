@@ -14,7 +14,8 @@
 //! }
 //! ```
 //! An outside client keeps its source address. Sources that are not unique in the cluster, and
-//! containers that connect to a published port, get the host's address.
+//! containers that connect to a published port, get the host's address. [`retries`] shows the
+//! remaining chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,12 +28,14 @@ use weft_planner::publish::Protocol;
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
-use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps};
+use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
 pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
+const REFUSED: &str = "refused";
+const RETRY: &str = "retry";
 const SERVICES: &str = "services";
 /// A chain priority that runs before the NAT rules of Docker, CNI plugins and kube-proxy.
 const DNAT_PRIORITY: i32 = -110;
@@ -167,6 +170,7 @@ impl Table {
             return table;
         }
         table.add_base_chains();
+        table.add_retry_chains();
         for (link, access) in networks {
             table.add_network(link, access);
         }
@@ -193,6 +197,7 @@ impl Table {
             ("output", "nat", OUTPUT_HOOK, DNAT_PRIORITY),
             ("postrouting", "nat", POSTROUTING_HOOK, SNAT_PRIORITY),
             ("input", "filter", INPUT_HOOK, 0),
+            ("replies", "filter", PREROUTING_HOOK, 0),
         ] {
             self.changes.push(rule::add_chain(&self.chain(name), Hook { kind, number, priority }));
         }
@@ -218,12 +223,29 @@ impl Table {
         self.add("output", "weft services", new().destination_vmap(self.family, SERVICES));
     }
 
+    fn add_retry_chains(&mut self) {
+        self.changes.extend(retries::sets(self.family, TABLE, &mut self.last_map));
+        for chain in [REFUSED, RETRY] {
+            self.changes.push(rule::add_called_chain(&self.chain(chain)));
+        }
+        let refused = Expressions::default().refused_connection().redirected();
+        let from_backend = refused.group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+        self.add("replies", "weft refused", from_backend.jump(REFUSED));
+        for rule in retries::rules(self.family) {
+            self.add(RETRY, "weft retry", rule);
+        }
+    }
+
     fn add_network(&mut self, link: &str, access: &NetworkAccess) {
         for (address, backends) in &access.virtual_ips {
             let backends: Vec<_> = backends.iter().copied().filter(|ip| self.has(*ip)).collect();
             if self.has(*address) && !backends.is_empty() {
                 let name = format!("to-{}", address.to_string().replace(':', "_"));
                 self.add_balancer(&name, &backends, false, None);
+                if backends.len() > 1 {
+                    let to_service = Expressions::default().original_destination(*address);
+                    self.add(REFUSED, "weft service", to_service.jump(RETRY));
+                }
                 let element = [(*address, name.as_str())].into_iter();
                 self.changes.extend(maps::add_goto_elements(self.family, TABLE, SERVICES, element));
             }
@@ -271,6 +293,10 @@ impl Table {
         }
         if slots.is_empty() {
             return;
+        }
+        if !port.is_udp && service.backends.keys().filter(|ip| self.has(**ip)).count() > 1 {
+            let tcp = Expressions::default().transport(protocol);
+            self.add(REFUSED, &comment, tcp.original_destination_port(port.port).jump(RETRY));
         }
         let chain = format!("port-{}", self.last_map);
         self.add_balancer(&chain, slots, service.publication.sticky, Some((protocol, port.target)));

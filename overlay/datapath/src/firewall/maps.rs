@@ -88,6 +88,31 @@ pub(super) fn add_counting_set(family: Family, table: &str, name: &str, number: 
     (NftMessage::new(Verb::NewSet, Family::Inet, attributes), NLM_F_CREATE)
 }
 
+/// `nft add set FAMILY TABLE NAME { type ipv4_addr . inet_service; flags dynamic; timeout … }`.
+pub(super) fn add_expiring_set(
+    family: Family,
+    table: &str,
+    (name, timeout_ms): (&str, u64),
+    number: u32,
+) -> Change {
+    /// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`.
+    const FLAGS: u32 = 0x10 | 0x20;
+    /// The `nft` data type `inet_service`. Each type of a concatenation takes six bits.
+    const PORT: u32 = 13;
+    const SIZE: u32 = 1024;
+    let (kind, length) = address_type(family);
+    let attributes = Attributes::default()
+        .text(1, table)
+        .text(2, name)
+        .number(3, FLAGS)
+        .number(4, (kind << 6) | PORT)
+        .number(5, length + 4)
+        .nest(9, Attributes::default().number(1, SIZE))
+        .number(10, number)
+        .number64(11, timeout_ms);
+    (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE)
+}
+
 /// `nft add map FAMILY TABLE NAME { type ipv4_addr : verdict; }`.
 pub(super) fn add_map_to_chains(family: Family, table: &str, name: &str) -> Change {
     let (kind, length) = address_type(family);

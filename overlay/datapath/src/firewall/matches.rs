@@ -1,6 +1,9 @@
 //! Matches on interface names, routes, marks and conntrack state.
 
+use std::net::IpAddr;
+
 use super::expression::{Expressions, Is, Meta, REGISTER};
+use super::maps::octets;
 use super::message::Attributes;
 
 /// `NFT_CT_STATE`: the key of `ct state`.
@@ -40,19 +43,26 @@ impl Expressions {
     /// `ct original proto-dst PORT`.
     pub(super) fn original_destination_port(self, port: u16) -> Self {
         const DESTINATION_PORT: u32 = 12;
-        self.original_port(DESTINATION_PORT, port)
+        self.original(DESTINATION_PORT, &port.to_be_bytes())
     }
 
     /// `ct original proto-src PORT`.
     pub(super) fn original_source_port(self, port: u16) -> Self {
         const SOURCE_PORT: u32 = 11;
-        self.original_port(SOURCE_PORT, port)
+        self.original(SOURCE_PORT, &port.to_be_bytes())
     }
 
-    fn original_port(self, key: u32, port: u16) -> Self {
+    /// `ct original ip daddr ADDRESS`.
+    pub(super) fn original_destination(self, address: IpAddr) -> Self {
+        const IPV4: u32 = 20;
+        const IPV6: u32 = 22;
+        self.original(if address.is_ipv4() { IPV4 } else { IPV6 }, &octets(address))
+    }
+
+    fn original(self, key: u32, value: &[u8]) -> Self {
         const ORIGINAL: [u8; 1] = [0];
         let field = Attributes::default().number(1, REGISTER).number(2, key);
-        self.push("ct", field.bytes(3, &ORIGINAL)).compare(Is::Equal, &port.to_be_bytes())
+        self.push("ct", field.bytes(3, &ORIGINAL)).compare(Is::Equal, value)
     }
 
     /// `ct status snat,dnat`.
@@ -69,6 +79,15 @@ impl Expressions {
     pub(super) fn new_direct_connection(self) -> Self {
         const NEW: u32 = 8;
         self.connection_has(STATE, NEW).connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
+    }
+
+    /// `ct status dying ct status & assured == 0`: conntrack has just deleted a connection that was
+    /// never established.
+    pub(super) fn refused_connection(self) -> Self {
+        const ASSURED: u32 = 1 << 2;
+        const DYING: u32 = 1 << 9;
+        let dying = self.connection_has(STATUS, DYING);
+        dying.connection_bits(STATUS, ASSURED).compare(Is::Equal, &[0; 4])
     }
 
     /// `ct state invalid`.

@@ -167,18 +167,18 @@ async fn invalid_labels_are_reported_and_open_no_port() {
         "valid": {"weft.service": "valid", "weft.publish": "8080:80"},
         "port": {"weft.service": "port", "weft.publish": "8081:80,8082:http"},
         "typo": {"weft.service": "typo", "weft.publish": "8083:80", "weft.publish.form": "::/0"},
-        "unnamed": {"weft.publish": "8084:80"},
+        "unnamed": {"weft.service": "other", "weft.publish": "8084:80"},
     });
     let directory = start(&docker, 1, None, &services);
     let _servers = ["valid", "port", "typo", "unnamed"].map(|name| {
         Reporter::start(container(&docker, 1, &directory, name).sandbox().namespace(), name, PORT)
     });
     for reason in
-        ["`http` is not a port", "`weft.publish.form` is unknown", "needs the label `weft.service`"]
+        ["`http` is not a port", "`weft.publish.form` is unknown", "lacks the service's name"]
     {
         eventually(&format!("an event contains {reason}"), async || {
             let events = host.weft(&["events", "--network", NETWORK]).stdout;
-            let mut unusable = events.lines().filter(|line| line.contains("label `weft.publish`"));
+            let mut unusable = events.lines().filter(|line| line.contains("label `weft.publish"));
             unusable.any(|line| line.contains(reason)).then_some(())
         })
         .await;

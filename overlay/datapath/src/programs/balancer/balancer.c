@@ -12,6 +12,7 @@
 #include "bypass.h"
 #include "flows.h"
 #include "responses.h"
+#include "retries.h"
 #include "rewrite.h"
 
 // Later fragments have no ports, so they follow an entry that the first fragment leaves.
@@ -68,13 +69,15 @@ FUNCTION int translate_error(struct __sk_buff *skb) {
   return deliver(skb, &flow);
 }
 
-// Points `flow` at a random backend. Returns 0 if the service has none.
+// Points `flow` at a random backend, or for a retry at the one after its previous backend. Returns
+// 0 if the service has none.
 INLINE int choose_backend(struct __sk_buff *skb, const struct service *service, struct flow *flow) {
   struct tuple *translated = &flow->translated;
   __u32 count = service->backends;
   struct frame frame;
   if (!count || load(skb, 0, &frame, sizeof frame)) return 0;
-  struct slot_key key = {{translated->network, translated->to}, random() % count};
+  flow->slot = (flow->retries ? flow->slot + 1U : random()) % count;
+  struct slot_key key = {{translated->network, translated->to}, flow->slot};
   struct backend *backend = lookup(&slots_v1, &key);
   if (!backend) {
     // The agent has just removed the last slot.
@@ -143,9 +146,12 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
     entry = 0;
   }
   if (!entry && !is_from_port) return leave_untranslated(skb, &packet, kind, &key, &scratch);
+  if (!entry) flow.retries = flow.slot = 0;
   __u32 sequence = 0;
   if (is_from_port && is_syn(&packet)) load(skb, packet.transport_at + 4, &sequence, 4);
   if (is_from_port && entry && !flow.is_reply) {
+    // The client responds to `request_retransmission` with a reset.
+    if (flow.state & REFUSED && !is_syn(&packet)) return TC_ACT_SHOT;
     enum continuation next =
         continuation_of(&key, &flow, is_established, &packet, sequence, &scratch);
     if (next == BACKEND_GONE) {
@@ -154,10 +160,12 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
     }
     if (next == NEW_FLOW) {
       forget(&key, &flow, &scratch);
+      flow.retries = flow.state & REFUSED && flow.sequence == sequence ? flow.retries + 1 : 0;
       entry = 0;
     }
   }
   if (entry) {
+    if (flow.state & AWAITS_SYN) handle_response(skb, &packet, &flow, &scratch);
     advance(&key, entry, &flow, is_established, packet.tcp_flags, &scratch);
     return translate(skb, &packet, kind, &flow, &scratch);
   }
@@ -170,7 +178,9 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   if (!service && stays_direct(&key, &packet, &scratch))
     return leave_untranslated(skb, &packet, kind, has_owner ? 0 : &key, &scratch);
   // A TCP segment without a flow goes to a backend too, which resets the connection.
-  flow = (struct flow){.translated = key, .seen_ns = now_ns(), .sequence = sequence};
+  flow.translated = key, flow.seen_ns = now_ns(), flow.sequence = sequence;
+  flow.next_hop = (struct mac){};
+  flow.delivery = flow.is_reply = flow.state = 0;
   if (service && !choose_backend(skb, service, &flow)) return NO_BACKEND;
   if (!choose_port(&key, &flow.translated, &scratch)) return TC_ACT_SHOT;
   store_reply(&key, &flow, &packet, &scratch);

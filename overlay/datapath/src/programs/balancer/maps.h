@@ -71,6 +71,8 @@ enum tcp_state {
   // Only in the reply direction:
   AWAITS_SYN = 8,
   UNANSWERED = 16, // the backend has sent nothing but resets
+  // Only in the request direction:
+  REFUSED = 32, // the next SYN goes to another backend
 };
 
 // One direction of a flow. Its key is the tuple of its packets before translation, and the key of
@@ -81,7 +83,8 @@ struct flow {
   __u32 sequence; // of the SYN, to recognise a retransmission
   struct mac next_hop;
   __u8 delivery, is_reply, state;
-  __u8 padding[3];
+  __u8 retries; // the number of backends that have refused the SYN
+  __u16 slot;   // of the backend, when it was selected
 };
 
 MAP(services_v1, BPF_MAP_TYPE_HASH, struct service_key, struct service, 65536, BPF_F_NO_PREALLOC);

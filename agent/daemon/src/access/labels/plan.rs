@@ -1,0 +1,200 @@
+//! Compares the cluster's services and published ports with the containers' declarations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use weft_api::access::Publication;
+use weft_api::control::ControlError;
+use weft_api::{EndpointId, NetworkId};
+use weft_networkdb::MemberState;
+use weft_node::Node;
+use weft_node::access::declarations::{self, Declarer};
+use weft_node::access::{self, Published};
+
+use super::reports::{Cause, Problem};
+use super::syntax::{ADDRESS, PUBLISH, SERVICE};
+
+pub(super) type ServiceKey = (NetworkId, String);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Setting {
+    Service { port: Option<u16>, addresses: Vec<IpAddr> },
+    Ports(Publication),
+}
+
+/// A setting that this node applies, because its container's declaration has precedence.
+#[derive(Debug)]
+pub(super) struct Goal {
+    pub(super) service: ServiceKey,
+    pub(super) endpoint: EndpointId,
+    /// The label for which a failure is reported.
+    pub(super) label: &'static str,
+    pub(super) setting: Setting,
+    pub(super) is_met: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) goals: Vec<Goal>,
+    pub(super) problems: Vec<(EndpointId, Problem)>,
+    /// For the ports that labels have published: the container that the record names, and whether
+    /// any container still requests the ports.
+    pub(super) requested: BTreeMap<ServiceKey, (EndpointId, bool)>,
+    /// The networks that the plan omits, because their declarations are still arriving.
+    pub(super) syncing: BTreeSet<NetworkId>,
+    pub(super) misses_peers: bool,
+}
+
+/// One service's declarations, in their order of precedence.
+struct Group<'a> {
+    node: &'a Node,
+    key: &'a ServiceKey,
+    declarers: &'a [Declarer],
+}
+
+impl Plan {
+    /// `read` has the local endpoints whose labels this agent has read.
+    pub(super) fn new(node: &Node, read: &BTreeSet<EndpointId>, now: Instant) -> Self {
+        let misses_peers = node.db().members().any(|one| one.state == MemberState::Failed);
+        let mut plan = Self { misses_peers, ..Self::default() };
+        let published = access::published(node);
+        let mut groups: BTreeMap<_, _> =
+            published.keys().map(|key| (key.clone(), Vec::new())).collect();
+        for network in node.db().own_attachments() {
+            for one in declarations::of_network(node, network) {
+                groups.entry((network, one.declaration.service.clone())).or_default().push(one);
+            }
+        }
+        groups.retain(|key, _| node.db().definition(key.0).is_some());
+        plan.syncing = groups.keys().map(|key| key.0).collect();
+        plan.syncing.retain(|network| !declarations::are_current(node, *network, now));
+        for (key, declarers) in &groups {
+            if plan.syncing.contains(&key.0) {
+                continue;
+            }
+            let (group, record) = (Group { node, key, declarers }, published.get(key));
+            if group.plan_service(&mut plan) {
+                group.plan_ports(record, &mut plan);
+            }
+            if let Some(Published { publication, labels_of: Some(holder) }) = record {
+                let is_requested = group.requests(publication, *holder, read);
+                plan.requested.insert(key.clone(), (*holder, is_requested));
+            }
+        }
+        plan
+    }
+}
+
+impl Group<'_> {
+    fn local(&self) -> impl Iterator<Item = &Declarer> {
+        self.declarers.iter().filter(|one| one.is_local)
+    }
+
+    /// Returns whether the service exists.
+    fn plan_service(&self, plan: &mut Plan) -> bool {
+        let Some(first) = self.declarers.iter().find(|one| !one.declaration.is_task) else {
+            return true;
+        };
+        let network = self.node.catalog().network(self.key.0);
+        let existing = || network.services().iter().filter(|one| one.name.name == self.key.1);
+        let has_port = |port| existing().any(|one| one.name.port == port);
+        let has_all =
+            |ips: &[IpAddr]| ips.iter().all(|ip| existing().any(|one| one.addresses.contains(ip)));
+        let exists = existing().next().is_some();
+        let settings = declarations::settings(self.node, self.key.0, &self.key.1);
+        if exists && !settings.is_some_and(|settings| settings.follows_labels) {
+            for Declarer { endpoint, declaration: own, .. } in self.local() {
+                if !own.is_implied && own.port.is_some() && !has_port(own.port) {
+                    plan.problems.push((*endpoint, self.commanded(SERVICE, "health check")));
+                }
+                if !has_all(&own.addresses) {
+                    plan.problems.push((*endpoint, self.commanded(ADDRESS, "virtual IP")));
+                }
+            }
+            return true;
+        }
+        let fixed = self.declarers.iter().find(|one| !one.declaration.addresses.is_empty());
+        let fixed = fixed.unwrap_or(first);
+        let (port, addresses) = (first.declaration.port, fixed.declaration.addresses.clone());
+        for one in self.local().filter(|one| !has_all(&one.declaration.addresses)) {
+            if one.declaration.addresses != addresses {
+                plan.problems.push((one.endpoint, self.overridden(ADDRESS, fixed)));
+            }
+        }
+        if fixed.is_local {
+            let label = if fixed.declaration.is_implied { PUBLISH } else { SERVICE };
+            plan.goals.push(Goal {
+                service: self.key.clone(),
+                endpoint: fixed.endpoint,
+                label: if addresses.is_empty() { label } else { ADDRESS },
+                is_met: has_port(port) && has_all(&addresses),
+                setting: Setting::Service { port, addresses },
+            });
+        }
+        exists
+    }
+
+    fn plan_ports(&self, record: Option<&Published>, plan: &mut Plan) {
+        let all = self.declarers.iter();
+        let all = all.filter_map(|one| Some((one, one.declaration.publication.as_ref()?)));
+        let Some((first, wanted)) = all.clone().next() else { return };
+        let commanded = record.filter(|record| record.labels_of.is_none());
+        for (one, own) in all.filter(|(one, _)| one.is_local) {
+            let problem = match commanded {
+                Some(record) if record.publication != *own => self.commanded(PUBLISH, "ports"),
+                None if own != wanted => self.overridden(PUBLISH, first),
+                Some(_) | None => continue,
+            };
+            plan.problems.push((one.endpoint, problem));
+        }
+        if first.is_local && commanded.is_none() {
+            let same = record.filter(|record| record.publication == *wanted);
+            plan.goals.push(Goal {
+                service: self.key.clone(),
+                endpoint: first.endpoint,
+                label: PUBLISH,
+                setting: Setting::Ports(wanted.clone()),
+                is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
+            });
+        }
+    }
+
+    /// Whether a container may still request ports that the container `holder` has published.
+    fn requests(
+        &self,
+        ports: &Publication,
+        holder: EndpointId,
+        read: &BTreeSet<EndpointId>,
+    ) -> bool {
+        let mut reachable = self.declarers.iter().filter(|one| one.is_reachable);
+        if reachable.any(|one| one.declaration.publication.as_ref() == Some(ports)) {
+            return true;
+        }
+        // Release 0.3.0 writes no declarations, so only the holder's node knows its labels.
+        if self.node.catalog().container(self.key.0, holder).is_some_and(|one| one.is_reachable) {
+            return !read.contains(&holder);
+        }
+        let network = self.node.catalog().network(self.key.0);
+        let has_name = |name: &String| name.eq_ignore_ascii_case(&self.key.1);
+        let mut others = network.records().filter(|(_, one)| one.names.iter().any(has_name));
+        others.clone().next().is_some() && others.all(|(_, one)| !one.is_reachable)
+    }
+
+    fn commanded(&self, label: &str, setting: &str) -> Problem {
+        let (name, network) = (&self.key.1, self.node.network_name(self.key.0));
+        let error = format!("`weft service create` has set the {setting} of service `{name}`");
+        let hint = format!("to apply the labels, run `weft service rm {name} --network {network}`");
+        Problem::of_error(label, Cause::Conflict, ControlError::conflict(error).with_hint(hint))
+    }
+
+    fn overridden(&self, label: &str, by: &Declarer) -> Problem {
+        let other = self.node.catalog().container(self.key.0, by.endpoint);
+        let other = other.cloned().unwrap_or_default();
+        let (name, host) = (other.display_name(by.endpoint), self.node.member_name(other.node));
+        let error =
+            ControlError::conflict(format!("the labels of `{name}` on `{host}` override it"))
+                .with_hint("give all containers of the service the same labels");
+        Problem::of_error(label, Cause::Pending, error)
+    }
+}

@@ -1,0 +1,132 @@
+//! Keeps the declarations of this host's containers in line with their labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weft_api::EndpointId;
+use weft_node::Node;
+use weft_node::access::declarations::{self, Declaration, Settings};
+use weft_node::endpoints::Endpoint;
+use weft_node::services::ServiceName;
+
+use super::placement::{Place, place};
+use super::reports::{Cause, Problem, Subject};
+use super::syntax::{self, Kind};
+use crate::engine_api::Details;
+
+/// A container that exits leaves its networks one by one. Its labels therefore move to another
+/// network only after this time.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
+
+/// A running container, with the engine's network id and endpoint id in each of its networks.
+pub(super) type Inspected = (Details, Vec<(String, String)>);
+
+/// The result of reading a container's labels.
+#[derive(Debug)]
+pub(super) struct Reading {
+    pub(super) subject: Subject,
+    pub(super) endpoints: BTreeSet<EndpointId>,
+    /// When the container was found to be stopping, or to have left a network.
+    pub(super) leaving_since: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reader {
+    /// The agent's start time, in seconds since 1970.
+    pub(super) started_s: u64,
+    /// The latest readings, by container name.
+    pub(super) readings: BTreeMap<String, Reading>,
+}
+
+impl Reader {
+    pub(super) fn read(&mut self, node: &mut Node, containers: Vec<Inspected>, now: Instant) {
+        let mut before = std::mem::take(&mut self.readings);
+        let joined = node.endpoints().all().filter(|one| one.sandbox.is_some());
+        let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
+        let joined: BTreeMap<_, _> = joined.filter_map(id_of).collect();
+        for (container, attachments) in containers {
+            let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping());
+            let endpoints = places.iter().flatten().map(|(endpoint, _)| endpoint.id).collect();
+            if let Some(mut last) = before.remove(&container.name)
+                && (places.is_none() || is_smaller(&endpoints, &last.endpoints))
+                && (now < *last.leaving_since.get_or_insert(now) + SETTLE_DELAY || places.is_none())
+            {
+                self.readings.insert(container.name, last);
+                continue;
+            }
+            let Some(places) = places else { continue };
+            let (mut subject, mut declared) = evaluate(node, &container, &places);
+            for id in &endpoints {
+                let declaration = declared.remove(id);
+                match declarations::declare(node, *id, declaration.clone(), now) {
+                    Ok(is_first) => {
+                        _ = self.adopt(node, *id, declaration.filter(|_| is_first), now)
+                    }
+                    Err(error) => subject.problems.extend(
+                        [syntax::SERVICE, syntax::PUBLISH]
+                            .map(|key| Problem::new(key, Cause::Conflict, error.to_string())),
+                    ),
+                }
+            }
+            self.readings
+                .insert(container.name, Reading { subject, endpoints, leaving_since: None });
+        }
+    }
+
+    /// Release 0.3.0 did not record who created a service. If a container from before the upgrade
+    /// has a label that matches its service, the service follows the labels from now on.
+    fn adopt(
+        &self,
+        node: &mut Node,
+        id: EndpointId,
+        first: Option<Declaration>,
+        now: Instant,
+    ) -> Option<()> {
+        let Declaration { service, port, .. } = first.filter(|it| !it.is_task && !it.is_implied)?;
+        let endpoint = node.endpoints().get(id)?;
+        let (network, name) = (endpoint.network, ServiceName { name: service, port });
+        let is_inherited = endpoint.sandbox.as_ref()?.since_s < Some(self.started_s)
+            && node.catalog().network(network).services().iter().any(|one| one.name == name)
+            && declarations::settings(node, network, &name.name).is_none();
+        let settings = is_inherited.then_some(Settings { port, follows_labels: true })?;
+        declarations::set_settings(node, (network, &name.name), Some(settings), now).ok()
+    }
+}
+
+fn is_smaller(new: &BTreeSet<EndpointId>, old: &BTreeSet<EndpointId>) -> bool {
+    new != old && new.is_subset(old)
+}
+
+/// Returns a container's Weft networks, sorted by name. Returns `None` while the engine still lists
+/// an endpoint that has left, or whose network is deleted.
+fn places<'n>(
+    node: &'n Node,
+    joined: &BTreeMap<String, EndpointId>,
+    attachments: &[(String, String)],
+) -> Option<Vec<Place<'n>>> {
+    let mut places = Vec::new();
+    for (network, endpoint) in attachments {
+        if joined.contains_key(endpoint) || node.endpoints().hold(network).is_some() {
+            let endpoint = node.endpoints().get(*joined.get(endpoint)?)?;
+            places.push((endpoint, node.db().definition(endpoint.network)?));
+        }
+    }
+    places.sort_by(|one, other| one.1.name.cmp(&other.1.name));
+    Some(places)
+}
+
+fn evaluate(
+    node: &Node,
+    container: &Details,
+    places: &[Place<'_>],
+) -> (Subject, BTreeMap<EndpointId, Declaration>) {
+    let (kind, noun, name) = match &container.swarm_service {
+        Some(service) => (Kind::Task, "service", service.clone()),
+        None => (Kind::Container, "container", container.name.clone()),
+    };
+    let labels = container.labels.clone();
+    let (request, mut problems) = syntax::parse(&labels, kind);
+    let declared = place(container, &request, places, &mut problems);
+    let network = places.first().map(|(_, network)| network.name.clone());
+    (Subject { noun, name, network, labels, problems }, declared)
+}

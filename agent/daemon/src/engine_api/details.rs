@@ -1,0 +1,77 @@
+//! The properties of a running container that do not depend on a network.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use super::{Container, SERVICE};
+
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// A container that still runs this long after its stop signal has ignored the signal.
+const STOPPING_MAX: Duration = Duration::from_secs(60);
+
+type Labels = BTreeMap<String, String>;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Details {
+    pub(crate) name: String,
+    /// The Swarm service, if the container is a task.
+    pub(crate) swarm_service: Option<String>,
+    /// The default names for the container's Weft service, in order of preference.
+    pub(crate) service_names: Vec<String>,
+    /// The `weft.*` labels.
+    pub(crate) labels: Labels,
+    /// The `weft.*` labels of those of the container's networks that have any, by network name.
+    pub(crate) network_labels: BTreeMap<String, Labels>,
+    /// The engine's timestamp, which identifies one run of the container.
+    pub(super) started_at: String,
+    stop_signal: Option<i32>,
+    pub(super) signalled_at: Option<Instant>,
+}
+
+impl Details {
+    pub(super) fn of(container: &Container) -> Self {
+        let name = container.name.trim_start_matches('/').to_owned();
+        let labels = container.config.labels.clone().unwrap_or_default();
+        let networks = container.network_settings.networks.iter().flatten();
+        let aliases = networks.flat_map(|(_, network)| network.aliases.iter().flatten());
+        // Engines before 25 list the short id as an alias.
+        let short_id = container.id.get(..super::SHORT_ID_LENGTH);
+        let aliases = aliases.filter(|alias| Some(alias.as_str()) != short_id);
+        let names = labels.get(COMPOSE_SERVICE).into_iter().chain(aliases).chain([&name]);
+        Self {
+            service_names: names.cloned().collect(),
+            swarm_service: labels.get(SERVICE).cloned(),
+            name,
+            labels: weft_labels(labels),
+            network_labels: BTreeMap::new(),
+            started_at: container.state.started_at.clone(),
+            stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
+            signalled_at: None,
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.signalled_at.is_some_and(|at| at.elapsed() < STOPPING_MAX)
+    }
+
+    /// Ignores signals that do not stop the container, such as a `SIGHUP` that reloads a server.
+    pub(super) fn note_signal(&mut self, signal: i32) {
+        if Some(signal) == self.stop_signal || signal == Signal::SIGKILL as i32 {
+            self.signalled_at = Some(Instant::now());
+        }
+    }
+}
+
+/// Keeps the labels that are meant for Weft, including those with wrong capitalisation.
+pub(super) fn weft_labels(mut labels: Labels) -> Labels {
+    labels.retain(|key, _| key.trim().to_ascii_lowercase().starts_with("weft."));
+    labels
+}
+
+/// Parses `15`, `TERM` or `SIGTERM`.
+fn signal_number(text: &str) -> Option<i32> {
+    let name = format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG"));
+    text.parse().ok().or_else(|| name.parse::<Signal>().ok().map(|signal| signal as i32))
+}

@@ -1,0 +1,128 @@
+//! Compose re-creates containers with other labels, one host after the other.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::thread;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use weft_api::control::{ServiceQuery, ServiceResource};
+use weft_overlay::netlink::Namespace;
+use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually, reporter};
+
+use super::compose::project;
+
+/// Deploys a server that closes its listener on SIGTERM, and exits a second later. The clients in
+/// `meanwhile` send requests until Compose has finished.
+fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: &[&Client<'_>]) {
+    let server = format!("httpd -f -p {port} -h /etc & trap 'kill $$!; sleep 1' TERM; wait");
+    let file = json!({
+        "version": "3.7",
+        "services": {"web": {"image": IMAGE, "command": ["sh", "-c", server], "labels": labels}},
+        "networks": {"default": {"external": true, "name": "shop"}},
+    });
+    let directory = project(docker, engine, "shop", &file.to_string());
+    let cli = &docker.engines[engine].cli;
+    thread::scope(|scope| {
+        let up = scope.spawn(|| cli.compose(&directory, &["up", "-d", "--force-recreate"]).done());
+        let mut requests = Vec::new();
+        while !up.is_finished() {
+            requests.extend(meanwhile.iter().map(|client| scope.spawn(|| client.get())));
+            thread::sleep(Duration::from_millis(20));
+        }
+        let made = requests.len();
+        let lost: Vec<_> = requests.into_iter().filter_map(|it| it.join().unwrap().err()).collect();
+        eprintln!("{} of {made} requests failed", lost.len());
+        // This server does not accept the connections in its backlog before it closes the listener.
+        let in_backlog = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
+        assert!(lost.iter().all(|error| in_backlog.contains(&error.kind())), "{lost:?}");
+    });
+}
+
+struct Client<'n>(&'n Namespace, SocketAddr);
+
+impl Client<'_> {
+    /// Returns the server's host name.
+    fn get(&self) -> io::Result<String> {
+        let (mut stream, mut page) = (reporter::open(self.0, 0, self.1, PATIENCE)?, String::new());
+        stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
+        stream.read_to_string(&mut page)?;
+        Ok(page.lines().last().ok_or(ErrorKind::ConnectionReset)?.to_owned())
+    }
+
+    async fn reaches(&self, servers: usize) {
+        eventually(&format!("{} leads to {servers} servers", self.1), async || {
+            let names = (0..20).map(|_| self.get().ok());
+            (names.collect::<Option<BTreeSet<_>>>()?.len() == servers).then_some(())
+        })
+        .await;
+    }
+
+    async fn is_refused(&self) {
+        let refused =
+            async || self.get().err().filter(|e| e.kind() == ErrorKind::ConnectionRefused);
+        eventually(&format!("{} is closed", self.1), refused).await;
+    }
+}
+
+async fn service(docker: &Docker, port: u16) -> ServiceResource {
+    eventually(&format!("the health check uses port {port}"), async || {
+        let all = docker.testbed.hosts[0].client.services(&ServiceQuery::default()).await.ok()?;
+        all.into_iter().find(|one| one.name == "web" && one.port == Some(port))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request() {
+    let mut docker = Docker::cluster(2).await;
+    docker.testbed.add_host().await;
+    let (host, outside) = (&docker.testbed.hosts[0], &docker.testbed.hosts[2].namespace);
+    host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
+    weft_tests::testbed::knows(&docker.testbed.hosts[1].client, "shop").await;
+    docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
+    let app = docker.engines[0].run(&["--network=shop"]).sandbox();
+    let astray = docker.engines[0].run(&["--network=none", "--label=weft.publish=7070:80"]);
+    let published = |port| Client(outside, (host.address(), port).into());
+    let inside = |ip: IpAddr, port| Client(app.namespace(), (ip, port).into());
+
+    let first = json!({"weft.service": "web:80", "weft.publish": "8080:80"});
+    deploy(&docker, 0, 80, &first, &[]);
+    let virtual_ip = service(&docker, 80).await.addresses[0];
+    deploy(&docker, 1, 80, &first, &[]);
+    let clients = [&published(8080), &inside(virtual_ip, 80)];
+    for client in clients {
+        client.reaches(2).await;
+    }
+    deploy(&docker, 1, 80, &first, &clients);
+
+    // The new container's labels apply while the old container still runs on the other host.
+    deploy(&docker, 1, 81, &json!({"weft.publish": "8080:81,9090:81"}), &clients);
+    published(9090).reaches(1).await;
+    assert_eq!(service(&docker, 81).await.addresses, [virtual_ip]);
+
+    // When that label is gone, the old container's ports apply again.
+    let moved = json!({"weft.service": "web:80", "weft.service.ip": "10.94.0.200"});
+    deploy(&docker, 1, 80, &moved, &[]);
+    published(9090).is_refused().await;
+    published(8080).reaches(2).await;
+    inside([10, 94, 0, 200].into(), 80).reaches(2).await;
+    host.finds("label", "`weft.publish=7070:80`: none of its networks").await;
+    astray.remove();
+
+    // A command has precedence, also over a later container.
+    host.weft(&["service", "create", "web", "--network=shop", "--port=80", "-p", "6060:80"]).done();
+    deploy(&docker, 1, 80, &json!({"weft.publish": "9090:80"}), &[]);
+    host.finds("label", "`weft service create` has set the ports").await;
+    published(6060).reaches(2).await;
+    host.weft(&["service", "rm", "web", "--network=shop"]).done();
+    published(9090).reaches(2).await;
+    deploy(&docker, 0, 80, &json!({}), &[]);
+    deploy(&docker, 1, 80, &json!({}), &[]);
+    published(9090).is_refused().await;
+    host.finds_well("label").await;
+    inside(service(&docker, 80).await.addresses[0], 80).reaches(2).await;
+    let events = host.weft(&["events"]).stdout;
+    assert_eq!(events.matches("unusable label `weft.publish=7070").count(), 1, "{events}");
+}
