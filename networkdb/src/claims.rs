@@ -215,7 +215,7 @@ impl Claims {
             MemberChange::Left => self.release_of(node),
             MemberChange::Forgotten => self.complete_of(node, view),
             // The failed node may have completed its proposals before it failed, so keep them. They
-            // continue to block conflicting proposals.
+            // continue to block conflicting proposals, with the exception in `may_overtake`.
             MemberChange::Failed => {}
         }
         self.release_forgotten(view);

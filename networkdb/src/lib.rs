@@ -85,3 +85,7 @@ pub use watch::{WatchFilter, WatchId};
 /// Attached nodes do not block the deletion of such a network (ADR 39).
 #[doc(hidden)]
 pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";
+
+/// The option that marks a network that is created and deleted on behalf of container engines.
+#[doc(hidden)]
+pub const MADE_BY_OPTION: &str = "weft.made_by";

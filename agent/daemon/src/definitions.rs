@@ -17,13 +17,6 @@ const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long to wait for the initial sync after a join or a start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A member that is attached to a network.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AttachedMember {
-    pub(crate) name: String,
-    pub(crate) address: std::net::IpAddr,
-}
-
 /// A read-only view of the cluster's networks.
 #[derive(Debug)]
 pub(crate) struct Definitions {
@@ -84,19 +77,10 @@ impl Definitions {
         self.core.with_node(move |node, _| node.db().attached(network).into_iter().collect()).await
     }
 
-    /// Returns the live members that are attached to a network, including this node.
-    pub(crate) async fn live_attached_members(
-        &self,
-        network: NetworkId,
-    ) -> Answer<Vec<AttachedMember>> {
+    /// Returns whether a network is deleted, or a proposal to delete it is pending.
+    pub(crate) async fn is_ending(&self, network: NetworkId) -> Answer<bool> {
         self.core
-            .with_node(move |node, _| {
-                let members = node.db().attached(network).into_iter();
-                let members = members.filter_map(|id| node.db().member(id));
-                let live = members.filter(|member| member.state.is_live());
-                live.map(|one| AttachedMember { name: one.name.clone(), address: one.addr.ip() })
-                    .collect()
-            })
+            .with_node(move |node, _| node.db().is_deleted(network) || node.db().is_barred(network))
             .await
     }
 

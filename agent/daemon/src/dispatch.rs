@@ -136,10 +136,10 @@ impl EventRouter {
         let here = self.core.with_endpoints(move |all| all.of(network).count());
         let here = here.await.unwrap_or_default();
         if here > 0 {
-            tracing::warn!(
+            tracing::info!(
                 %network,
                 endpoints = here,
-                "network was deleted by a peer; its local endpoints keep running"
+                "network was deleted; its local endpoints keep running"
             );
         }
         self.subscriptions.remove(network);

@@ -21,6 +21,7 @@ mod network_match;
 mod networks;
 mod pool_id;
 mod pool_retries;
+mod recent_subnets;
 mod records;
 mod refusals;
 mod reservations;
@@ -28,7 +29,10 @@ mod server;
 mod settings;
 mod swarm;
 mod swarm_deletion;
+mod swarm_listing;
+mod swarm_repair;
 mod tasks;
+mod transient;
 mod vips;
 
 use std::collections::BTreeSet;
@@ -116,6 +120,7 @@ struct State {
     pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
     refusals: Refusals,
+    recent_subnets: recent_subnets::RecentSubnets,
     /// The connection for periodic reads from the engine's API.
     polled_engine: watch::Sender<Option<Engine>>,
     /// Whether the engine has the managed plugin `weft:latest` in addition to the local driver

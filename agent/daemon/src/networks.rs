@@ -239,6 +239,14 @@ impl Networks {
         outcome
     }
 
+    /// Deletes a network that the Swarm has removed, even if nodes have endpoints in it.
+    pub(crate) async fn delete_removed(&self, definition: &Definition) -> Answer<()> {
+        match self.propose_deletion(definition).await {
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     async fn propose_deletion(&self, definition: &Definition) -> Answer<()> {
         let network = definition.id;
         let delete = move |node: &mut Node, now| node.with_db(now, |db| db.undefine(network, now));
@@ -261,7 +269,10 @@ impl Networks {
     /// Creates a network, or returns the existing one with the same name and matching settings.
     pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
         let made = self.create(request).await?;
-        self.definitions.resolve(&NetworkRef::new(made.id.to_string())).await
+        self.definitions.get(made.id).await?.ok_or_else(|| {
+            ControlError::unavailable(format!("network `{}` was deleted concurrently", made.name))
+                .with_hint("try again in a moment")
+        })
     }
 
     /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm

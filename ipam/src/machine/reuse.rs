@@ -29,6 +29,9 @@ impl Ipam {
     /// this node asks its peers for theirs. Returns `false` if the peers were already asked for
     /// those.
     pub(super) fn fall_back(&mut self, target: &Target, now: Instant) -> bool {
+        if let (Space::Blocks(_), Span::Ranges(ranges)) = (target.space, &target.span) {
+            return self.reuse_block(target, ranges, now);
+        }
         let (Space::Subnet { .. }, Span::Ranges(_)) = (target.space, &target.span) else {
             return false;
         };
@@ -44,6 +47,22 @@ impl Ipam {
         }
         self.advance(target, now);
         true
+    }
+
+    /// Ends the reuse delay of this node's default pool that was released longest ago, and retries
+    /// the waiting requests. Returns `false` if there is no such pool.
+    fn reuse_block(&mut self, target: &Target, ranges: &[(u128, u128)], now: Instant) -> bool {
+        let Some(pool) = self.pools.get_mut(&target.space) else { return false };
+        while let Some(at) = pool.oldest_delayed(ranges) {
+            pool.settle(at, at, &mut self.out);
+            // A network may have requested the pool explicitly during the delay.
+            if pool.is_free(at) {
+                self.asks.remove(target);
+                self.retry(|waiting| waiting.waits_for(target), now);
+                return true;
+            }
+        }
+        false
     }
 
     /// Gives each waiting request, oldest request first, the local address that has been in its

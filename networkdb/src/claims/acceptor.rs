@@ -174,7 +174,7 @@ impl Claims {
     ) -> Option<Refusal> {
         let unfit = forget::names(body, claim.node).then_some(Refusal::Invalid);
         let against = unfit.or_else(|| self.fact_against(body, view));
-        against.or_else(|| self.rival(claim, body)).or_else(|| {
+        against.or_else(|| self.rival(claim, body, view)).or_else(|| {
             let room = claim.node == self.node
                 || self.held.contains_key(&claim)
                 || self.held.len() < MAX_HELD;
@@ -221,13 +221,16 @@ impl Claims {
         (!nodes.is_empty()).then_some(Refusal::InUse(nodes))
     }
 
-    fn rival(&self, claim: ClaimId, body: &ClaimBody) -> Option<Refusal> {
+    fn rival(&self, claim: ClaimId, body: &ClaimBody, view: &dyn View) -> Option<Refusal> {
         let own = self.open_claims().chain(self.finished.iter().map(|(id, body)| (*id, body)));
         let held = self.held.iter().map(|(other, held)| (*other, &held.record.body));
         own.chain(held.filter(|(other, _)| !replaces(claim, *other)))
             // Ignore proposals made by the nodes that `body` would remove. Those nodes are dead and
             // never finish their proposals, which would block `body` forever.
             .filter(|(other, _)| *other != claim && !forget::names(body, other.node))
+            .filter(|(other, theirs)| {
+                view.standing(other.node) != Standing::Failed || !may_overtake(body, theirs, view)
+            })
             .find(|(_, other)| conflict::rivals(body, other))
             .map(|(claim, body)| Refusal::Pending { claim, body: body.clone() })
     }
@@ -286,6 +289,19 @@ pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
         Subject::Forget(victims) => victims.iter().all(|v| view.standing(*v) == Standing::Gone),
         Subject::Rotate(key) => view.is_in_force(*key),
     }
+}
+
+/// Returns whether a proposal may proceed despite a failed node's pending proposal.
+///
+/// That is so if both are for container engines' networks, whose deployments must not wait for the
+/// node to return. If the node did complete its proposal, the result is that of a partition.
+fn may_overtake(body: &ClaimBody, pending: &ClaimBody, view: &dyn View) -> bool {
+    let is_engines = |network: &Definition| network.options.contains_key(crate::MADE_BY_OPTION);
+    [body, pending].into_iter().all(|body| match body {
+        ClaimBody::Define { definition, .. } => is_engines(definition),
+        ClaimBody::Delete(id) => view.definitions().any(|one| one.id == *id && is_engines(one)),
+        ClaimBody::Forget { .. } | ClaimBody::Rotate { .. } => false,
+    })
 }
 
 /// Returns whether `newer` is a later proposal from the same node. A node makes a new proposal for

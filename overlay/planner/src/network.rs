@@ -16,6 +16,9 @@ use crate::peer_db::{Change, PeerDb, SegmentIndex};
 use crate::planner::Host;
 use crate::segment::{self, Misplaced, Pool, Segment};
 
+/// The option that marks a network of a Docker Swarm.
+const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";
+
 /// A network that this node knows.
 #[derive(Debug)]
 pub struct Network {
@@ -45,6 +48,7 @@ pub struct Network {
     internal: bool,
     /// Traffic to other hosts goes through WireGuard.
     pub(crate) encrypted: bool,
+    pub(crate) is_swarms: bool,
     vtep: IpAddr,
 }
 
@@ -92,6 +96,7 @@ impl Network {
             families,
             internal: definition.internal,
             encrypted,
+            is_swarms: definition.options.contains_key(SWARM_NETWORK_OPTION),
             vtep: host.vtep,
         })
     }

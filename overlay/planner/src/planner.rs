@@ -2,6 +2,7 @@
 
 mod hosts;
 pub(crate) mod presence;
+mod succession;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -202,6 +203,7 @@ impl Planner {
             }
         }
         self.vnis.extend(network.segments.iter().map(|s| (s.vni, id)));
+        self.take_over_egress(&network);
         self.networks.insert(id, network);
         self.plan_hosts(id);
         Ok(())

@@ -145,6 +145,6 @@ fn flooded(definition: &Definition) -> Flooded {
     }
 }
 
-fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
+pub(crate) fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
     a.contains(b.network()) || b.contains(a.network())
 }

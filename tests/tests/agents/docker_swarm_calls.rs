@@ -44,11 +44,6 @@ fn pool(caller: &Caller, space: &str, subnet: &str, name: &str) -> (Value, Strin
     (reply["PoolID"].clone(), reply["Pool"].as_str().expect("a pool").to_owned())
 }
 
-/// The body of a leader's `RequestPool` for any subnet.
-fn pool_request() -> Value {
-    json!({"AddressSpace": "weft-global", "Options": {"network": NAME}})
-}
-
 fn allocation(id: &str, subnet: &str, gateway: &Value, options: &Value) -> Value {
     let data = json!([{"AddressSpace": "", "Gateway": gateway, "Pool": subnet}]);
     json!({"NetworkID": id, "Options": options, "IPv4Data": data, "IPv6Data": null})
@@ -194,7 +189,7 @@ async fn a_recreated_network_is_distinct_from_the_one_being_deleted() {
     let (leader, node) = (&callers[0], &callers[1]);
     let old = allocate(leader, ONE);
     // The network has no tasks yet, but another Swarm network of the same name cannot take it over.
-    allocation_fails(leader, OTHER, &[ONE, "try again"]);
+    allocation_fails(leader, OTHER, &[ONE, "another name"]);
     wait_for_gc(&testbed, 0, leader).await;
     is_known(&testbed, &old).await;
     let address = task(leader, &old, "");
@@ -202,15 +197,9 @@ async fn a_recreated_network_is_distinct_from_the_one_being_deleted() {
     started(node, &old, &pool_id, "e1", &address, MACS[0]);
     // The service is removed and deployed again while its tasks stop.
     leader.call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    leader.refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "try again"]);
-    // The allocation also fails on a new leader, which did not see the `FreeNetwork` call.
-    allocation_fails(node, OTHER, &[ONE, "try again"]);
-    is_known(&testbed, &old).await;
-    let again = Caller::new(socket(&testbed, 0));
-    let again = std::thread::spawn(move || allocate(&again, OTHER));
+    let new = allocate(leader, OTHER);
     ended(node, &old, &pool_id, "e1", &address);
     node.call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
-    let new = again.join().expect("it is made");
     assert_ne!(new.cluster_id(), old.cluster_id());
     wait_for_gc(&testbed, 0, leader).await;
     let known = testbed.hosts[0].client.network(NAME, Detail::Plain).await.expect("it stays");

@@ -16,6 +16,7 @@ mod dns;
 mod docker_calls;
 mod docker_conformance;
 mod docker_engine_calls;
+mod docker_redeployment;
 mod docker_swarm_calls;
 mod encrypted;
 mod endpoints;

@@ -2,4 +2,5 @@
 
 mod image;
 mod package;
+mod redeployment;
 mod stack;

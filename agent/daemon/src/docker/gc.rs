@@ -11,9 +11,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
 use weft_node::endpoints::Endpoint;
+use weft_node::swarm::swarm_network_id;
 
-use super::Plugin;
 use super::records::{PREFIX, RetryPolicy};
+use super::{Plugin, is_swarm_network};
 use crate::addresses::LINGERING_S_MAX;
 use crate::clock::now_s;
 use crate::control::{Answer, ErrorKind};
@@ -24,6 +25,8 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(250);
 /// Maximum delay between attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Maximum delay between attempts to delete a network that the Swarm has removed.
+const SWARM_RETRY_MAX: Duration = Duration::from_secs(2);
 /// The number of attempts to delete a network that other nodes may still use. This node then gives
 /// up, and the last node that uses the network deletes it later.
 const BRIEF_ATTEMPTS: u32 = 6;
@@ -78,8 +81,18 @@ impl EngineActivity {
     /// Returns the time from which an endpoint without a sandbox counts as orphaned. Returns `None`
     /// if Docker has neither restarted nor made a late enough call, and so may not have had a
     /// chance to delete the endpoint itself.
-    fn orphaned_at(&self, id: EndpointId) -> Option<Instant> {
-        let since = self.unjoined.get(&id)?.since;
+    fn orphaned_at(&self, endpoint: &Endpoint) -> Option<Instant> {
+        let Unjoined { since, found_at } = *self.unjoined.get(&endpoint.id)?;
+        // An engine does not store a Swarm's networks, so it never deletes their endpoints after a
+        // restart.
+        let engine = endpoint.engine.as_ref();
+        if endpoint.stale && engine.is_some_and(|one| is_swarm_network(&one.engine_network)) {
+            return Some(if found_at == FoundAt::EngineCall {
+                since + JOIN_TIMEOUT
+            } else {
+                since
+            });
+        }
         let deadline = since + ORPHAN_TIMEOUT;
         let started = self.started.filter(|started| *started >= since);
         let last_call = self.last_call.filter(|last_call| *last_call >= deadline);
@@ -93,7 +106,7 @@ impl EngineActivity {
     }
 
     fn is_orphaned(&self, endpoint: &Endpoint) -> bool {
-        self.orphaned_at(endpoint.id).is_some_and(|due| due <= Instant::now())
+        self.orphaned_at(endpoint).is_some_and(|due| due <= Instant::now())
     }
 
     /// Returns whether an endpoint without a sandbox is no longer expected to join one.
@@ -127,7 +140,12 @@ impl Plugin {
 
     /// Collects garbage until `stop`. An unresponsive member does not delay local collection.
     pub(crate) async fn collect_garbage(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(self.run_local_gc(&stop), self.run_cluster_gc(&stop));
+        tokio::select! {
+            _ = async { tokio::join!(self.run_local_gc(&stop), self.run_cluster_gc(&stop)) } => {}
+            never = self.follow_subnets() => match never {},
+            never = self.follow_removals() => match never {},
+            never = self.retry_refused() => match never {},
+        }
     }
 
     /// Runs the garbage collection that involves only this node.
@@ -170,8 +188,32 @@ impl Plugin {
                     Some(now + RETRY_MAX)
                 }
             };
-        let endpoints = self.delete_orphans().await;
+        // Deleting an endpoint writes to this node's tables, which must wait for the sync.
+        let is_ready = self.core.with_node(|node, _| node.db().is_ready()).await.unwrap_or(true);
+        let endpoints = if is_ready { self.delete_orphans().await } else { Some(now + RETRY) };
+        if let Err(error) = self.release_removed().await {
+            tracing::debug!(%error, "cannot release removed Swarm networks");
+        }
         claims.into_iter().chain(endpoints).min()
+    }
+
+    /// Drops the records of deleted Swarm networks. A restarted engine sends no `DeleteNetwork` for
+    /// them, and a former leader gets no `FreeNetwork`.
+    async fn release_removed(&self) -> Answer<()> {
+        for engine_network in self.holds.of_deleted_networks().await? {
+            if is_swarm_network(&engine_network) {
+                self.holds.release(&engine_network).await?;
+            }
+        }
+        let registered = self.granted().registered();
+        for (pool, swarm_network) in registered {
+            let current = self.definitions.with_subnet(pool).await?;
+            let is_anothers = |id: &str| id != swarm_network;
+            if current.is_none_or(|one| swarm_network_id(&one).is_some_and(is_anothers)) {
+                self.end_grants(&swarm_network).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Records an engine start. The agent deletes leftover endpoints if the engine does not.
@@ -215,7 +257,7 @@ impl Plugin {
         let now = Instant::now();
         let mut next: Option<Instant> = None;
         for endpoint in endpoints {
-            let Some(due) = self.activity().orphaned_at(endpoint.id) else { continue };
+            let Some(due) = self.activity().orphaned_at(&endpoint) else { continue };
             if due > now {
                 next = Some(next.map_or(due, |next| next.min(due)));
             } else if let Err(error) =
@@ -294,11 +336,11 @@ impl Plugin {
         let due: Vec<_> = due.collect();
         let tried = futures_util::stream::iter(due)
             .map(async |(network, policy, count)| {
-                (network, count, self.is_deleted(network, policy, count).await)
+                (network, policy, count, self.is_deleted(network, policy, count).await)
             })
             .buffer_unordered(MAX_CONCURRENT_DELETIONS)
             .collect::<Vec<_>>();
-        for (network, count, done) in tried.await {
+        for (network, policy, count, done) in tried.await {
             if done {
                 let write = self.records().retired(network);
                 attempts.remove(&network);
@@ -306,7 +348,11 @@ impl Plugin {
                     tracing::warn!(%error, "cannot persist network deletion");
                 }
             } else {
-                let pause = (RETRY * 2u32.pow(count.min(10))).min(RETRY_MAX);
+                let longest = match policy {
+                    RetryPolicy::Briefly => RETRY_MAX,
+                    RetryPolicy::Always => SWARM_RETRY_MAX,
+                };
+                let pause = (RETRY * 2u32.pow(count.min(10))).min(longest);
                 attempts.insert(network, (count + 1, Instant::now() + pause));
             }
         }
@@ -317,6 +363,9 @@ impl Plugin {
 impl Plugin {
     /// Tries to delete a network. Returns `true` if no further attempt is needed.
     async fn is_deleted(&self, network: NetworkId, policy: RetryPolicy, attempts: u32) -> bool {
+        if matches!(self.definitions.get(network).await, Ok(None)) {
+            return true;
+        }
         match self.networks.delete_if_unused(network).await {
             Ok(deleted) => deleted || gives_up(policy, attempts),
             // The network does not exist, for example because this node has left its cluster.

@@ -5,7 +5,6 @@ use std::str::FromStr;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
-use weft_agent_diagnostics::doctor::swarm::Refused;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
@@ -49,17 +48,6 @@ impl Plugin {
         &self,
         request: RequestPoolRequest,
     ) -> Answer<RequestPoolResponse> {
-        let is_leader = request.address_space == GLOBAL_SPACE;
-        match self.allocate_pool(request).await {
-            Err(error) if is_leader => {
-                self.report_refusal(Refused::Subnet, &error);
-                Err(error)
-            }
-            result => result,
-        }
-    }
-
-    async fn allocate_pool(&self, request: RequestPoolRequest) -> Answer<RequestPoolResponse> {
         let space = AddressSpace::from_str(&request.address_space)?;
         if space == AddressSpace::Global {
             self.check_serves_swarm()?;
@@ -90,17 +78,25 @@ impl Plugin {
         {
             return Err(missing_ipv6_subnet());
         }
+        // A network may have been deleted or replaced while this agent was down.
+        self.definitions.wait_for_sync().await?;
         if swarm {
-            self.await_deletion(network.as_deref(), asked.pool).await?;
+            self.delete_predecessors(network.as_deref(), asked.pool).await?;
         }
+        self.finish_deletions(network.as_deref(), asked.pool).await?;
         let wanted = PoolSpec { network: network.clone(), pool: asked.pool, v6, swarm };
-        if asked.pool.is_none() && !swarm {
-            self.pool_retries().count(network.as_deref(), v6, Instant::now())?;
-        }
         let pool = {
             let _lock = self.state.pools.lock().await;
             self.take_pool(&wanted).await?
         };
+        if asked.pool.is_none() && !swarm {
+            let counted = self.pool_retries().count(network.as_deref(), v6, Instant::now());
+            if counted.is_err() {
+                let _lock = self.state.pools.lock().await;
+                self.abandon_pool(pool).await?;
+            }
+            counted?;
+        }
         if let Some(sub) = asked.sub_pool
             && asked.pool.is_none()
         {
@@ -131,7 +127,12 @@ impl Plugin {
         let id = PoolId::from_str(&request.pool_id)?;
         self.pool_retries().end(&id);
         let _lock = self.state.pools.lock().await;
-        self.abandon_pool(id.pool).await?;
+        // The leader's engine may release a removed network's pool while the leader allocates the
+        // same subnet again.
+        let is_leaders = self.records().reservation(id.pool).is_some_and(|known| known.swarm);
+        if id.space == AddressSpace::Global || !is_leaders {
+            self.abandon_pool(id.pool).await?;
+        }
         match id.space {
             AddressSpace::Global => Ok(()),
             AddressSpace::Local => self.release_auxiliaries(id.pool).await,
@@ -148,11 +149,7 @@ impl Plugin {
         let named = if address.is_some() { Named::Yes } else { Named::No };
         let serial = is_serial(&request.options);
         let granted = match infer(id.space, &request.options, named)? {
-            Purpose::Gateway => self.gateway(&id, address).await.inspect_err(|error| {
-                if id.space == AddressSpace::Global {
-                    self.report_refusal(Refused::Subnet, error);
-                }
-            })?,
+            Purpose::Gateway => self.gateway(&id, address).await?,
             Purpose::Endpoint(mac) => {
                 let definition = self.network_of(&id).await?;
                 if let Some(address) = address {
@@ -176,8 +173,7 @@ impl Plugin {
                     None if serial => Want::Serial,
                     None => Want::First,
                 };
-                let granted = self.grant(&id, want).await;
-                granted.inspect_err(|error| self.report_refusal(Refused::Address, error))?
+                self.grant(&id, want).await?
             }
             Purpose::Auxiliary => self.auxiliary(&id, address).await?,
         };

@@ -118,6 +118,14 @@ impl LeaderAddresses {
         writes
     }
 
+    /// Lists each pool with each Swarm network that uses it.
+    pub(super) fn registered(&self) -> Vec<(IpNetwork, String)> {
+        let pools = self.0.iter();
+        pools
+            .flat_map(|(pool, known)| known.networks.iter().map(|id| (*pool, id.clone())))
+            .collect()
+    }
+
     /// Removes a Swarm network's record. If no other Swarm network uses one of its pools, removes
     /// that pool's record too.
     #[must_use]

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::{self, bridge};
+use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
@@ -12,7 +14,7 @@ use super::settings::Settings;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Marks a network created for an engine. It is deleted when the last engine removes it.
-pub(super) const MADE_BY: &str = "weft.made_by";
+pub(super) const MADE_BY: &str = weft_networkdb::MADE_BY_OPTION;
 /// The value of that marker.
 pub(super) const DOCKER: &str = "docker";
 
@@ -149,6 +151,16 @@ pub(super) fn vnis_of(definition: &Definition) -> String {
         }
     }
     vnis.join(",")
+}
+
+/// Returns whether a network has this name, or overlaps this subnet.
+pub(super) fn has_name_or_subnet(
+    definition: &Definition,
+    name: Option<&str>,
+    pool: Option<IpNetwork>,
+) -> bool {
+    Some(definition.name.as_str()) == name
+        || pool.is_some_and(|pool| definition.subnets.iter().any(|one| overlap(one.pool, pool)))
 }
 
 /// Returns whether a network was created for an engine.

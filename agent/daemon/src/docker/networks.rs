@@ -16,6 +16,7 @@ use weft_node::swarm::{check_allocator, has_swarm_ipam, swarm_network_id};
 use super::network_match::{NetworkSpec, is_created_by_docker, mismatch_error};
 use super::records::{Origin, RetryPolicy};
 use super::settings::{NETWORK, Settings};
+use super::transient::concurrent_change;
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
@@ -82,7 +83,11 @@ impl Plugin {
             options,
         };
         let id = hold.engine_network.clone();
-        self.holds.acquire(&definition, hold).await?;
+        if let Err(error) = self.holds.acquire(&definition, hold).await {
+            // The last other engine may have removed the network in the meantime.
+            let is_ending = self.definitions.is_ending(definition.id).await?;
+            return Err(if is_ending { concurrent_change(&definition.name) } else { error });
+        }
         if from == PoolsFrom::Weft
             && !is_swarm_network(&id)
             && let Err(error) = self.reserve_auxiliaries_again(&definition, &spec).await
@@ -266,6 +271,7 @@ impl Plugin {
         let swarm = more.get(SWARM_NETWORK_OPTION).map(String::as_str);
         let mut refused = None;
         for _ in 0..ATTEMPTS {
+            self.finish_deletions(Some(name), None).await?;
             if let Some(definition) = self.definitions.named(name).await? {
                 check_swarm_owner(&definition, swarm)?;
                 let contradictions = spec.contradictions(&definition);
@@ -288,10 +294,7 @@ impl Plugin {
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.unwrap_or_else(|| {
-            ControlError::unavailable(format!("network `{name}` is being modified concurrently"))
-                .with_hint("try again in a moment")
-        }))
+        Err(refused.unwrap_or_else(|| concurrent_change(name)))
     }
 
     pub(super) async fn delete_network(&self, request: NetworkRequest) -> Answer<()> {
@@ -331,18 +334,15 @@ fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definitio
     Err(mismatch_error(&definition, &contradictions))
 }
 
-/// Fails if the Weft network belongs to a Swarm network other than `swarm`. The Swarm may already
-/// have removed that other network, which then keeps its name only until its last tasks have
-/// stopped.
+/// Fails if the Weft network belongs to a Swarm network other than `swarm`.
 pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
     match (swarm, swarm_network_id(definition)) {
         (Some(id), Some(theirs)) if id != theirs => Err(ControlError::unavailable(format!(
-            "network `{}` still belongs to Swarm network `{theirs}`",
+            "network `{}` belongs to Swarm network `{theirs}`",
             definition.name
         ))
         .with_hint(
-            "if that network is being removed, try again when its last tasks have stopped; \
-             otherwise choose another name",
+            "choose another name; if no Swarm has that network, delete it with `weft network rm`",
         )),
         (Some(_) | None, Some(_) | None) => Ok(()),
     }

@@ -4,13 +4,15 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
+use weft_api::driver::Scope;
 use weft_api::{Definition, Write};
 use weft_ipam::BlockWant;
 use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
-use super::network_match::{DOCKER, MADE_BY, is_created_by_docker};
+use super::network_match::{DOCKER, MADE_BY, has_name_or_subnet, is_created_by_docker};
 use super::records::{Origin, Reservation, RetryPolicy};
+use super::transient::concurrent_change;
 use crate::clock::now_s;
 use crate::control::Answer;
 use crate::engine::only_built_in;
@@ -49,7 +51,11 @@ impl Plugin {
             (None, Some(pool)) => (pool, self.origin_of(pool).await?),
             (None, None) => (self.default_pool(wanted.v6).await?, Origin::Default),
         };
-        let known = self.records().reservation(pool).is_some_and(|known| known.origin == origin);
+        let known = self.records().reservation(pool).is_some_and(|known| {
+            // A Swarm leader's reservation takes precedence over that of its own engine.
+            (known.swarm && !wanted.swarm && self.scope == Scope::Global)
+                || (known.swarm == wanted.swarm && known.origin == origin)
+        });
         if !known {
             let since_s = now_s();
             let gateway = None;
@@ -109,6 +115,25 @@ impl Plugin {
         Ok(())
     }
 
+    /// Deletes the unused networks with this name or subnet whose deletion is already scheduled or
+    /// proposed, so that a new network neither joins them nor conflicts with them.
+    pub(super) async fn finish_deletions(
+        &self,
+        name: Option<&str>,
+        pool: Option<IpNetwork>,
+    ) -> Answer<()> {
+        let retiring = self.records().retiring();
+        for old in self.definitions.all().await? {
+            if has_name_or_subnet(&old, name, pool)
+                && is_created_by_docker(&old)
+                && (retiring.contains_key(&old.id) || self.definitions.is_ending(old.id).await?)
+            {
+                self.networks.delete_if_unused(old.id).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a subnet of the named network, creating the network if needed.
     async fn pool_of_named(&self, name: &str, wanted: &PoolSpec) -> Answer<IpNetwork> {
         for _ in 0..ATTEMPTS {
@@ -144,8 +169,7 @@ impl Plugin {
                 Err(error) => return Err(error),
             }
         }
-        Err(ControlError::unavailable(format!("network `{name}` is being modified concurrently"))
-            .with_hint("try again in a moment"))
+        Err(concurrent_change(name))
     }
 
     /// Returns `pool`, or fails if the pool overlaps a host route, because the engine would reject
@@ -177,7 +201,7 @@ impl Plugin {
     async fn first_request(&self, name: &str, wanted: &PoolSpec) -> Answer<NetworkCreate> {
         let mut request = NetworkCreate::named(name);
         request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
-        match wanted.pool {
+        match wanted.pool.or(self.recent_subnet(name, wanted.v6).await?) {
             Some(pool) => request.subnets.push(SubnetRequest::of(pool)),
             None if wanted.v6 => {
                 let pool = self.default_pool(true).await?;
@@ -212,7 +236,7 @@ impl Plugin {
         } else if !is_created_by_docker(definition) {
             return Err(no_such_subnet(definition, wanted));
         }
-        let pool = match wanted.pool {
+        let pool = match wanted.pool.or(self.recent_subnet(&definition.name, wanted.v6).await?) {
             Some(pool) => pool,
             None => self.default_pool(wanted.v6).await?,
         };

@@ -4,7 +4,6 @@
 //! protocol's error field (`Err` for network drivers, `Error` for IPAM drivers). An invalid request
 //! has an HTTP error status and both fields.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +27,7 @@ use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};
 
 use super::Plugin;
+use super::transient::{RETRY_DELAY, RETRY_DURATION};
 use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, is_authorized};
 
 /// Maximum size of a request body.
@@ -79,9 +79,18 @@ fn authorize(stream: &UnixStream, owner: Owner) -> bool {
 }
 
 async fn serve(stream: UnixStream, plugin: Arc<Plugin>, stop: CancellationToken) {
+    let stopping = stop.clone();
     let service = service_fn(move |request| {
-        let plugin = plugin.clone();
-        async move { Ok::<_, Infallible>(respond(plugin, request).await) }
+        let (plugin, stop) = (plugin.clone(), stopping.clone());
+        async move {
+            match read_call(request).await {
+                // An error closes the connection, and the relay sends the call to the next agent.
+                Ok((path, body)) => {
+                    respond(plugin, path, body, &stop).await.ok_or("the agent is stopping")
+                }
+                Err((status, text)) => Ok(refuse(status, &text)),
+            }
+        }
     });
     let connections = connections(TokioTimer::new());
     drive(connections.serve_connection(TokioIo::new(stream), service), stop).await;
@@ -96,42 +105,66 @@ fn connections(timer: impl Timer + Send + Sync + 'static) -> http1::Builder {
     connections
 }
 
-async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Full<Bytes>> {
+/// Returns the path and the body of a request.
+async fn read_call(request: Request<Incoming>) -> Result<(String, Bytes), (StatusCode, String)> {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().to_owned();
     if parts.method != Method::POST {
         let text = format!("`{} {path}`: the plugin protocol requires POST", parts.method);
-        return refuse(StatusCode::METHOD_NOT_ALLOWED, &text);
+        return Err((StatusCode::METHOD_NOT_ALLOWED, text));
     }
     if let Some(kind) = parts.headers.get(CONTENT_TYPE)
         && !String::from_utf8_lossy(kind.as_bytes()).to_ascii_lowercase().contains("json")
     {
         let kind = String::from_utf8_lossy(kind.as_bytes());
         let text = format!("the body of `{path}` has Content-Type `{kind}`; expected JSON");
-        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text);
+        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let read = Limited::new(body, BODY_BYTES_MAX).collect();
     let body = match tokio::time::timeout(READ_TIMEOUT, read).await {
         Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             let text = format!("the body of `{path}` is larger than {BODY_BYTES_MAX} bytes");
-            return refuse(StatusCode::PAYLOAD_TOO_LARGE, &text);
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, text));
         }
         Ok(Err(_)) => {
             let text = format!("the body of `{path}` is truncated");
-            return refuse(StatusCode::BAD_REQUEST, &text);
+            return Err((StatusCode::BAD_REQUEST, text));
         }
         Err(_) => {
             let text = format!("the body of `{path}` did not arrive in time");
-            return refuse(StatusCode::REQUEST_TIMEOUT, &text);
+            return Err((StatusCode::REQUEST_TIMEOUT, text));
         }
     };
-    // Run on a separate task, so that a disconnecting engine leaves no partial state.
+    Ok((path, body))
+}
+
+/// Runs a call, and repeats it while it fails for a transient reason. Returns `None` if the call
+/// has not succeeded and the agent is stopping.
+async fn respond(
+    plugin: Arc<Plugin>,
+    path: String,
+    body: Bytes,
+    stop: &CancellationToken,
+) -> Option<Response<Full<Bytes>>> {
     plugin.record_engine_call();
     let started = std::time::Instant::now();
-    let (called, call) = (plugin.clone(), path.clone());
-    let outcome = plugin.tasks.run(async move { dispatch(&called, &call, &body).await });
-    let outcome = outcome.await.unwrap_or_else(Outcome::Failed);
+    let outcome = loop {
+        // Run on a separate task, so that a disconnecting engine leaves no partial state.
+        let (called, call, sent) = (plugin.clone(), path.clone(), body.clone());
+        let outcome = plugin.tasks.run(async move { dispatch(&called, &call, &sent).await });
+        let outcome = outcome.await.unwrap_or_else(Outcome::Failed);
+        let Outcome::Failed(error) = &outcome else { break outcome };
+        if stop.is_cancelled() {
+            return None;
+        }
+        if started.elapsed() >= RETRY_DURATION || !plugin.is_transient(error).await {
+            plugin.report_refusal(&path, &body, error).await;
+            break outcome;
+        }
+        tracing::debug!(call = path, %error, "engine call failed; retrying");
+        tokio::time::sleep(RETRY_DELAY).await;
+    };
     let took = started.elapsed();
     let took_us = took.as_micros();
     let refusal = match &outcome {
@@ -149,7 +182,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
             tracing::info!(call = path, took_us, %error, hint, "engine call failed");
         }
     }
-    outcome.into_response(&path)
+    Some(outcome.into_response(&path))
 }
 
 /// The outcome of a call.
@@ -304,6 +337,7 @@ fn json_response(status: StatusCode, json: Vec<u8>) -> Response<Full<Bytes>> {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
     use std::pin::Pin;
     use std::sync::Mutex;
     use std::time::Instant;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::engine::{Engine, EngineError};
-use weft_agent_diagnostics::doctor::swarm::Refused;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
@@ -24,6 +23,7 @@ use super::networks::{check_swarm_owner, create_hint, own_name};
 use super::pool_id::PoolId;
 use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
+use super::swarm_listing::{SWARM_OPTION, swarm_id};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::networks::check_network_name;
@@ -31,7 +31,9 @@ use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
 /// short because the leader allocates nothing else until its call returns.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for reading a new network's name. Without it, the network is named after its id.
+const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many characters of a Swarm id distinguish networks with the same name.
 const SUFFIX_LENGTH: usize = 5;
 /// The only discovery type that engines send to remote drivers: a node joined or left.
@@ -48,17 +50,8 @@ impl Plugin {
         &self,
         request: AllocateNetworkRequest,
     ) -> Answer<AllocateNetworkResponse> {
-        let id = checked_id("NetworkID", &request.network_id)?.to_owned();
-        let allocated = self.allocate(request).await;
-        if let Err(error) = &allocated {
-            let name = self.engine_name(&id).await.unwrap_or(id);
-            self.report_refusal(Refused::Network(name), error);
-        }
-        allocated
-    }
-
-    async fn allocate(&self, request: AllocateNetworkRequest) -> Answer<AllocateNetworkResponse> {
-        let id = request.network_id.as_str();
+        let id = checked_id("NetworkID", &request.network_id)?;
+        self.state.engine_runs.send_replace(());
         if self.scope == Scope::Local {
             return Err(ControlError::forbidden(
                 "the plugin has scope `local`, but a Swarm network needs scope `global`",
@@ -99,14 +92,15 @@ impl Plugin {
 
     async fn swarm_network(&self, id: &str, spec: &NetworkSpec) -> Answer<Definition> {
         let known = spec.settings.cluster_network;
+        self.definitions.wait_for_sync().await?;
         let definitions = self.definitions.all().await?;
-        let existing = definitions.into_iter().find(|definition| {
-            Some(definition.id) == known || swarm_network_id(definition) == Some(id)
-        });
-        if let Some(definition) = &existing {
+        let by_id = definitions.iter().find(|one| Some(one.id) == known);
+        let existing =
+            by_id.or_else(|| definitions.iter().find(|one| swarm_network_id(one) == Some(id)));
+        if let Some(definition) = existing {
             check_swarm_owner(definition, Some(id))?;
         }
-        if let Some(definition) = &existing
+        if let Some(definition) = existing
             && spec.for_existing().contradictions(definition).is_empty()
         {
             return Ok(definition.clone());
@@ -114,16 +108,17 @@ impl Plugin {
         let pools: Vec<IpNetwork> = spec.data.iter().filter_map(|data| data.pool).collect();
         // Weft's IPAM driver records a reservation for every pool that it returns. If none of these
         // pools has a reservation, they came from the Swarm's own IPAM driver.
-        let origins = pools
-            .iter()
-            .filter_map(|pool| self.records().reservation(*pool).map(|known| known.origin.clone()));
-        let origins: Vec<Origin> = origins.collect();
+        let reserved = pools.iter().filter_map(|pool| self.records().reservation(*pool).cloned());
+        let origins: Vec<Origin> = reserved.filter(|one| one.swarm).map(|one| one.origin).collect();
         let mut options = BTreeMap::from([(SWARM_NETWORK_OPTION.to_owned(), id.to_owned())]);
         if origins.is_empty() {
             options.insert(SWARM_IPAM_OPTION.to_owned(), "true".to_owned());
-            for pool in pools {
-                self.await_deletion(spec.settings.network.as_deref(), Some(pool)).await?;
-            }
+        }
+        let swarm = self.read_swarm(|engine| async move { swarm_id(&engine).await }).await;
+        options.extend(swarm.map(|swarm| (SWARM_OPTION.to_owned(), swarm)));
+        for pool in pools {
+            self.delete_predecessors(spec.settings.network.as_deref(), Some(pool)).await?;
+            self.finish_deletions(None, Some(pool)).await?;
         }
         let reserved = origins.into_iter().find_map(|origin| match origin {
             Origin::Named(name) => Some(name),
@@ -131,7 +126,7 @@ impl Plugin {
         });
         let name = match (reserved.or_else(|| spec.settings.network.clone()), existing) {
             (Some(name), _) => name,
-            (None, Some(existing)) => existing.name,
+            (None, Some(existing)) => existing.name.clone(),
             (None, None) => self.default_name(id).await?,
         };
         // If the network is being recreated, ignore the VNIs in the request, because VNIs are never
@@ -149,11 +144,12 @@ impl Plugin {
     /// If another cluster network has that name, a suffix is added. A Swarm network shares an
     /// existing cluster network only if the user requests that with the option `network`.
     async fn default_name(&self, id: &str) -> Answer<String> {
-        let name = self.engine_name(id).await.filter(|name| check_network_name(name).is_ok());
+        // Policies apply by name, so wait for a busy engine longer than usual.
+        let name = self.engine_name(id, NAME_TIMEOUT).await;
+        let name = name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
-        // Wait for a removed network of this name to be deleted. If that takes too long, the name
-        // with the suffix is used.
-        drop(self.await_users(Some(&name), None, None).await);
+        self.delete_predecessors(Some(&name), None).await?;
+        self.finish_deletions(Some(&name), None).await?;
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {
             if self.definitions.named(&name).await?.is_none() {
@@ -164,9 +160,9 @@ impl Plugin {
     }
 
     /// Looks up a Swarm network's name, which plugin calls do not include.
-    async fn engine_name(&self, id: &str) -> Option<String> {
-        let network = self.read_swarm(|engine| async move { engine.swarm_network(id).await });
-        Some(network.await?.name)
+    pub(super) async fn engine_name(&self, id: &str, timeout: Duration) -> Option<String> {
+        let read = async { Engine::connect(&self.engine).await?.swarm_network(id).await };
+        Some(tokio::time::timeout(timeout, read).await.ok()?.ok()?.name)
     }
 
     /// Reads from the API of the local engine, which is the Swarm leader. Returns `None` if the

@@ -1,45 +1,43 @@
 //! Deletes the networks that a Swarm has removed, so that their names and subnets are free again.
 //!
-//! The deletion waits for the network's tasks to stop, except on failed nodes. Once a new network
-//! needs the name or subnet, the deletion also stops waiting for hosts that the Swarm does not list
-//! as `Ready` (ADR 39).
-
-use std::time::Duration;
+//! The deletion waits for the network's tasks on live nodes, but only until a new network needs the
+//! name or subnet. The remaining tasks then keep their devices until they stop (ADR 49).
 
 use ipnetwork::IpNetwork;
-use tokio::time::{Instant, sleep, timeout_at};
 use weft_agent_client::engine::swarm::SwarmNode;
-use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::plugin::network::NetworkRequest;
 use weft_node::access::withdraw_all;
 use weft_node::swarm::swarm_network_id;
 
+use super::network_match::has_name_or_subnet;
 use super::records::RetryPolicy;
+use super::swarm_listing::SwarmListing;
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::definitions::AttachedMember;
-
-/// How long a Swarm leader's request waits for the deletion of a removed network that has the
-/// requested name or subnet.
-///
-/// The leader allocates nothing else meanwhile. If the request fails, the leader retries when a
-/// task or network is removed, or after five minutes at most.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks that the network is deleted.
-const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Plugin {
     /// Schedules the deletion of a network that the Swarm has removed. Its last tasks stop soon.
     pub(super) async fn free_network(&self, request: NetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?;
-        let writes = self.granted().end(id);
-        self.core.persist(writes).await?;
-        let definitions = self.definitions.all().await?;
-        let of_swarm =
-            definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
-        let Some(definition) = of_swarm else { return Ok(()) };
+        self.end_grants(id).await?;
+        for definition in self.definitions.all().await? {
+            if swarm_network_id(&definition) == Some(id) {
+                self.retire_removed(&definition).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the record of the addresses that were granted for a removed Swarm network.
+    pub(super) async fn end_grants(&self, swarm_network: &str) -> Answer<()> {
+        let writes = self.granted().end(swarm_network);
+        self.core.persist(writes).await
+    }
+
+    /// Schedules a removed network's deletion for when its tasks have stopped.
+    pub(super) async fn retire_removed(&self, definition: &Definition) -> Answer<()> {
         // Withdraw the network's exposure to hosts (`weft expose`) and its published services.
         // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;
@@ -48,86 +46,65 @@ impl Plugin {
         self.retire(definition.id, RetryPolicy::Always).await
     }
 
-    /// Waits until any removed Swarm network with this name or subnet has been deleted from Weft.
-    /// The Swarm reports a network as removed before its last tasks have stopped, and a new network
-    /// must not contain those tasks.
-    pub(super) async fn await_deletion(
+    /// Deletes the removed Swarm networks that have this name or overlap this subnet.
+    pub(super) async fn delete_predecessors(
         &self,
         name: Option<&str>,
         pool: Option<IpNetwork>,
     ) -> Answer<()> {
-        if self.pending_deletion(name, pool).await?.is_none() {
-            return Ok(());
-        }
-        let nodes = self.read_swarm(|engine| async move { engine.swarm_nodes().await }).await;
-        self.await_users(name, pool, nodes).await
-    }
-
-    /// Like `await_deletion`, but waits only for the members that `nodes`, the Swarm's node list,
-    /// shows as `Ready`. If `nodes` is `None`, waits for all live members.
-    pub(super) async fn await_users(
-        &self,
-        name: Option<&str>,
-        pool: Option<IpNetwork>,
-        nodes: Option<Vec<SwarmNode>>,
-    ) -> Answer<()> {
-        let deadline = Instant::now() + DELETION_TIMEOUT;
-        while let Some(removed) = self.pending_deletion(name, pool).await? {
-            let mut users = self.definitions.live_attached_members(removed.id).await?;
-            users.retain(|user| nodes.as_ref().is_none_or(|nodes| is_ready_node(user, nodes)));
-            if users.is_empty() {
-                // Run on a separate task, so that the deadline does not cancel the deletion.
-                let (networks, definition) = (self.networks.clone(), removed.clone());
-                let deletion = async move { networks.delete_definition(&definition).await };
-                let deletion = self.tasks.run(deletion);
-                if matches!(timeout_at(deadline, deletion).await, Ok(Ok(Ok(())))) {
+        for definition in self.definitions.all().await? {
+            let Some(id) = swarm_network_id(&definition) else { continue };
+            if !has_name_or_subnet(&definition, name, pool) {
+                continue;
+            }
+            if !self.is_retired(&definition) {
+                if !self.missed_removal(&definition).await? {
                     continue;
                 }
+                self.end_grants(id).await?;
+                self.retire_removed(&definition).await?;
             }
-            if Instant::now() >= deadline {
-                return Err(deletion_pending_error(&removed, &users));
-            }
-            sleep(DELETION_POLL_INTERVAL).await;
+            self.networks.delete_removed(&definition).await?;
         }
         Ok(())
     }
 
-    /// Returns a removed Swarm network that has this name or overlaps this subnet.
-    async fn pending_deletion(
-        &self,
-        name: Option<&str>,
-        pool: Option<IpNetwork>,
-    ) -> Answer<Option<Definition>> {
-        let retiring = self.records().retiring();
-        let conflicts = |definition: &Definition| {
-            Some(definition.name.as_str()) == name
-                || definition
-                    .subnets
-                    .iter()
-                    .any(|subnet| pool.is_some_and(|pool| overlap(subnet.pool, pool)))
-        };
-        let definitions = self.definitions.all().await?;
-        Ok(definitions.into_iter().find(|definition| {
-            retiring.get(&definition.id) == Some(&RetryPolicy::Always) && conflicts(definition)
-        }))
+    /// Returns whether this node already knows that the Swarm has removed a network.
+    pub(super) fn is_retired(&self, definition: &Definition) -> bool {
+        self.records().retiring().get(&definition.id) == Some(&RetryPolicy::Always)
     }
-}
 
-/// Returns whether the Swarm can still stop a member's tasks.
-fn is_ready_node(member: &AttachedMember, nodes: &[SwarmNode]) -> bool {
-    let mut ready = nodes.iter().filter(|node| node.is_ready);
-    ready.any(|node| node.address == Some(member.address) || node.name == member.name)
-}
+    /// Returns whether the Swarm has removed a network for which this agent got no `FreeNetwork`,
+    /// because the agent was down or another manager was the leader.
+    async fn missed_removal(&self, definition: &Definition) -> Answer<bool> {
+        let listing = self.read_swarm(|engine| async move { SwarmListing::read(&engine).await });
+        let Some(listing) = listing.await.filter(|listing| listing.lacks(definition)) else {
+            return Ok(false);
+        };
+        if listing.owns(definition) {
+            return Ok(true);
+        }
+        // An earlier release or an earlier Swarm on these hosts may have created the network. It
+        // must not be mistaken for that of a second Swarm in this cluster.
+        let nodes = self.read_swarm(|engine| async move { engine.swarm_nodes().await }).await;
+        self.is_confined_to(definition, nodes.unwrap_or_default()).await
+    }
 
-/// Builds the error for a removed Swarm network that blocks a new one.
-fn deletion_pending_error(removed: &Definition, users: &[AttachedMember]) -> ControlError {
-    let network = swarm_network_id(removed).unwrap_or_default();
-    let names: Vec<&str> = users.iter().map(|user| user.name.as_str()).collect();
-    let on = if names.is_empty() { String::new() } else { format!(" on `{}`", names.join("`, `")) };
-    ControlError::unavailable(format!(
-        "network `{}` still belongs to Swarm network `{network}`, which was removed but is \
-         still in use{on}",
-        removed.name
-    ))
-    .with_hint("the Swarm will try again when its last tasks have stopped")
+    /// Returns whether a network's creator and all its live users are among `nodes`.
+    async fn is_confined_to(&self, definition: &Definition, nodes: Vec<SwarmNode>) -> Answer<bool> {
+        let (network, creator) = (definition.id, definition.stamp.node);
+        let check = self.core.with_node(move |node, _| {
+            let db = node.db();
+            let mut members = db.attached(network);
+            members.retain(|id| db.member(*id).is_some_and(|member| member.state.is_live()));
+            members.push(creator);
+            members.into_iter().all(|id| {
+                db.member(id).is_some_and(|member| {
+                    let address = Some(member.addr.ip());
+                    nodes.iter().any(|one| one.address == address || one.name == member.name)
+                })
+            })
+        });
+        check.await
+    }
 }

@@ -67,6 +67,17 @@ impl Holds {
         Ok(Some(hold.network))
     }
 
+    /// Lists the engine's networks whose Weft network is deleted, and has no local endpoints.
+    pub(crate) async fn of_deleted_networks(&self) -> Answer<Vec<String>> {
+        let read = self.core.with_node(|node, _| {
+            let all = node.endpoints();
+            let is_over = |id| node.db().is_deleted(id) && all.of(id).next().is_none();
+            let holds = all.holds().filter(|hold| is_over(hold.network));
+            holds.map(|hold| hold.engine_network.clone()).collect()
+        });
+        read.await
+    }
+
     /// Removes what this host's Docker Engine left behind in a network, because the engine forgot
     /// it or could not report its deletion.
     ///

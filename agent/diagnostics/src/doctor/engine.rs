@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::docker_names::{is_engine_local, is_swarm_network};
 use weft_api::control::Check;
 use weft_api::driver::Scope;
 
@@ -97,6 +97,11 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
     let mut checks = vec![Check::ok("docker networks", counted(networks))];
     for (engine, network) in networks {
         let id: String = engine.chars().take(12).collect();
+        if network.name.is_none() && is_swarm_network(engine) {
+            let detail = "the Swarm has removed the network; it stays until its containers stop";
+            checks.push(Check::ok(format!("docker network {id}"), detail));
+            continue;
+        }
         let Some(name) = &network.name else {
             checks.push(Check::warn(
                 format!("docker network {id}"),
@@ -199,7 +204,7 @@ mod tests {
     #[test]
     fn deleted_network_suggests_docker_network_rm() {
         let gone = EngineNetwork::default();
-        let all = networks(&EngineNetworks::from([("24b65d5d04ed7da9".to_owned(), gone)]));
+        let all = networks(&EngineNetworks::from([("24b65d5d04ed7da9".repeat(4), gone)]));
         assert_eq!((all[1].check.as_str(), all[1].status), ("docker network 24b65d5d04ed", WARN));
         assert!(all[1].hint.as_ref().unwrap().contains("docker network rm 24b65d5d04ed"));
     }
