@@ -8,14 +8,24 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_api::control::ControlError;
-use weft_api::{Definition, EndpointId};
+use weft_api::{Definition, EndpointId, Stamp};
 use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_planner::{PEER_TABLE, PeerRecord};
 
-use crate::endpoints::Refusal;
+use crate::endpoints::{Endpoint, Refusal};
 use crate::node::Node;
 
 /// The network option that marks a network whose addresses the Swarm allocates.
 pub const SWARM_IPAM_OPTION: &str = "weft.swarm.ipam";
+
+/// The endpoint option that stores the result of [`replaced_stamp`].
+const REPLACES_OPTION: &str = "weft.endpoint.replaces";
+
+/// Returns the stamp of the failed node's endpoint whose address the Swarm gave to `endpoint`.
+#[doc(hidden)]
+pub fn replaced_stamp(endpoint: &Endpoint) -> Option<Stamp> {
+    serde_json::from_str(endpoint.options.get(REPLACES_OPTION)?).ok()
+}
 
 /// Returns the Swarm's id of a network that was created for a Swarm.
 pub fn swarm_network_id(definition: &Definition) -> Option<&str> {
@@ -48,6 +58,28 @@ fn allocator_error(definition: &Definition) -> ControlError {
 }
 
 impl Node {
+    /// Stamps a new endpoint. If the Swarm gave it the address of an endpoint on a failed node, the
+    /// new endpoint replaces that one, which would otherwise keep getting the traffic (ADR 6).
+    pub(crate) fn stamp_endpoint(&mut self, id: EndpointId) {
+        let Some(life) = self.endpoints.life_mut(id) else { return };
+        let endpoint = &mut life.endpoint;
+        let engine = endpoint.engine.as_ref().filter(|engine| !engine.borrowed.is_empty());
+        let replaced = engine.and_then(|engine| {
+            let entries = self.db.walk_counting(endpoint.network, PEER_TABLE).into_iter();
+            let records = entries.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
+            let holders = records.filter(|record| {
+                record.v4.iter().chain(&record.v6).any(|one| engine.borrowed.contains(&one.ip()))
+            });
+            holders.map(|record| record.stamp).max()
+        });
+        let earliest = replaced.map_or(0, |old| old.lamport.saturating_add(1));
+        endpoint.stamp = Stamp { lamport: self.db.lamport().max(earliest), node: self.id };
+        endpoint.options.remove(REPLACES_OPTION);
+        if let Some(text) = replaced.and_then(|old| serde_json::to_string(&old).ok()) {
+            endpoint.options.insert(REPLACES_OPTION.to_owned(), text);
+        }
+    }
+
     /// Validates an address that the Swarm allocated for an endpoint in a Swarm network, and checks
     /// that no local endpoint uses it. A later step checks the endpoints on other nodes
     /// (`steps/conflict.rs`).

@@ -194,7 +194,8 @@ impl Operations {
             ControlError::internal(format!("endpoint `{}` has no MAC address", endpoint.name))
         })?;
         let limits = limits_of(&endpoint.options).map_err(|error| driver_error(error.into()))?;
-        let addresses = Addresses { v4: *v4, v6: *v6, mac, stamp: *stamp, replaces: None };
+        let replaces = weft_node::swarm::replaced_stamp(endpoint);
+        let addresses = Addresses { v4: *v4, v6: *v6, mac, stamp: *stamp, replaces };
         self.overlay.make_endpoint(*network, *id, addresses, limits).await.map_err(driver_error)
     }
 

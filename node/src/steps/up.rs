@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::driver::TableEntry;
-use weft_api::{Definition, EndpointId, Mac, NetworkId, Stamp};
+use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
@@ -204,16 +204,15 @@ impl Node {
             self.note_due(retry_at, id);
             return Ok(());
         }
-        let stamp = Stamp { lamport: self.db.lamport(), node: self.id };
+        let transition = self.endpoints.life(id).and_then(|life| life.transition.as_ref());
+        let taken = transition.map_or(SetupMode::First, |transition| transition.taken);
+        if taken == SetupMode::First {
+            self.stamp_endpoint(id);
+        }
         let is_built_in = Definition::is_built_in(&definition.driver);
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let endpoint = &mut life.endpoint;
         life.is_at_plugin = !is_built_in || definition.ipam != IPAM;
-        let taken =
-            life.transition.as_ref().map_or(SetupMode::First, |transition| transition.taken);
-        if taken == SetupMode::First {
-            endpoint.stamp = stamp;
-        }
         if is_built_in {
             let own = endpoint.addresses().next().map(derived);
             endpoint.mac = endpoint.mac.or(own);

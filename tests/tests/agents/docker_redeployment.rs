@@ -100,8 +100,9 @@ async fn stopping_tasks_keep_their_network_beside_its_successor() {
     for (host, engine) in testbed.hosts.iter().zip(&engines) {
         let checks = host.doctor().checks;
         let faults: Vec<_> = checks.iter().filter(|one| one.status != CheckStatus::Ok).collect();
-        // These hosts have no engine API.
-        assert!(faults.iter().all(|one| one.check == "docker names"), "{faults:#?}");
+        // These hosts have no engine API and no init process.
+        let expected = ["docker names", "mounts"];
+        assert!(faults.iter().all(|one| expected.contains(&one.check.as_str())), "{faults:#?}");
         host.run("sh", &["-c", "test $(ip -o link show group 30565 | wc -l) = 1"]);
         engine.call("NetworkDriver.DeleteNetwork", json!({"NetworkID": "old"}));
     }

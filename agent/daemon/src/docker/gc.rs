@@ -189,22 +189,23 @@ impl Plugin {
                 }
             };
         // Deleting an endpoint writes to this node's tables, which must wait for the sync.
-        let is_ready = self.core.with_node(|node, _| node.db().is_ready()).await.unwrap_or(true);
-        let endpoints = if is_ready { self.delete_orphans().await } else { Some(now + RETRY) };
-        if let Err(error) = self.release_removed().await {
-            tracing::debug!(%error, "cannot release removed Swarm networks");
+        if !self.core.with_node(|node, _| node.db().is_ready()).await.unwrap_or(true) {
+            return Some(now + RETRY);
         }
-        claims.into_iter().chain(endpoints).min()
+        let endpoints = self.delete_orphans().await;
+        let released = self.end_outdated_grants().await.and(self.holds.release_deleted().await);
+        let has_endpoints = released
+            .inspect_err(|error| tracing::debug!(%error, "cannot release removed Swarm networks"))
+            .unwrap_or_default();
+        claims
+            .into_iter()
+            .chain(endpoints)
+            .chain(has_endpoints.then(|| now + SWARM_RETRY_MAX))
+            .min()
     }
 
-    /// Drops the records of deleted Swarm networks. A restarted engine sends no `DeleteNetwork` for
-    /// them, and a former leader gets no `FreeNetwork`.
-    async fn release_removed(&self) -> Answer<()> {
-        for engine_network in self.holds.of_deleted_networks().await? {
-            if is_swarm_network(&engine_network) {
-                self.holds.release(&engine_network).await?;
-            }
-        }
+    /// Drops the granted addresses of deleted networks. A former leader gets no `FreeNetwork`.
+    async fn end_outdated_grants(&self) -> Answer<()> {
         let registered = self.granted().registered();
         for (pool, swarm_network) in registered {
             let current = self.definitions.with_subnet(pool).await?;

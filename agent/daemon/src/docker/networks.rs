@@ -179,6 +179,10 @@ impl Plugin {
         spec: &NetworkSpec,
     ) -> Answer<(Definition, PoolsFrom)> {
         if let Some(cluster) = spec.settings.cluster_network {
+            if self.core.with_node(move |node, _| node.db().is_deleted(cluster)).await? {
+                let error = format!("the Weft network of Swarm network `{id}` has been deleted");
+                return Err(ControlError::invalid(error).with_hint("create the network again"));
+            }
             let definition = self
                 .definitions
                 .wait_for(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)

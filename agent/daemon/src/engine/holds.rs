@@ -1,8 +1,10 @@
 //! Manages holds. A hold is a record that keeps this node attached to a network that the Docker
 //! Engine uses, even while the network has no local endpoints.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_node::endpoints::Hold;
@@ -67,15 +69,39 @@ impl Holds {
         Ok(Some(hold.network))
     }
 
-    /// Lists the engine's networks whose Weft network is deleted, and has no local endpoints.
-    pub(crate) async fn of_deleted_networks(&self) -> Answer<Vec<String>> {
-        let read = self.core.with_node(|node, _| {
+    /// Deletes the holds of deleted Swarm networks, and their endpoints without a sandbox. A
+    /// restarted engine has forgotten both. Returns whether other endpoints remain in them.
+    pub(crate) async fn release_deleted(&self) -> Answer<bool> {
+        let deleted = self.core.with_node(|node, _| {
             let all = node.endpoints();
-            let is_over = |id| node.db().is_deleted(id) && all.of(id).next().is_none();
-            let holds = all.holds().filter(|hold| is_over(hold.network));
-            holds.map(|hold| hold.engine_network.clone()).collect()
+            let held = all.holds().map(|hold| (hold.network, &hold.engine_network));
+            let used = all.all().filter_map(|endpoint| {
+                Some((endpoint.network, &endpoint.engine.as_ref()?.engine_network))
+            });
+            held.chain(used)
+                .filter(|(network, id)| node.db().is_deleted(*network) && is_swarm_network(id))
+                .map(|(network, id)| (network, id.clone()))
+                .collect::<BTreeSet<_>>()
         });
-        read.await
+        let mut has_endpoints = false;
+        for (network, id) in deleted.await? {
+            self.delete_unjoined(network).await?;
+            if self.engine_endpoints.of_network(&id).await?.is_empty() {
+                self.release(&id).await?;
+            } else {
+                has_endpoints = true;
+            }
+        }
+        Ok(has_endpoints)
+    }
+
+    async fn delete_unjoined(&self, network: NetworkId) -> Answer<()> {
+        for endpoint in self.engine_endpoints.unjoined().await? {
+            if let (true, Some(engine)) = (endpoint.network == network, &endpoint.engine) {
+                self.engine_endpoints.delete_unjoined(&engine.engine_endpoint, |_| true).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes what this host's Docker Engine left behind in a network, because the engine forgot
@@ -85,11 +111,7 @@ impl Holds {
     /// releases the holds, which record that the engine uses the network.
     pub(crate) async fn force_release(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definitions.resolve(network).await?.id;
-        for endpoint in self.engine_endpoints.unjoined().await? {
-            if let (true, Some(engine)) = (endpoint.network == network, &endpoint.engine) {
-                self.engine_endpoints.delete_unjoined(&engine.engine_endpoint, |_| true).await?;
-            }
-        }
+        self.delete_unjoined(network).await?;
         if self.core.with_endpoints(move |all| all.of(network).next().is_some()).await? {
             // Endpoints remain, so keep the records that the engine uses the network. Return no
             // error: the deletion of the network will fail with its own error about the endpoints.
