@@ -7,6 +7,7 @@
 #[doc(hidden)]
 pub mod declarations;
 mod desired;
+pub mod waiting;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,9 +19,13 @@ use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 
-use crate::Node;
+use crate::{Node, release};
 
 pub use desired::desired;
+
+/// The pseudo-network of the records that belong to a network's name. It is never deleted, and
+/// release 0.3.0 replicates its records without reading them.
+pub const BY_NAME: NetworkId = NetworkId::from_bytes([0xff; 16]);
 
 /// The byte that marks a record as that of a network exposed on a host. The record's key is the
 /// network's id, this byte, and the node's id.
@@ -96,35 +101,57 @@ fn records<T: DeserializeOwned>(
     node.db().facts(FactKind::ACCESS).filter_map(move |(subject, state)| {
         let (network, rest) = subject.split_first_chunk()?;
         let (network, key) = (NetworkId::from_bytes(*network), rest.strip_prefix(&[tag])?);
-        node.db().definition(network)?;
+        if network != BY_NAME {
+            node.db().definition(network)?;
+        }
         Some((network, key, serde_json::from_slice::<State<T>>(state).ok()?.value?))
     })
 }
 
+/// A record's network, tag and remaining key.
+type Key<'a> = (NetworkId, u8, &'a [u8]);
+
+pub(crate) fn read<T: DeserializeOwned>(node: &Node, (network, tag, key): Key<'_>) -> Option<T> {
+    let state =
+        node.db().fact(FactKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat())?;
+    serde_json::from_slice::<State<T>>(state).ok()?.value
+}
+
 fn write<T: Serialize>(
     node: &mut Node,
-    (network, tag, key): (NetworkId, u8, &[u8]),
+    key: Key<'_>,
     value: Option<T>,
     now: Instant,
 ) -> Result<(), FactError> {
+    let Some((subject, state)) = next_version(node, key, value) else { return Ok(()) };
+    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+}
+
+/// Returns the subject and the state that give a record this value.
+pub(crate) fn next_version<T: Serialize>(
+    node: &Node,
+    (network, tag, key): Key<'_>,
+    value: Option<T>,
+) -> Option<(Vec<u8>, Vec<u8>)> {
     let subject = [network.as_bytes(), &[tag][..], key].concat();
     let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
     // Do not write a deletion marker for a record that never existed. Nodes that run earlier
     // releases cannot store this kind of record, so after any such write, their cluster-wide
     // records would differ from the other nodes' forever.
     if current.is_none() && value.is_none() {
-        return Ok(());
+        return None;
     }
     let version = current.unwrap_or_default().saturating_add(1).max(node.db().lamport());
     let state = serde_json::to_vec(&State { version, value }).expect("all keys are text");
-    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+    Some((subject, state))
 }
 
 /// Lists which members expose which networks.
 pub fn exposures(node: &Node) -> BTreeMap<(NetworkId, NodeId), Exposure> {
     let all = records(node, EXPOSURE).filter_map(|(network, key, exposure)| {
         let host = node.db().member(NodeId::from_bytes(key.try_into().ok()?))?;
-        (!host.state.is_gone()).then_some(((network, host.id), exposure))
+        let is_active = !host.state.is_gone() && !waiting::is_removed(node, network);
+        is_active.then_some(((network, host.id), exposure))
     });
     all.collect()
 }
@@ -153,23 +180,6 @@ pub fn set_exposure(
     write(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
 }
 
-/// Updates [`Exposure::local_address`] in the record of each network that is exposed on this host.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn set_local_address(
-    node: &mut Node,
-    local_address: Option<IpAddr>,
-    now: Instant,
-) -> Result<(), FactError> {
-    for ((network, host), exposure) in exposures(node) {
-        if host == node.id() && exposure.local_address != local_address {
-            set_exposure(node, network, Some(Exposure { local_address, ..exposure }), now)?;
-        }
-    }
-    Ok(())
-}
-
 /// Publishes a service, or with `None` withdraws its ports.
 ///
 /// # Errors
@@ -183,11 +193,15 @@ pub fn set_published(
     write(node, (network, SERVICE, name.to_ascii_lowercase().as_bytes()), published, now)
 }
 
-/// Ends all exposures and published services of a network, so that it can be deleted.
+/// Ends all exposures and published services of a network, so that it can be deleted. The
+/// exposures wait for the next network of its name, unless an older node is a member.
 ///
 /// # Errors
 /// The replicated database refused a record.
 pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+    if !release::is_mixed(node) {
+        waiting::suspend(node, network, now)?;
+    }
     for (_, host) in exposures(node).keys().filter(|(id, _)| *id == network) {
         write(node, (network, EXPOSURE, host.as_bytes()), None::<Exposure>, now)?;
     }

@@ -25,6 +25,8 @@ mod node;
 mod orphans;
 #[doc(hidden)]
 pub mod policies;
+#[doc(hidden)]
+pub mod release;
 mod reservations;
 mod restart;
 pub mod services;

@@ -15,7 +15,7 @@ use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
-use crate::{counters, descriptions, joins, services};
+use crate::{counters, descriptions, joins, policies, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -75,6 +75,8 @@ pub struct Node {
     pub(crate) tracker: Tracker,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
+    /// A policy, network or member has changed since the policies were compared with their copies.
+    are_policies_outdated: bool,
     /// The local endpoints that lost their sandbox while the agent was down, and whose table
     /// entries are not deleted yet.
     pub(crate) lost: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
@@ -120,6 +122,7 @@ impl Node {
             can_enforce: true,
             tracker,
             are_services_outdated: true,
+            are_policies_outdated: true,
             lost: BTreeMap::new(),
         };
         let definitions: Vec<_> = node.db.definitions().cloned().collect();
@@ -304,7 +307,7 @@ impl Node {
             self.exchange(now);
             if let Some(id) = self.endpoints.runnable.pop_front() {
                 self.advance(id, now);
-            } else if !self.withdraw_lost(now) {
+            } else if !self.withdraw_lost(now) && !self.repair_policies(now) {
                 break;
             }
         }
@@ -316,6 +319,23 @@ impl Node {
                 self.tracker.set_services(network.id, services);
             }
         }
+    }
+
+    /// Updates the policies' copies, and returns whether it wrote a record.
+    fn repair_policies(&mut self, now: Instant) -> bool {
+        if !self.db.is_ready() || !std::mem::take(&mut self.are_policies_outdated) {
+            return false;
+        }
+        let mut is_written = false;
+        for (kind, subject, state) in policies::waiting::repairs(self) {
+            match self.db.put_fact(kind, &subject, &state, now) {
+                Ok(()) => is_written = true,
+                Err(error) => {
+                    self.outputs.push_back(Effect::Alarm(format!("cannot copy a policy: {error}")));
+                }
+            }
+        }
+        is_written
     }
 
     /// Passes cluster-wide records and messages between the replicated database and the address
@@ -361,6 +381,13 @@ impl Node {
 
     fn handle_db_output(&mut self, output: weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
+        self.are_policies_outdated |= matches!(
+            output,
+            Db::Defined(_)
+                | Db::Deleted(_)
+                | Db::Member(_)
+                | Db::Fact { kind: FactKind::POLICY | FactKind::ACCESS, .. }
+        );
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
             Db::Datagram { to, bytes } => Effect::Datagram { to, bytes },

@@ -6,16 +6,18 @@
 mod identity;
 mod members;
 mod record;
+pub mod waiting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
-use weft_networkdb::{FactError, FactKind};
+use weft_networkdb::{FactError, FactKind, MemberState};
 use weft_policy::Policy;
 
 use self::record::Record;
 use crate::Node;
+use crate::access::BY_NAME;
 
 pub(crate) use identity::labels_of;
 pub use members::TopologySource;
@@ -42,16 +44,30 @@ fn subject(network: NetworkId, name: &str) -> Vec<u8> {
     [network.as_bytes(), name.as_bytes()].concat()
 }
 
+/// Lists the keys of all records.
+fn stored(node: &Node) -> impl Iterator<Item = (NetworkId, &str)> {
+    node.db().facts(FactKind::POLICY).filter_map(|(subject, _)| {
+        let (network, name) = subject.split_first_chunk()?;
+        Some((NetworkId::from_bytes(*network), std::str::from_utf8(name).ok()?))
+    })
+}
+
+fn stored_in<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
+    Record::decode(node.db().fact(FactKind::POLICY, &subject(network, name))?).ok()
+}
+
 fn has_icc_policy(network: &Definition) -> bool {
     network.options.get(ICC_OPTION).is_some_and(|value| value == "false")
 }
 
 /// Lists the policies of all networks, including removed ones. It does not decode their rules.
 pub fn versions(node: &Node) -> Versions {
-    let stored = node.db().facts(FactKind::POLICY).filter_map(|(subject, state)| {
-        let (network, name) = subject.split_first_chunk()?;
-        let network = node.db().definition(NetworkId::from_bytes(*network))?;
-        Some((network.id, std::str::from_utf8(name).ok()?, Record::decode(state).ok()?.version()))
+    let own = stored(node).filter(|(network, _)| node.db().definition(*network).is_some());
+    let inherited = waiting::copies(node)
+        .filter_map(|(network, name, _)| Some((waiting::target(node, network)?.id, name)));
+    let keys: BTreeSet<_> = own.chain(inherited).collect();
+    let stored = keys.into_iter().filter_map(|(network, name)| {
+        Some((network, name, waiting::effective(node, network, name)?.version()))
     });
     let implied = node.db().definitions().filter(|one| has_icc_policy(one)).map(|network| {
         let version = Version { stamp: network.stamp, overruled: Vec::new(), digest: Some(0) };
@@ -86,12 +102,20 @@ pub fn read(node: &Node, network: NetworkId, name: &str) -> Option<Vec<u8>> {
     if name == Policy::ICC && has_icc_policy(definition) {
         return Some(Policy::without_icc(&definition.name).to_json());
     }
-    let record = Record::decode(node.db().fact(FactKind::POLICY, &subject(network, name))?).ok()?;
-    record.value().map(<[u8]>::to_vec)
+    waiting::effective(node, network, name)?.value().map(<[u8]>::to_vec)
+}
+
+/// Returns whether this node may know a network but not yet the policies that waited for it: the
+/// node has just started or reconnected, and is still fetching the cluster-wide records.
+pub fn are_incomplete(node: &Node) -> bool {
+    let db = node.db();
+    let peers = db.members().filter(|one| one.id != node.id() && one.state == MemberState::Alive);
+    let mut peers = peers.peekable();
+    peers.peek().is_some() && !peers.any(|one| db.facts_synced(one.id))
 }
 
 /// Replaces a policy, or removes it with `None`, and returns the edit's stamp. The edit supersedes
-/// all edits that this node knows.
+/// all edits that this node knows. A waiting policy is [`BY_NAME`] and its [`waiting::key`].
 ///
 /// # Errors
 /// The replicated database refused the record.
@@ -101,10 +125,16 @@ pub fn write(
     policy: Option<&Policy>,
     now: Instant,
 ) -> Result<Stamp, FactError> {
-    let (subject, json) = (subject(network, name), policy.map(Policy::to_json).unwrap_or_default());
-    let current = node.db().fact(FactKind::POLICY, &subject).map(Record::decode).transpose()?;
+    let copy = waiting::name_of(node, network).map(|of| (BY_NAME, waiting::key(of, name)));
+    let keys: Vec<_> = [(network, name.to_owned())].into_iter().chain(copy).collect();
+    let json = policy.map(Policy::to_json).unwrap_or_default();
+    let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
     let earliest = Stamp { lamport: node.db().lamport(), node: node.id() };
-    let edited = Record::after(current.as_ref(), earliest, &json);
+    let edited = Record::after(current.reduce(Record::merge).as_ref(), earliest, &json);
     let (stamp, state) = (edited.version().stamp, edited.encode());
-    node.with_db(now, |db| db.put_fact(FactKind::POLICY, &subject, &state, now)).map(|()| stamp)
+    node.with_db(now, |db| {
+        let mut subjects = keys.iter().map(|(id, key)| subject(*id, key));
+        subjects.try_for_each(|subject| db.put_fact(FactKind::POLICY, &subject, &state, now))
+    })?;
+    Ok(stamp)
 }

@@ -28,6 +28,9 @@ pub struct ExposureResource {
     pub node: String,
     /// See [`ExposeRequest::kubernetes`].
     pub kubernetes: bool,
+    /// The exposure waits for the next network of that name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waiting: bool,
 }
 
 /// The body of `POST /services/configured`.

@@ -17,6 +17,9 @@ pub struct ApplyRequest {
     /// Changes nothing, and lists the flows that the policy would cut.
     #[serde(default)]
     pub dry_run: bool,
+    /// If no network has exactly this name, the policy waits for one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_network: bool,
 }
 
 /// The result of applying or removing a policy.
@@ -30,6 +33,9 @@ pub struct Applied {
     pub cut: Vec<Flow>,
     /// The nodes on which the change is not in force yet.
     pub pending: Vec<MissingNode>,
+    /// The policy waits for its network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waiting: bool,
 }
 
 /// A node that took no part in a request.
@@ -61,6 +67,9 @@ pub struct PolicySummary {
     /// Why this node cannot compile the network's policies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The policy waits for the next network of that name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waiting: bool,
 }
 
 /// The body of `POST /networks/{network}/policy-check`.

@@ -117,11 +117,31 @@ impl HostAccess {
             self.journal.note_network(&definition.name, "is now exposed to this host");
         }
         let node = self.settings.name.clone();
-        Ok(ExposureResource { network: definition.name, node, kubernetes })
+        let waiting = self.exposure(definition.id).await?.is_none();
+        Ok(ExposureResource { network: definition.name, node, kubernetes, waiting })
+    }
+
+    /// Removes this host's waiting exposure of a network name, and returns whether it had one.
+    async fn remove_waiting(&self, name: &str) -> Answer<bool> {
+        let network = name.to_owned();
+        let removed = self.core.with_node(move |node, now| {
+            let own = node.id();
+            access::waiting::remove(node, &network, |host| host == own, now)
+        });
+        let is_removed =
+            removed.await?.map_err(|error| ControlError::invalid(error.to_string()))?;
+        if is_removed {
+            self.journal.note_network(name, "is no longer exposed to this host");
+        }
+        Ok(is_removed)
     }
 
     async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
+        if self.remove_waiting(network.as_str()).await? {
+            return Ok(());
+        }
         let definition = self.definitions.resolve(&network).await?;
+        self.remove_waiting(&definition.name).await?;
         if self.exposure(definition.id).await?.is_some() {
             self.set_exposure(definition.id, None).await?;
             self.journal.note_network(&definition.name, "is no longer exposed to this host");
@@ -227,10 +247,13 @@ impl AccessApi for HostAccess {
     async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
         let all = self.core.with_node(|node, _| {
             let all = access::exposures(node).into_iter();
-            let all = all.map(|((network, host), Exposure { kubernetes, .. })| ExposureResource {
-                network: node.network_name(network),
+            let active = all.map(|((id, host), one)| ((node.network_name(id), host, one), false));
+            let all = active.chain(access::waiting::list(node).into_iter().map(|one| (one, true)));
+            let all = all.map(|((network, host, exposure), waiting)| ExposureResource {
+                network,
                 node: node.member_name(host),
-                kubernetes,
+                kubernetes: exposure.kubernetes,
+                waiting,
             });
             all.collect::<Vec<_>>()
         });

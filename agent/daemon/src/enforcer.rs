@@ -16,7 +16,9 @@ use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_api::{NetworkId, Stamp};
-use weft_node::policies::{self, Versions};
+use weft_node::Node;
+use weft_node::access::BY_NAME;
+use weft_node::policies::{self, Versions, waiting};
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
@@ -38,6 +40,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const PROPAGATION_DELAY: Duration = Duration::from_millis(25);
 /// How long a node may take to receive and apply an edit before it is reported as pending.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which a request checks whether records have arrived.
+const ARRIVAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The networks that have a policy.
 pub(crate) type Networks = BTreeMap<NetworkId, Arc<Enforced>>;
@@ -167,11 +171,15 @@ impl Enforcer {
         let read = self.core.with_core(move |core, _| {
             let Some(node) = core.node() else { return Default::default() };
             let versions = policies::versions(node);
-            (Inputs::of_all(node, &versions, &current), versions)
+            // A Swarm's tasks can outlive their network, and keep its last table until they stop.
+            let mut deleted = current.clone();
+            deleted.retain(|id, _| {
+                node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_some()
+            });
+            (Inputs::of_all(node, &versions, &current), versions, deleted)
         });
         // This fails only while the agent stops.
-        let Ok((inputs, versions)) = read.await else { return };
-        let mut networks = Networks::new();
+        let Ok((inputs, versions, mut networks)) = read.await else { return };
         for (id, inputs) in inputs {
             let inherited = state.inherited.get(&id).cloned().unwrap_or_default();
             let network = inputs.compile(known.get(&id), inherited).await;
@@ -239,6 +247,40 @@ impl Enforcer {
         }
     }
 
+    /// Waits until the policies that waited for a network are in force, before its first local
+    /// container gets an interface.
+    pub(crate) async fn prepare(&self, network: NetworkId) -> Answer<()> {
+        self.await_records("this node has not received the cluster's policies yet", move |node| {
+            !policies::are_incomplete(node)
+                || node.endpoints().of(network).any(|one| one.sandbox.is_some())
+        })
+        .await?;
+        let read = self.core.with_node(move |node, _| policies::versions(node).remove(&network));
+        let stored = read.await?;
+        let applied =
+            self.applied.borrow().as_ref().and_then(|all| all.versions.get(&network).cloned());
+        if stored != applied {
+            self.update().await;
+        }
+        Ok(())
+    }
+
+    async fn await_records(
+        &self,
+        if_late: &str,
+        have_arrived: impl Fn(&Node) -> bool + Clone + Send + 'static,
+    ) -> Answer<()> {
+        let deadline = Instant::now() + EDIT_TIMEOUT;
+        while Instant::now() < deadline {
+            let have_arrived = have_arrived.clone();
+            if self.core.with_node(move |node, _| have_arrived(node)).await? {
+                return Ok(());
+            }
+            sleep(ARRIVAL_INTERVAL).await;
+        }
+        Err(ControlError::unavailable(if_late).with_hint("try again, or run `weft doctor`"))
+    }
+
     /// Waits until the policies apply to a container that has just been announced, here and
     /// probably on the other hosts. A dropped SYN would delay its first connection by a second.
     pub(crate) async fn admit(&self, network: NetworkId) {
@@ -253,6 +295,11 @@ impl Enforcer {
         (network, name): (NetworkId, &str),
         stamp: Stamp,
     ) -> Answer<()> {
+        if network == BY_NAME {
+            let key = name.to_owned();
+            let has_edit = move |node: &Node| waiting::has_edit(node, &key, stamp);
+            return self.await_records("the change has not arrived yet", has_edit).await;
+        }
         let mut applied = self.applied.subscribe();
         let has_edit = |applied: &Option<Applied>| {
             let version = applied.as_ref().and_then(|all| all.versions.get(&network)?.get(name));

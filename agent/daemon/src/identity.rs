@@ -5,6 +5,7 @@ use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_api::control::ControlError;
 use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
+use weft_node::release::boot_nonce;
 
 use crate::store::{Store, StoreError};
 
@@ -44,7 +45,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn new(cluster: ClusterId, key_id: u8, key: [u8; 32]) -> Result<Self, getrandom::Error> {
-        let boot = Boot { counter: 1, nonce: getrandom::u64()? };
+        let boot = Boot { counter: 1, nonce: boot_nonce(getrandom::u64()?) };
         Ok(Self { node: NodeId::from_bytes(random()?), cluster, key_id, key, boot, joined: false })
     }
 
@@ -78,7 +79,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn next_boot(&mut self) -> Result<(), getrandom::Error> {
-        self.boot = Boot { counter: self.boot.counter + 1, nonce: getrandom::u64()? };
+        self.boot = Boot { counter: self.boot.counter + 1, nonce: boot_nonce(getrandom::u64()?) };
         Ok(())
     }
 

@@ -31,6 +31,7 @@ use crate::settings::Settings;
 use crate::third_party::{self, ThirdParty};
 
 mod version_check;
+mod waiting;
 
 /// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -203,7 +204,8 @@ impl Networks {
                 .await);
             }
         }
-        self.delete_definition(&definition).await
+        self.delete_definition(&definition).await?;
+        self.remove_waiting(&definition.name).await
     }
 
     /// Refuses to delete an exposed network, or one with a published service.
@@ -278,6 +280,7 @@ impl Networks {
     /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
     /// network, only live nodes count.
     pub(crate) async fn delete_if_unused(&self, network: NetworkId) -> Answer<bool> {
+        self.await_exposing_hosts(network).await?;
         if self.core.with_endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }

@@ -126,6 +126,9 @@ impl Operations {
                 if !Definition::is_built_in(&definition.driver) {
                     return self.third_party.create_endpoint(&definition, &endpoint, taken).await;
                 }
+                if taken == SetupMode::First {
+                    self.enforcer.prepare(definition.id).await?;
+                }
                 self.create_overlay_endpoint(&endpoint).await?;
                 return Ok(Done::Made(endpoint.mac));
             }

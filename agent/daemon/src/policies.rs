@@ -1,6 +1,7 @@
 //! Serves the requests for network policies. [`crate::enforcer`] applies the stored policies.
 
 mod editing;
+mod waiting;
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use weft_agent_client::text::nearest;
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
-use weft_node::policies;
+use weft_node::Node;
+use weft_node::policies::{self, Version};
 use weft_policy::{Checked, Checker, Isolation, Mode, Policy, Selector, Table, TooLarge, Verdict};
 
 use crate::control::{Answer, NetworkRef, PolicyApi};
@@ -82,6 +84,20 @@ impl Policies {
     }
 }
 
+fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
+    PolicySummary {
+        name: policy.name.clone(),
+        network: policy.network.clone(),
+        mode: policy.mode,
+        allow_rules: policy.allow.len(),
+        deny_rules: policy.deny.len(),
+        applied_on: node.member_name(version.stamp.node),
+        overruled: version.overruled.iter().map(|id| node.member_name(*id)).collect(),
+        error: None,
+        waiting: false,
+    }
+}
+
 /// Runs the compiler, which can take a while, off the runtime's threads.
 async fn compiling<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
@@ -116,18 +132,15 @@ impl PolicyApi for Policies {
                 .flat_map(|(id, it)| it.policies().into_iter().map(move |p| (id, p)));
             let summaries = all.filter_map(|(id, policy)| {
                 let version = versions.get(id)?.get(&policy.name)?;
-                Some(PolicySummary {
-                    name: policy.name.clone(),
-                    network: policy.network.clone(),
-                    mode: policy.mode,
-                    allow_rules: policy.allow.len(),
-                    deny_rules: policy.deny.len(),
-                    applied_on: node.member_name(version.stamp.node),
-                    overruled: version.overruled.iter().map(|id| node.member_name(*id)).collect(),
-                    error: networks[id].error.clone(),
-                })
+                let error = networks[id].error.clone();
+                Some(PolicySummary { error, ..summary(node, policy, version) })
             });
-            summaries.collect::<Vec<_>>()
+            let unbound = policies::waiting::unbound(node);
+            let waiting = unbound.iter().filter(|one| !one.is_lost).filter_map(|one| {
+                let policy = waiting::decode(one).ok()?;
+                Some(PolicySummary { waiting: true, ..summary(node, &policy, &one.version) })
+            });
+            summaries.chain(waiting).collect::<Vec<_>>()
         });
         let mut all = summaries.await?;
         all.sort_by(|one, other| (&one.network, &one.name).cmp(&(&other.network, &other.name)));
@@ -135,6 +148,9 @@ impl PolicyApi for Policies {
     }
 
     async fn inspect(&self, network: NetworkRef, name: String) -> Answer<Policy> {
+        if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
+            return waiting::decode(&unbound);
+        }
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
         let found =

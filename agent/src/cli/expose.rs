@@ -8,10 +8,11 @@ use crate::cli::{Connection, Output};
 /// Lets this host's programs reach a network's containers and services.
 ///
 /// The containers can run on any host, and this host needs none of its own. They see this host's
-/// address as the client. Other machines gain no access. The setting survives restarts, until
-/// `weft unexpose`.
+/// address as the client. Other machines gain no access. The setting survives restarts and
+/// redeployments, until `weft unexpose`.
 ///
-/// Without a network, the command lists the exposed networks of all nodes.
+/// Without a network, the command lists the exposed networks of all nodes. An exposure is `waiting`
+/// from when Docker removes its network until the next network of that name exists.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft expose blue\n  weft expose --json")]
 pub(crate) struct ExposeArgs {

@@ -142,7 +142,7 @@ pub struct NetworkInspectArgs {
     pub verbose: bool,
 }
 
-/// Removes networks from the whole cluster.
+/// Removes networks from the whole cluster, with their policies.
 ///
 /// The command fails if a network has endpoints on any node. A removed network's subnets can be
 /// reused, but its VXLAN network identifiers (VNIs) are never reused.

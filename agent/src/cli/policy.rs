@@ -58,12 +58,15 @@ pub(crate) struct PolicyApplyArgs {
     /// Only report what the policy would deny, whatever the file's `mode` is
     #[arg(long)]
     pub(crate) audit: bool,
+    /// If the network does not exist yet, let the policy wait for a network of that name
+    #[arg(long)]
+    pub(crate) before_network: bool,
     /// Policy file, or `-` for standard input; its name is the policy's default name
     #[arg(value_parser = value::path(), value_hint = clap::ValueHint::FilePath)]
     pub(crate) file: PathBuf,
 }
 
-/// Lists the policies.
+/// Lists the policies, including those that wait for their network.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft policy ls --network blue")]
 pub(crate) struct PolicyLsArgs {

@@ -13,20 +13,26 @@ pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let Some(network) = args.network else {
         let all = Access(&client).exposures().await?;
-        return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES"], row);
+        return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES", "STATE"], row);
     };
     let exposing = Access(&client).expose(&network, ExposeRequest::default());
     let exposure = progress::with_progress("checking all nodes", exposing).await?;
     if args.output.json {
         return output::json(&exposure);
     }
-    output::say(&format!("this host now reaches the containers of `{}`", exposure.network));
+    let network = &exposure.network;
+    output::say(&if exposure.waiting {
+        format!("the exposure is waiting until Docker creates `{network}` again")
+    } else {
+        format!("this host now reaches the containers of `{network}`")
+    });
     Ok(())
 }
 
 fn row(exposure: &ExposureResource) -> Vec<String> {
     let kubernetes = if exposure.kubernetes { "yes" } else { "no" };
-    vec![exposure.network.clone(), exposure.node.clone(), kubernetes.to_owned()]
+    let state = if exposure.waiting { "waiting" } else { "active" };
+    vec![exposure.network.clone(), exposure.node.clone(), kubernetes.to_owned(), state.to_owned()]
 }
 
 /// Makes an exposed network unreachable from this host's programs again.

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::access::Access;
 use weft_agent_client::client::Client;
 use weft_agent_client::client::{Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
+use weft_agent_client::policy::Policies;
 use weft_api::Definition;
 use weft_api::control::{
     ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
@@ -164,10 +166,27 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     let held = if args.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     for network in &args.networks {
         let waiting = "waiting for the other members to accept the change";
+        let before = declared_for(&client, network).await;
         with_progress(waiting, client.delete_network(network, held)).await?;
         output::say(&format!("removed `{network}`"));
+        before
+            .iter()
+            .for_each(|one| output::say(&output::printable(&format!("removed its {one}"))));
     }
     Ok(())
+}
+
+/// Describes a network's policies and exposures. An older agent may be unable to list them.
+async fn declared_for(client: &Client, network: &str) -> Vec<String> {
+    let Ok(NetworkResource { name, .. }) = client.network(network, Detail::Plain).await else {
+        return Vec::new();
+    };
+    let policies = Policies(client).list().await.unwrap_or_default().into_iter();
+    let exposures = Access(client).exposures().await.unwrap_or_default().into_iter();
+    let policies =
+        policies.filter(|one| one.network == name).map(|one| format!("policy `{}`", one.name));
+    let exposures = exposures.filter(|one| one.network == name);
+    policies.chain(exposures.map(|one| format!("exposure on `{}`", one.node))).collect()
 }
 
 /// Assigns each gateway and range to the subnet that contains it.

@@ -48,8 +48,9 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     if args.audit {
         policy.mode = Mode::Audit;
     }
-    let (client, request) =
-        (Client::new(args.connection.socket), ApplyRequest { policy, dry_run: args.dry_run });
+    let client = Client::new(args.connection.socket);
+    let request =
+        ApplyRequest { policy, dry_run: args.dry_run, before_network: args.before_network };
     let applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
     if args.output.json {
         return output::json(&applied);
@@ -57,6 +58,8 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     report(&applied);
     let Policy { name, network, mode, .. } = &request.policy;
     let state = match (args.dry_run, mode) {
+        (true, _) if applied.waiting => "would wait for the network",
+        (false, _) if applied.waiting => "is waiting for the network",
         (true, _) if applied.cut.is_empty() => "would cut no live flow",
         (true, _) => "would cut these live flows",
         (false, Mode::Enforce) => "is enforced",
@@ -77,7 +80,12 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let mut all = Policies(&client).list().await?;
     if let Some(network) = &args.network {
-        let name = client.network(network, Detail::Plain).await?.name;
+        let is_listed = all.iter().any(|policy| policy.network == *network);
+        let name = if is_listed {
+            network.clone()
+        } else {
+            client.network(network, Detail::Plain).await?.name
+        };
         all.retain(|policy| policy.network == name);
     }
     let errors = all.iter().filter_map(|one| Some((&one.network, one.error.as_ref()?)));
@@ -85,7 +93,7 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
         let warning = format!("the policy table of network `{network}` is outdated: {error}");
         output::say(&format!("warning: {}", printable(&warning)));
     }
-    let header = ["NAME", "NETWORK", "MODE", "ALLOW", "DENY", "APPLIED ON"];
+    let header = ["NAME", "NETWORK", "MODE", "ALLOW", "DENY", "APPLIED ON", "STATE"];
     output::list(&args.output, &all, &header, |policy| {
         let conflict = if policy.overruled.is_empty() { "" } else { " (conflict)" };
         vec![
@@ -95,6 +103,7 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
             policy.allow_rules.to_string(),
             policy.deny_rules.to_string(),
             format!("{}{conflict}", policy.applied_on),
+            if policy.waiting { "waiting" } else { "active" }.to_owned(),
         ]
     })
 }
@@ -148,7 +157,7 @@ async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
 
 async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let search = (|_: &PolicySummary| true, "no network has a policy".to_owned());
+    let search = (|one: &PolicySummary| !one.waiting, "no network has a policy".to_owned());
     let network = network_of(&client, args.network, search).await?;
     let request = CheckRequest { from: args.from, to: args.to, port: args.port };
     let all =

@@ -76,7 +76,17 @@ impl<'a> Record<'a> {
         Version { stamp, overruled: overruled.map(|edit| edit.stamp.node).collect(), digest }
     }
 
-    fn merge(self, other: Self) -> Self {
+    /// Merges with `other`, and adds an edit if that is needed for this record's outcome to stand.
+    pub(super) fn overriding(self, other: Self) -> Self {
+        let (own, value) = (self.version(), self.value);
+        let merged = self.merge(other);
+        if merged.value == value && merged.version().overruled.len() <= own.overruled.len() {
+            return merged;
+        }
+        Self::after(Some(&merged), own.stamp, value)
+    }
+
+    pub(super) fn merge(self, other: Self) -> Self {
         let rank = |record: &Self| (record.winner().stamp, record.winner().digest, record.value);
         let value = rank(&self).max(rank(&other)).2;
         let mut edits = [self.edits, other.edits].concat();
@@ -150,6 +160,16 @@ mod tests {
         assert_eq!(merged(&[&one, &removal, &all]), removal);
         let version = Record::decode(&removal).unwrap().version();
         assert_eq!((version.digest, version.overruled), (None, Vec::new()));
+    }
+
+    #[test]
+    fn an_edit_without_history_overrides_a_later_removal_once() {
+        let (new, removal) = (edit(None, 1, "new"), edit(Some(&edit(None, 2, "old")), 2, ""));
+        let own = Record::decode(&new).unwrap();
+        let copy = own.clone().overriding(Record::decode(&removal).unwrap());
+        assert_eq!((copy.value, copy.version().overruled), (&b"new"[..], Vec::new()));
+        assert_eq!(merged(&[&removal, &new, &copy.encode()]), copy.encode());
+        assert_eq!(own.overriding(copy.clone()), copy);
     }
 
     #[test]

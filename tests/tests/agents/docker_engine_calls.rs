@@ -6,6 +6,7 @@ mod faults;
 mod options;
 mod standalone;
 mod swarm;
+mod waiting;
 
 use weft_tests::testbed::{Testbed, eventually};
 

@@ -22,6 +22,8 @@ use crate::settings::Settings;
 /// The interval at which the records are applied even without a change notification. It is also the
 /// longest delay before a retry.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which an exposing host checks whether any engine still has the network.
+const ATTACHMENT_INTERVAL: Duration = Duration::from_millis(200);
 /// Changes are batched for this long.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long the driver may take to create the networks that this host forwards into.
@@ -68,12 +70,6 @@ impl AccessSync {
     pub(crate) async fn run(&self, mut catalog: CatalogHandle) {
         let mut changed = self.access_changes.subscribe();
         let mut router = ReplyRouter::default();
-        // Update this host's address only once, because it cannot change while the agent runs.
-        let address = self.address_behind_nat();
-        let update = move |node: &mut _, now| access::set_local_address(node, address, now);
-        if let Ok(Err(error)) = self.core.with_node(update).await {
-            tracing::warn!(%error, "cannot update this host's address in its exposed networks");
-        }
         loop {
             // Ignore the error: the data path reports failures in its status, and retries them in
             // its periodic scan.
@@ -84,6 +80,7 @@ impl AccessSync {
             tokio::select! {
                 _ = changed.changed() => sleep(BATCH_DELAY).await,
                 Ok(()) = catalog.changed() => sleep(BATCH_DELAY).await,
+                () = self.follow_attachments() => {}
                 () = sleep(retry_after.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
             }
             changed.mark_unchanged();
@@ -123,8 +120,33 @@ impl AccessSync {
         })
     }
 
+    /// Returns when a peer's engine has started or ended one of this host's exposures.
+    async fn follow_attachments(&self) {
+        let follows = self.core.with_node(|node, _| access::waiting::follows_attachments(node));
+        if !follows.await.unwrap_or(false) {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(ATTACHMENT_INTERVAL).await;
+            if self.reconcile_exposures().await {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether a record has changed.
+    async fn reconcile_exposures(&self) -> bool {
+        let address = self.address_behind_nat();
+        let reconcile = move |node: &mut _, now| access::waiting::reconcile(node, address, now);
+        self.core.with_node(reconcile).await.unwrap_or(Ok(false)).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot update this host's exposed networks");
+            false
+        })
+    }
+
     async fn apply(&self) -> Answer<()> {
         let mut state = self.state.lock().await;
+        self.reconcile_exposures().await;
         let desired = self.core.with_core(|core, _| core.node().map(access::desired));
         let desired = desired.await?.unwrap_or_default();
         let mut outcome = Ok(());

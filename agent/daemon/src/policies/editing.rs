@@ -6,9 +6,10 @@ use std::sync::Arc;
 use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
-use weft_api::control::ControlError;
-use weft_api::{Definition, Stamp};
-use weft_node::policies;
+use weft_api::control::{ControlError, ErrorKind};
+use weft_api::{Definition, NetworkId, Stamp};
+use weft_node::access::BY_NAME;
+use weft_node::policies::{self, waiting};
 use weft_policy::{
     Checker, Mode, POLICIES_MAX, Policy, Protocol, Review, Table, TooLarge, Topology, Verdict,
     review,
@@ -72,9 +73,17 @@ impl Candidate {
 
 impl Policies {
     pub(super) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
-        let ApplyRequest { mut policy, dry_run } = request;
+        let ApplyRequest { mut policy, dry_run, before_network } = request;
         policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
-        let network = self.definitions.resolve(&NetworkRef::new(&policy.network)).await?;
+        let network = match self.definitions.resolve(&NetworkRef::new(&policy.network)).await {
+            _ if before_network && self.definitions.named(&policy.network).await?.is_none() => {
+                if dry_run {
+                    return self.review_waiting(&policy).await;
+                }
+                return self.apply_waiting(policy).await;
+            }
+            resolved => resolved.map_err(suggest_waiting)?,
+        };
         check_editable(&network, &policy.name)?;
         policy.network.clone_from(&network.name);
         let depth = if dry_run { SurveyDepth::Connections } else { SurveyDepth::Enforcement };
@@ -83,7 +92,10 @@ impl Policies {
         let editing = self.editing.lock().await;
         let candidate =
             Candidate { policy: Arc::new(policy), current: self.current(network.id).await };
-        let mut warnings = self.review(&candidate, &survey.topology).await?;
+        let others = candidate.others().into_iter().cloned().collect();
+        let mut warnings =
+            review_beside(Policy::clone(&candidate.policy), others, survey.topology.clone())
+                .await?;
         warnings.append(&mut survey.warnings);
         let changed = !candidate.current().contains(&&*candidate.policy);
         if dry_run {
@@ -99,34 +111,19 @@ impl Policies {
                 it.key.port.protocol != Protocol::TCP && it.key.verdict != Verdict::Denied
             });
             let cut = compiling(move || candidate.cut(&survey, recent)).await?;
-            return Ok(Applied { changed, warnings, cut, pending: Vec::new() });
+            return Ok(Applied { changed, warnings, cut, ..Applied::default() });
         }
         let name = candidate.policy.name.clone();
-        let stamp = self.store(&network, &name, Some(candidate.policy)).await?;
+        let stamp = self.store((network.id, &network.name), &name, Some(candidate.policy)).await?;
         drop(editing);
         let pending = self.diagnostics.await_edit((network.id, name), stamp).await?;
-        Ok(Applied { changed, warnings, cut: Vec::new(), pending })
-    }
-
-    /// Runs a policy's tests, and returns the warnings.
-    async fn review(&self, candidate: &Candidate, topology: &Topology) -> Answer<Vec<String>> {
-        let Policy { name, network, .. } = &*candidate.policy;
-        if candidate.others().len() >= POLICIES_MAX {
-            let error =
-                format!("network `{network}` has {POLICIES_MAX} policies, which is the limit");
-            return Err(ControlError::invalid(error).with_hint("merge some of the policies"));
-        }
-        let (owned, topology) = (candidate.clone(), topology.clone());
-        let reviewed = compiling(move || review(&owned.policy, &owned.others(), &topology));
-        let Review { failures, warnings } = reviewed.await?;
-        if failures.is_empty() {
-            return Ok(warnings);
-        }
-        let error = format!("policy `{name}` was not applied: {}", failures.join("\n"));
-        Err(ControlError::invalid(error).with_hint("correct the rules or the tests"))
+        Ok(Applied { changed, warnings, pending, ..Applied::default() })
     }
 
     pub(super) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
+        if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
+            return self.remove_unbound(unbound).await;
+        }
         let network = self.definitions.resolve(&network).await?;
         let (id, key) = (network.id, name.clone());
         let editing = self.editing.lock().await;
@@ -136,7 +133,7 @@ impl Policies {
             return Err(self.no_such(&network, &name).await);
         }
         check_editable(&network, &name)?;
-        let stamp = self.store(&network, &name, None).await?;
+        let stamp = self.store((network.id, &network.name), &name, None).await?;
         drop(editing);
         let pending = self.diagnostics.await_edit((id, name), stamp).await?;
         Ok(Applied { changed: true, pending, ..Applied::default() })
@@ -144,9 +141,9 @@ impl Policies {
 
     /// Writes an edit, even if it changes nothing: it must win against an older edit that was made
     /// elsewhere and has not arrived yet.
-    async fn store(
+    pub(super) async fn store(
         &self,
-        network: &Definition,
+        (id, network): (NetworkId, &str),
         name: &str,
         policy: Option<Arc<Policy>>,
     ) -> Answer<Stamp> {
@@ -154,17 +151,45 @@ impl Policies {
             || "was removed".to_owned(),
             |policy| format!("was applied in {} mode", policy.mode.name()),
         );
-        let (id, key) = (network.id, name.to_owned());
+        let key = if id == BY_NAME { waiting::key(network, name) } else { name.to_owned() };
         let write =
             move |node: &mut _, now| policies::write(node, (id, &key), policy.as_deref(), now);
         let stamp = self.core.with_node(write).await?.map_err(|error| {
             ControlError::invalid(format!("cannot store policy `{name}`: {error}"))
         })?;
         let (journal, subject) = (&self.settings.journal, format!("policy {name}"));
-        journal.record((Severity::Info, Topic::Policy), Some(&network.name), &subject, &text);
+        journal.record((Severity::Info, Topic::Policy), Some(network), &subject, &text);
         self.access_changes.send_replace(());
         Ok(stamp)
     }
+}
+
+/// Runs a policy's tests beside the network's other policies, and returns the warnings.
+pub(super) async fn review_beside(
+    policy: Policy,
+    others: Vec<Policy>,
+    topology: Topology,
+) -> Answer<Vec<String>> {
+    let (name, network) = (policy.name.clone(), &policy.network);
+    if others.len() >= POLICIES_MAX {
+        let error = format!("network `{network}` has {POLICIES_MAX} policies, which is the limit");
+        return Err(ControlError::invalid(error).with_hint("merge some of the policies"));
+    }
+    let reviewed = compiling(move || review(&policy, &Vec::from_iter(&others), &topology));
+    let Review { failures, warnings } = reviewed.await?;
+    if failures.is_empty() {
+        return Ok(warnings);
+    }
+    let error = format!("policy `{name}` was not applied: {}", failures.join("\n"));
+    Err(ControlError::invalid(error).with_hint("correct the rules or the tests"))
+}
+
+fn suggest_waiting(mut error: ControlError) -> ControlError {
+    if error.kind != ErrorKind::NotFound {
+        return error;
+    }
+    let first = error.hint.take().map(|hint| format!("; otherwise, {hint}")).unwrap_or_default();
+    error.with_hint(format!("add `--before-network` if the network will be created later{first}"))
 }
 
 fn check_editable(network: &Definition, name: &str) -> Answer<()> {
@@ -172,6 +197,10 @@ fn check_editable(network: &Definition, name: &str) -> Answer<()> {
         let error = format!("network `{}` uses a third-party driver", network.name);
         return Err(ControlError::invalid(error).with_hint("policies need Weft's built-in drivers"));
     }
+    check_name(name)
+}
+
+pub(super) fn check_name(name: &str) -> Answer<()> {
     if name == Policy::ICC {
         let error = format!("the policy name `{name}` is reserved for the network option");
         return Err(ControlError::invalid(error)

@@ -36,6 +36,41 @@ pub struct NetworkObservation {
     pub bypasses: Vec<Bypass>,
 }
 
+/// Why a policy does not apply to its network's successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    /// A member ran a release in which policies cannot wait.
+    OlderNode,
+    /// The network was named after its Docker id.
+    UnnamedNetwork,
+    /// The new network cannot have policies.
+    ThirdPartyDriver,
+}
+
+/// Reports a policy that was lost with its network.
+pub fn lost(network: &str, name: &str, cause: Loss) -> Check {
+    let (cause, remedy) = match cause {
+        Loss::OlderNode => ("a node ran release 0.3.0 or earlier", "apply the policy again"),
+        Loss::UnnamedNetwork => (
+            "the next Docker network gets another name",
+            "name the network with the option `network=NAME` and apply the policy to that name",
+        ),
+        Loss::ThirdPartyDriver => (
+            "the new network uses a third-party driver",
+            "create the network with a built-in driver",
+        ),
+    };
+    let policy = format!("{name} --network {network}");
+    Check::warn(
+        "policy",
+        format!("policy `{name}` was lost with its network `{network}`, because {cause}"),
+        format!(
+            "{remedy}; `weft policy inspect {policy}` prints the policy, and `weft policy rm \
+             {policy}` discards it"
+        ),
+    )
+}
+
 fn short_list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let rest = (more > 0).then(|| format!("and {more} more"));

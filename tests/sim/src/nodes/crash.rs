@@ -137,7 +137,10 @@ impl Nodes {
         let config = NodeConfig {
             cluster: self.cluster,
             node: identity.node,
-            boot: Boot { counter: identity.boots, nonce: self.rng.next_u64() },
+            boot: Boot {
+                counter: identity.boots,
+                nonce: weft_node::release::boot_nonce(self.rng.next_u64()),
+            },
             name: format!("host-{host}"),
             advertise: self.hosts[host].addr,
             keys: KeyRing::new(1, Key::from_bytes([7; 32])),

@@ -31,8 +31,10 @@ async fn restarts_and_a_thousand_changes_neither_leak_nor_lose_a_datagram() {
     for (change, variant) in variants.iter().cycle().take(1000).enumerate() {
         let policy = file::parse(&format!("network: blue\n{variant}"), Some("test")).unwrap();
         let client = &fixture.testbed.hosts[change % 2].client;
-        let applied =
-            Policies(client).apply(&ApplyRequest { policy, dry_run: false }).await.unwrap();
+        let applied = Policies(client)
+            .apply(&ApplyRequest { policy, dry_run: false, before_network: false })
+            .await
+            .unwrap();
         assert_eq!(applied.pending, []);
     }
     for (host, is_killed) in [(1, true), (0, true), (0, false), (1, false)] {

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_agent_diagnostics::doctor::policy::{self, Bypass, NetworkObservation};
+use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation};
 use weft_agent_diagnostics::peer_messages::{Survey, SurveyDepth};
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoint;
-use weft_node::policies;
+use weft_node::{Node, policies};
 use weft_overlay::netlink::{Connection, Namespace, address, link};
 use weft_policy::{Mode, Port, Protocol, Topology, Zone};
 
@@ -59,6 +60,28 @@ impl Container {
             .map(|(client, server)| (client.ip(), server.ip(), port(server.port())))
             .collect()
     }
+}
+
+/// A Swarm network is named after its id if the leader's agent cannot read its name.
+fn resembles_swarm_id(name: &str) -> bool {
+    name.len() == 25
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        && name.bytes().any(|byte| byte.is_ascii_digit())
+}
+
+/// Reports the policies that no later network will receive.
+fn unbound_checks(node: &Node) -> Vec<Check> {
+    let checks = policies::waiting::unbound(node).into_iter().filter_map(|one| {
+        let cause = if one.is_lost {
+            Loss::OlderNode
+        } else if is_engine_local(&one.network) || resembles_swarm_id(&one.network) {
+            Loss::UnnamedNetwork
+        } else {
+            node.db().definition_by_name(&one.network).map(|_| Loss::ThirdPartyDriver)?
+        };
+        Some(policy::lost(&one.network, &one.name, cause))
+    });
+    checks.collect()
 }
 
 impl Diagnostics {
@@ -121,6 +144,9 @@ impl Diagnostics {
     pub(in crate::diagnostics) async fn policy_checks(&self) -> Answer<Vec<Check>> {
         let mut observations = Vec::new();
         for (id, network) in self.enforcer.networks() {
+            if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
+                continue;
+            }
             let mut bypasses = Vec::new();
             for container in self.local_containers(id).await? {
                 bypasses.extend(container.bypasses().await);
@@ -155,6 +181,8 @@ impl Diagnostics {
             conflicts.map(describe).collect::<Vec<_>>()
         });
         let status = self.overlay.policy_status().await;
-        Ok(policy::checks(&status, &observations, &conflicts.await?))
+        let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
+        checks.extend(policy::checks(&status, &observations, &conflicts.await?));
+        Ok(checks)
     }
 }

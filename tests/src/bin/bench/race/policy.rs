@@ -29,7 +29,11 @@ pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
 async fn apply(host: &Host, name: &str, rules: &str) -> anyhow::Result<Duration> {
     let text =
         format!("network: {NETWORK}\nisolate: {{ingress: all, egress: all}}\nallow: [{rules}]");
-    let request = ApplyRequest { policy: file::parse(&text, Some(name))?, dry_run: false };
+    let request = ApplyRequest {
+        policy: file::parse(&text, Some(name))?,
+        dry_run: false,
+        before_network: false,
+    };
     let start = Instant::now();
     let applied = Policies(&host.client).apply(&request).await?;
     anyhow::ensure!(applied.pending.is_empty(), "{:?}", applied.pending);

@@ -1,0 +1,154 @@
+//! Keeps a copy of each policy under its network's name, for the next network of that name
+//! (ADR 50).
+//!
+//! A network's policy is the merge of its own record and that copy. Older releases read and write
+//! only the network's own record, so only that record counts while such a node is a member.
+
+use std::time::Instant;
+
+use weft_api::{Definition, NetworkId, Stamp};
+use weft_networkdb::{FactError, FactKind};
+
+use super::record::Record;
+use super::{Version, stored, stored_in, subject, write};
+use crate::access::{self, BY_NAME};
+use crate::{Node, release};
+
+/// The tag of the access record with the stamp of an edit that was lost with its network.
+const LOST: u8 = b'x';
+
+/// A policy that is in force in no network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unbound {
+    /// The network's name.
+    pub network: String,
+    /// The policy's name.
+    pub name: String,
+    /// The last edit.
+    pub version: Version,
+    /// The policy as JSON.
+    pub json: Vec<u8>,
+    /// An older node was a member, so the policy does not wait for the next network.
+    pub is_lost: bool,
+}
+
+/// Returns the key of a policy's copy in the pseudo-network [`BY_NAME`].
+pub fn key(network: &str, name: &str) -> String {
+    format!("{network}/{name}")
+}
+
+/// Lists the copies, with the names of their network and policy.
+pub(super) fn copies(node: &Node) -> impl Iterator<Item = (&str, &str, Record<'_>)> {
+    stored(node).filter(|(id, _)| *id == BY_NAME).filter_map(|(_, key)| {
+        let (network, name) = key.split_once('/')?;
+        Some((network, name, stored_in(node, BY_NAME, key)?))
+    })
+}
+
+/// Returns the network that the copies of this name apply to.
+pub(super) fn target<'a>(node: &'a Node, network: &str) -> Option<&'a Definition> {
+    node.db().definition_by_name(network).filter(|one| Definition::is_built_in(&one.driver))
+}
+
+/// Returns a network's name, unless the network lost it after a partition.
+pub(super) fn name_of(node: &Node, network: NetworkId) -> Option<&str> {
+    let named = target(node, &node.db().definition(network)?.name)?;
+    (named.id == network).then_some(named.name.as_str())
+}
+
+fn lost_edit(node: &Node, key: &str) -> Option<Stamp> {
+    access::read(node, (BY_NAME, LOST, key.as_bytes()))
+}
+
+fn can_wait(node: &Node, key: &str, copy: &Record<'_>) -> bool {
+    !release::is_mixed(node) && lost_edit(node, key) != Some(copy.version().stamp)
+}
+
+/// Returns the record that is in force in a network.
+pub(super) fn effective<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
+    let copy = name_of(node, network).and_then(|network| {
+        let key = key(network, name);
+        stored_in(node, BY_NAME, &key).filter(|copy| can_wait(node, &key, copy))
+    });
+    match (stored_in(node, network, name), copy) {
+        (Some(own), Some(copy)) => Some(own.merge(copy)),
+        (own, copy) => own.or(copy.filter(|copy| copy.value().is_some())),
+    }
+}
+
+/// Lists the waiting and the lost policies.
+pub fn unbound(node: &Node) -> Vec<Unbound> {
+    let all = copies(node).filter(|(network, name, _)| {
+        target(node, network).and_then(|one| effective(node, one.id, name)).is_none()
+    });
+    let all = all.filter_map(|(network, name, copy)| {
+        Some(Unbound {
+            json: copy.value()?.to_vec(),
+            network: network.to_owned(),
+            name: name.to_owned(),
+            version: copy.version(),
+            is_lost: !can_wait(node, &key(network, name), &copy),
+        })
+    });
+    all.collect()
+}
+
+/// Returns whether an edit of the copy with this [`key`], or a later edit, has arrived.
+pub fn has_edit(node: &Node, key: &str, stamp: Stamp) -> bool {
+    stored_in(node, BY_NAME, key).is_some_and(|copy| copy.version().stamp >= stamp)
+}
+
+/// Removes the waiting and the lost policies of a network name.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), FactError> {
+    for one in unbound(node).into_iter().filter(|one| one.network == network) {
+        write(node, (BY_NAME, &key(network, &one.name)), None, now)?;
+    }
+    Ok(())
+}
+
+/// Returns the writes that bring the copies and the networks' own records up to date with each
+/// other, and that mark lost policies. They depend only on the records, so nodes write the same.
+pub(crate) fn repairs(node: &Node) -> Vec<(FactKind, Vec<u8>, Vec<u8>)> {
+    let mut writes = Vec::new();
+    for (id, name) in stored(node).filter(|(id, _)| !node.db().is_barred(*id)) {
+        let Some((network, own)) = name_of(node, id).zip(stored_in(node, id, name)) else {
+            continue;
+        };
+        let key = key(network, name);
+        let copy = stored_in(node, BY_NAME, &key);
+        let wanted = match copy.clone() {
+            Some(copy) if can_wait(node, &key, &copy) => own.merge(copy),
+            Some(copy) => own.overriding(copy),
+            None => own,
+        };
+        if copy.as_ref() != Some(&wanted) {
+            writes.push((FactKind::POLICY, subject(BY_NAME, &key), wanted.encode()));
+        }
+    }
+    for (network, name, copy) in copies(node) {
+        let (key, network) = (key(network, name), target(node, network));
+        let current = network.and_then(|one| Some((one, effective(node, one.id, name)?)));
+        let is_lost = current.is_none() && copy.value().is_some() && !can_wait(node, &key, &copy);
+        let lost = is_lost.then(|| copy.version().stamp);
+        if lost != lost_edit(node, &key) {
+            let marker = access::next_version(node, (BY_NAME, LOST, key.as_bytes()), lost);
+            writes.extend(marker.map(|(subject, state)| (FactKind::ACCESS, subject, state)));
+        }
+        // After a rollback, only the network's own record applies. One writer suffices.
+        if let Some((network, current)) = current
+            && stands_for_creator(node, network)
+            && stored_in(node, network.id, name).as_ref() != Some(&current)
+        {
+            writes.push((FactKind::POLICY, subject(network.id, name), current.encode()));
+        }
+    }
+    writes
+}
+
+fn stands_for_creator(node: &Node, network: &Definition) -> bool {
+    let creator = node.db().member(network.stamp.node);
+    creator.is_none_or(|creator| creator.id == node.id() || !creator.state.is_live())
+}
