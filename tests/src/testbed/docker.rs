@@ -127,12 +127,14 @@ impl Docker {
         self.engines[host].answers().await;
     }
 
-    /// Simulates a power failure of a host whose engine is running.
+    /// Simulates a power failure of a host.
     ///
     /// # Panics
     /// Something survives.
     pub fn power_off(&mut self, host: usize) {
-        self.engines[host].kill();
+        if self.engines[host].runs() {
+            self.engines[host].kill();
+        }
         if self.testbed.hosts[host].runs() {
             self.testbed.hosts[host].kill();
         }

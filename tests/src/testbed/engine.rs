@@ -17,6 +17,8 @@ use super::world::{self, Entrance};
 
 /// The test image on every engine: a static busybox that sleeps by default.
 pub const IMAGE: &str = "weft-test:1";
+/// The Compose program that `scripts/runtimes compose` installs.
+pub const COMPOSE_5: &str = "/var/cache/weft/runtimes/compose/bin/docker-compose";
 /// Lines of an engine's log that a failed test shows.
 const LOG_LINES: usize = 30;
 /// Timeout in seconds, after which a command is killed. An engine waits 30 seconds for each call to
@@ -261,6 +263,10 @@ impl Cli {
         command.env("DOCKER_HOST", socket);
         command.env("DOCKER_CONFIG", self.directory.join("client"));
         self.entrance.enter(&command)
+    }
+
+    pub(super) fn socket(&self) -> PathBuf {
+        self.directory.join("docker.sock")
     }
 
     pub(super) fn entrance(&self) -> Entrance {

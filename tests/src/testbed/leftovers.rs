@@ -54,14 +54,16 @@ impl Docker {
     /// # Panics
     /// Some state remains.
     pub async fn nothing_is_left(&self) {
-        gone("Weft state remains", async || {
-            let mut left = Vec::new();
-            for host in &self.testbed.hosts {
-                left.extend(all_of(host, self.engines_links()).await);
-            }
-            left
-        })
-        .await;
+        gone("Weft state remains", async || self.leftovers().await).await;
+    }
+
+    /// Describes the state for whose removal [`Docker::nothing_is_left`] waits.
+    pub async fn leftovers(&self) -> Vec<String> {
+        let mut left = Vec::new();
+        for host in &self.testbed.hosts {
+            left.extend(all_of(host, self.engines_links()).await);
+        }
+        left
     }
 
     fn engines_links(&self) -> IsEngineLink {

@@ -15,21 +15,10 @@ mod steps;
 mod trace;
 mod traffic;
 
-use std::ops::Range;
-use std::sync::Mutex;
 use std::time::Instant;
 
 use cluster::{Cluster, HOSTS};
 use endpoints::{BLUE, Frontend};
-
-/// Seeds that run at the same time. A seed spends most of its time waiting.
-const WORKERS: usize = 3;
-
-fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("WEFT_SEEDS") else { return 0..plan::SEEDS_PER_ROUND };
-    let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
-    range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")
-}
 
 fn steps_of(seed: u64) -> Vec<plan::Step> {
     let Ok(text) = std::env::var("WEFT_STEPS") else { return plan::generate(seed) };
@@ -37,14 +26,14 @@ fn steps_of(seed: u64) -> Vec<plan::Step> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(seed: u64) {
+async fn run(seed: u64, steps: &[plan::Step]) {
     let start = Instant::now();
     let mut cluster = Cluster::create().await;
     let backend = cluster.publish();
     cluster.expose().await;
     cluster.access_recovers(&backend).await;
     let mut since = cluster.traffic.recovers().await;
-    for step in steps_of(seed) {
+    for &step in steps {
         eprintln!("seed {seed}, {} s: {step:?}", start.elapsed().as_secs());
         cluster.apply(step).await;
         cluster.converges().await;
@@ -65,17 +54,5 @@ async fn run(seed: u64) {
 
 #[test]
 fn allowed_flows_recover_from_host_changes_and_no_forbidden_datagram_arrives() {
-    let seeds = Mutex::new(seeds());
-    let next_seed = || seeds.lock().unwrap().next();
-    let failure = |seed: u64| {
-        let thread = std::thread::Builder::new().name(format!("seed {seed}"));
-        thread.spawn(move || run(seed)).unwrap().join().err()?;
-        let steps = serde_json::to_string(&steps_of(seed)).unwrap();
-        Some(format!("failed: WEFT_SEEDS={seed}..{} WEFT_STEPS='{steps}'\n", seed + 1))
-    };
-    let work = || std::iter::from_fn(next_seed).filter_map(failure).collect::<String>();
-    let failures = std::thread::scope(|scope| {
-        [(); WORKERS].map(|()| scope.spawn(work)).map(|worker| worker.join().unwrap()).concat()
-    });
-    assert!(failures.is_empty(), "{failures}");
+    crate::seeds::run_all(0..plan::SEEDS_PER_ROUND, steps_of, run);
 }

@@ -3,6 +3,7 @@
 mod adoption;
 mod churn;
 mod data_path;
+mod deployments;
 mod dns;
 mod host_changes;
 mod managed;
@@ -10,6 +11,7 @@ mod parity;
 mod podman;
 mod port_upgrade;
 mod published_service;
+mod seeds;
 mod services;
 mod standalone;
 mod swarm;

@@ -5,10 +5,7 @@ use std::path::{Path, PathBuf};
 
 use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
-use weft_tests::testbed::{Container, Docker, IMAGE, PATIENCE, Shared, eventually};
-
-/// Installed by `scripts/runtimes compose`.
-const COMPOSE_5: &str = "/var/cache/weft/runtimes/compose/bin/docker-compose";
+use weft_tests::testbed::{COMPOSE_5, Container, Docker, IMAGE, PATIENCE, Shared, eventually};
 
 /// Writes a Compose project. The directory's name is the project name.
 pub(super) fn project(docker: &Docker, engine: usize, name: &str, text: &str) -> PathBuf {

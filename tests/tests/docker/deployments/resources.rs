@@ -1,0 +1,96 @@
+//! Checks that nothing remains, and that the agents have not grown, once everything is removed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+use weft_tests::testbed::Host;
+
+use super::cluster::{Cluster, ensure, text};
+
+/// Streams between agents open and close.
+const DESCRIPTOR_SLACK: usize = 8;
+/// Covers the store's cache, the event log and tombstones, which are still filling.
+const MEMORY_SLACK_KIB: u64 = 4096;
+
+/// The resources of one agent.
+#[derive(Debug)]
+pub(super) struct Usage {
+    anonymous_kib: u64,
+    /// Includes the resolver's descriptors.
+    descriptors: usize,
+}
+
+impl Usage {
+    fn of(host: &Host) -> Self {
+        let status = fs::read_to_string(format!("/proc/{}/status", host.process_id()));
+        let anonymous_kib = field(&status.expect("a process"), "RssAnon:").expect("a size");
+        Self { anonymous_kib, descriptors: descriptors(host).len() + host.resolvers_files() }
+    }
+
+    fn is_within(&self, baseline: &[Self]) -> bool {
+        // A restart resets an agent's usage, so the largest agent sets the limit.
+        baseline.iter().any(|old| self.anonymous_kib <= old.anonymous_kib + MEMORY_SLACK_KIB)
+            && baseline.iter().any(|old| self.descriptors <= old.descriptors + DESCRIPTOR_SLACK)
+    }
+}
+
+impl Cluster {
+    pub(super) async fn leaked_nothing(&mut self) {
+        let hosts = &self.docker.testbed.hosts;
+        self.until(async || {
+            let left = self.docker.leftovers().await;
+            ensure(left.is_empty(), || left.join("\n"))?;
+            let left: Vec<String> = hosts.iter().flat_map(map_entries).collect();
+            ensure(left.is_empty(), || left.join("\n"))
+        })
+        .await;
+        let measure = async || {
+            let now: Vec<Usage> = hosts.iter().map(Usage::of).collect();
+            let old = self.baseline.as_ref().unwrap_or(&now);
+            let is_within = now.iter().all(|usage| usage.is_within(old));
+            ensure(is_within, || format!("the agents grew from {old:?} to {now:?}"))?;
+            Ok(now)
+        };
+        let usage = self.until(measure).await;
+        eprintln!("{}: {usage:?}", self.progress);
+        self.baseline.get_or_insert(usage);
+    }
+}
+
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+/// The kernel's description of each of the agent's descriptors.
+fn descriptors(host: &Host) -> Vec<String> {
+    let entries = fs::read_dir(format!("/proc/{}/fdinfo", host.process_id())).expect("a process");
+    entries.flatten().filter_map(|entry| fs::read_to_string(entry.path()).ok()).collect()
+}
+
+/// Describes the agent's eBPF maps that have entries. Arrays and LRU caches have a fixed size, and
+/// `members` lists the cluster's nodes.
+fn map_entries(host: &Host) -> Vec<String> {
+    let ids: BTreeSet<_> = descriptors(host).iter().filter_map(|fd| field(fd, "map_id:")).collect();
+    let describe = |id: u64| {
+        let bpftool = |verb| {
+            let arguments = ["--json", "map", verb, "id", &id.to_string()];
+            let output = Command::new("bpftool").args(arguments).output();
+            let output = output.expect("bpftool starts; run `scripts/setup engine`");
+            serde_json::from_slice::<Value>(&output.stdout).expect("JSON")
+        };
+        let map = bpftool("show");
+        let (kind, name) = (text(&map["type"]), text(&map["name"]));
+        if kind.contains("array") || kind.contains("lru") || kind == "devmap" || name == "members" {
+            return None;
+        }
+        // The dump is an error message if the agent has just closed the map.
+        let entries = bpftool("dump");
+        let count = entries.as_array().map(Vec::len);
+        (count != Some(0)).then(|| {
+            format!("{}: map `{name}` has {count:?} entries, such as {}", host.name, entries[0])
+        })
+    };
+    ids.into_iter().filter_map(describe).collect()
+}

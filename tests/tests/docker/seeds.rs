@@ -1,0 +1,41 @@
+//! Runs the seeds of a suite with generated steps. `WEFT_SEEDS=A..B` selects the seeds.
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::thread;
+
+use serde::Serialize;
+
+/// Seeds that run at the same time. A seed spends most of its time waiting.
+const WORKERS: usize = 3;
+
+fn selected(default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var("WEFT_SEEDS") else { return default };
+    let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
+    range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")
+}
+
+/// Runs every seed, and then fails with the seed and the steps of each run that panicked.
+pub(crate) fn run_all<Step: Serialize + Sync>(
+    default: Range<u64>,
+    steps_of: impl Fn(u64) -> Vec<Step> + Sync,
+    run: impl Fn(u64, &[Step]) + Sync,
+) {
+    let seeds = Mutex::new(selected(default));
+    let next_seed = || seeds.lock().expect("a lock").next();
+    let failure = |seed: u64| {
+        let steps = steps_of(seed);
+        let builder = thread::Builder::new().name(format!("seed {seed}"));
+        thread::scope(|scope| {
+            builder.spawn_scoped(scope, || run(seed, &steps)).expect("a thread").join().err()
+        })?;
+        let steps = serde_json::to_string(&steps).expect("JSON");
+        Some(format!("failed: WEFT_SEEDS={seed}..{} WEFT_STEPS='{steps}'\n", seed + 1))
+    };
+    let work = || std::iter::from_fn(next_seed).filter_map(failure).collect::<String>();
+    let failures = thread::scope(|scope| {
+        let workers = [(); WORKERS].map(|()| scope.spawn(work));
+        workers.map(|worker| worker.join().expect("a worker")).concat()
+    });
+    assert!(failures.is_empty(), "{failures}");
+}
