@@ -43,6 +43,7 @@ async fn run(mode: Mode, seed: u64, steps: &[Step]) {
         let checked = start.elapsed();
         eprintln!("{}: converged in {converged:.1?}, checked in {checked:.1?}", cluster.progress);
     }
+    assert!(cluster.failures.is_empty(), "{}", cluster.failures.join("\n"));
 }
 
 fn run_seeds(mode: Mode) {

@@ -15,7 +15,7 @@ use super::resources::Usage;
 use super::traffic::Traffic;
 
 /// Long enough for a Swarm's failover on a loaded machine.
-const DEADLINE: Duration = Duration::from_secs(180);
+pub(super) const DEADLINE: Duration = Duration::from_secs(180);
 
 /// The error describes a difference from the model.
 pub(super) type Outcome<T = ()> = Result<T, String>;
@@ -39,6 +39,7 @@ pub(super) struct Cluster {
     pub(super) docker: Docker,
     /// The seed and the current step, for messages.
     pub(super) progress: String,
+    pub(super) failures: Vec<String>,
     /// The Compose file that is up, by stack and host.
     pub(super) projects: BTreeMap<(usize, usize), Value>,
     /// The IDs of the containers of removed stacks, which may still be stopping.
@@ -75,6 +76,7 @@ impl Cluster {
             outside: docker.testbed.hosts.remove(outside),
             docker,
             progress: "setup".to_owned(),
+            failures: Vec::new(),
             projects: BTreeMap::new(),
             removed: BTreeSet::new(),
             protected_since: [None; 2],
@@ -84,16 +86,34 @@ impl Cluster {
         cluster
     }
 
-    /// Repeats `attempt` until it succeeds. Prints the cause of a long wait.
-    pub(super) async fn until<T>(&self, mut attempt: impl AsyncFnMut() -> Outcome<T>) -> T {
+    /// Repeats `attempt` until it succeeds.
+    pub(super) async fn until<T>(&self, attempt: impl AsyncFnMut() -> Outcome<T>) -> T {
+        let outcome = self.within(DEADLINE, attempt).await;
+        outcome.unwrap_or_else(|difference| panic!("{}:\n{difference}", self.progress))
+    }
+
+    /// Records a difference that does not affect the next steps. The run fails at its end.
+    pub(super) fn defer(&mut self, outcome: Outcome) {
+        if let Err(difference) = outcome {
+            let failure = format!("{}: FAILED: {difference}", self.progress);
+            eprintln!("{failure}\n{}", self.describe());
+            self.failures.push(failure);
+        }
+    }
+
+    /// Returns the first success, or the last difference. Prints the cause of a long wait.
+    pub(super) async fn within<T>(
+        &self,
+        deadline: Duration,
+        mut attempt: impl AsyncFnMut() -> Outcome<T>,
+    ) -> Outcome<T> {
         let (start, mut next_report) = (Instant::now(), Duration::from_secs(15));
         loop {
             let difference = match attempt().await {
-                Ok(value) => return value,
-                Err(difference) => difference,
+                Err(difference) if start.elapsed() < deadline => difference,
+                outcome => return outcome,
             };
             let waited = start.elapsed();
-            assert!(waited < DEADLINE, "{}: after {waited:.0?}:\n{difference}", self.progress);
             if waited > next_report {
                 let first = difference.lines().next().unwrap_or_default();
                 eprintln!("{}: waiting for {waited:.0?}: {first}", self.progress);

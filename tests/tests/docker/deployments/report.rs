@@ -1,19 +1,23 @@
 //! Compares what the agents report with the model, and prints the cluster's state after a failure.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use weft_agent_client::views::Findings;
 use weft_api::control::CheckStatus;
 use weft_tests::testbed::Ran;
 
 use super::cluster::{Cluster, Outcome, ensure};
-use super::model::Mode;
+use super::model::{Mode, SHOP};
+
+const REPORT_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    pub(super) async fn agents_agree(&self) {
+    pub(super) async fn agents_agree(&mut self) {
         if self.model.mode != Mode::Overlay && self.model.powered_off.is_none() {
             self.until(async || self.listings_agree()).await;
-            self.until(async || self.doctor_agrees()).await;
+            let outcome = self.within(REPORT_DEADLINE, async || self.doctor_agrees()).await;
+            self.defer(outcome);
         }
     }
 
@@ -32,29 +36,34 @@ impl Cluster {
     fn doctor_agrees(&self) -> Outcome {
         let deployed = self.model.stacks.iter().filter(|stack| stack.is_deployed);
         let services = deployed.flat_map(|stack| &stack.services);
-        let predicted: BTreeSet<_> = services.flat_map(|s| s.mistakes(self.model.mode)).collect();
+        let keys = services.flat_map(|service| service.mistakes(self.model.mode));
+        let mut predicted: BTreeSet<_> = keys.map(|key| ("label", format!("`{key}="))).collect();
+        let shop = &self.model.stacks[SHOP];
+        if shop.is_deployed && shop.policy.is_some() {
+            // Without Weft's gateway, containers have a second interface that bypasses the policy.
+            predicted.insert(("policy", format!("`{}`, policies do not filter", shop.network())));
+        }
         let ran = self.live_host().weft(&["doctor", "--cluster", "--json"]);
         let Findings { checks } = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         let mut missing = predicted.clone();
         for check in checks.into_iter().map(|finding| finding.check) {
             // The check `clock` rightly reports an overloaded test machine.
             if check.status != CheckStatus::Ok && check.check != "clock" {
-                let is_named = |key: &&str| check.detail.contains(&format!("`{key}="));
-                let is_predicted = check.check == "label" && predicted.iter().any(is_named);
-                ensure(is_predicted, || format!("doctor reports {check:?}"))?;
-                missing.retain(|key| !is_named(key));
+                let matches = |(id, words): &(&str, String)| {
+                    check.check == *id && check.detail.contains(words)
+                };
+                let title = format!("doctor reports `{}`", check.check);
+                let has_failed = self.failures.iter().any(|failure| failure.contains(&title));
+                ensure(has_failed || predicted.iter().any(matches), || {
+                    format!("{title}: {}", check.detail)
+                })?;
+                missing.retain(|warning| !matches(warning));
             }
         }
-        ensure(missing.is_empty(), || format!("doctor does not report the labels {missing:?}"))
+        ensure(missing.is_empty(), || format!("doctor does not report {missing:?}"))
     }
-}
 
-/// The testbed then prints the ends of the engines' and the agents' logs.
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
+    pub(super) fn describe(&self) -> String {
         let mut report = format!("failed at {}\n{:?}\n", self.progress, self.model);
         let mut show = |host: &str, line: &str, run: &dyn Fn(&[&str]) -> Ran| {
             let ran = run(&line.split(' ').skip(1).collect::<Vec<_>>());
@@ -80,6 +89,15 @@ impl Drop for Cluster {
                 show(&host.name, line, &|words| host.weft(words));
             }
         }
-        eprintln!("{report}");
+        report
+    }
+}
+
+/// The testbed then prints the ends of the engines' and the agents' logs.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.describe());
+        }
     }
 }

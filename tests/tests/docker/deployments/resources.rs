@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 use weft_tests::testbed::Host;
 
-use super::cluster::{Cluster, ensure, text};
+use super::cluster::{Cluster, DEADLINE, ensure, text};
 
 /// Streams between agents open and close.
 const DESCRIPTOR_SLACK: usize = 8;
@@ -38,14 +38,15 @@ impl Usage {
 
 impl Cluster {
     pub(super) async fn leaked_nothing(&mut self) {
-        let hosts = &self.docker.testbed.hosts;
-        self.until(async || {
+        let nothing_is_left = async || {
             let left = self.docker.leftovers().await;
             ensure(left.is_empty(), || left.join("\n"))?;
-            let left: Vec<String> = hosts.iter().flat_map(map_entries).collect();
+            let left: Vec<_> = self.docker.testbed.hosts.iter().flat_map(map_entries).collect();
             ensure(left.is_empty(), || left.join("\n"))
-        })
-        .await;
+        };
+        let outcome = self.within(DEADLINE, nothing_is_left).await;
+        self.defer(outcome);
+        let hosts = &self.docker.testbed.hosts;
         let measure = async || {
             let now: Vec<Usage> = hosts.iter().map(Usage::of).collect();
             let old = self.baseline.as_ref().unwrap_or(&now);

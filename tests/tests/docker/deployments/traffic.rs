@@ -98,6 +98,6 @@ impl Cluster {
             traffic.failures.join().expect("a client")
         };
         let failures: Vec<String> = self.traffic.drain(..).flat_map(stop).collect();
-        assert!(failures.is_empty(), "{}: requests failed: {failures:#?}", self.progress);
+        self.defer(ensure(failures.is_empty(), || format!("requests failed: {failures:?}")));
     }
 }

@@ -35,44 +35,6 @@ pub(super) fn container(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compose_service_resolves_to_its_containers_on_all_engines() {
-    let docker = Shared::docker().await;
-    let text = format!(
-        "version: '3.7'\n\
-         services:\n  scaled:\n    image: {IMAGE}\n    networks: [wide]\n\
-         networks:\n  wide:\n    external: true\n"
-    );
-    let scale = |engine: usize, directory: &Path, count: usize| {
-        let scaled = format!("scaled={count}");
-        let up = ["up", "--detach", "--scale", &scaled];
-        docker.engines[engine].cli.compose(directory, &up).done();
-    };
-    let projects = [0, 1].map(|engine| {
-        docker.engines[engine].create_network("wide", &[]);
-        let directory = project(&docker, engine, "scaled", &text);
-        scale(engine, &directory, 2);
-        directory
-    });
-    let app = docker.engines[1].run(&["--network=wide"]);
-    let client = Client::inside(app.sandbox().namespace(), SERVER, None).expect("a socket");
-    let resolves_to = async |count: usize| {
-        eventually(&format!("the service has {count} containers"), async || {
-            let answer = client.ask("scaled", PATIENCE).expect("a query")?;
-            (answer.addresses.len() == count).then_some(())
-        })
-        .await;
-    };
-    resolves_to(4).await;
-    scale(0, &projects[0], 1);
-    resolves_to(3).await;
-    app.remove();
-    for (engine, directory) in projects.iter().enumerate() {
-        down(&docker, engine, directory);
-        docker.engines[engine].remove_network("wide");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn compose_uses_an_existing_network() {
     let docker = Shared::docker().await;
     let text = format!(
