@@ -7,6 +7,7 @@
 #[doc(hidden)]
 pub mod declarations;
 mod desired;
+pub mod swarm_services;
 pub mod waiting;
 
 use std::collections::BTreeMap;

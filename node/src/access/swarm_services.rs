@@ -1,0 +1,81 @@
+//! The Swarm's services, which managers publish for the nodes whose engines cannot list them
+//! (ADR 52).
+//!
+//! A network's services are spread over a fixed number of records by the hash of their names, so
+//! removed services do not accumulate. The records are dropped with the network.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+use weft_api::NetworkId;
+use weft_networkdb::FactError;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{records, write};
+use crate::Node;
+
+/// A record's key is the network's id, this byte, and the bucket's number.
+const TAG: u8 = b'v';
+const BUCKETS: u8 = 64;
+
+/// A Swarm service in one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SwarmService {
+    /// The name, including the stack's prefix.
+    pub name: String,
+    /// The virtual IPs that the Swarm has assigned.
+    pub addresses: Vec<IpAddr>,
+    /// The aliases in this network.
+    pub aliases: Vec<String>,
+    /// Whether the endpoint mode is DNS round robin.
+    pub is_dnsrr: bool,
+    /// The `weft.*` keys of `deploy.labels`.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Services by network and name.
+pub type SwarmServices = BTreeMap<(NetworkId, String), SwarmService>;
+
+/// Lists the services as a manager last published them.
+pub fn all(node: &Node) -> SwarmServices {
+    let services = records::<Vec<SwarmService>>(node, TAG).flat_map(|(network, _, services)| {
+        services.into_iter().map(move |service| ((network, service.name.clone()), service))
+    });
+    services.collect()
+}
+
+/// Replaces a network's services. Writes only the records that change.
+///
+/// # Errors
+/// A record was refused, for example for its size. That record is emptied, so that it does not
+/// become stale, and the others are still written.
+pub fn replace(
+    node: &mut Node,
+    network: NetworkId,
+    mut services: Vec<SwarmService>,
+    now: Instant,
+) -> Result<(), FactError> {
+    services.sort_by(|one, other| one.name.cmp(&other.name));
+    let mut wanted = BTreeMap::<u8, Vec<SwarmService>>::new();
+    for service in services {
+        let bucket = xxh3_64(service.name.as_bytes()).to_le_bytes()[0] % BUCKETS;
+        wanted.entry(bucket).or_default().push(service);
+    }
+    let stored = records(node, TAG).filter(|(of, ..)| *of == network);
+    let stored: BTreeMap<u8, Vec<SwarmService>> =
+        stored.filter_map(|(_, key, services)| Some((*key.first()?, services))).collect();
+    let mut result = Ok(());
+    for bucket in (0..BUCKETS).filter(|bucket| wanted.get(bucket) != stored.get(bucket)) {
+        let key = (network, TAG, &[bucket][..]);
+        if let Err(error) = write(node, key, wanted.get(&bucket), now) {
+            result = Err(error);
+            if stored.contains_key(&bucket) {
+                write(node, key, None::<()>, now)?;
+            }
+        }
+    }
+    result
+}
