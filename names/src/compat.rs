@@ -75,7 +75,11 @@ impl TryFrom<Update> for Told {
             Update::Host(value) => Self::Host(value),
             Update::Sandbox(value) => Self::Sandbox(value),
             Update::SandboxRemoved(value) => Self::Left(value),
-            Update::Identity(..) | Update::View(..) | Update::BalancedAtPort(_) => {
+            Update::Identity(..)
+            | Update::View(..)
+            | Update::BalancedAtPort(_)
+            | Update::SwarmServices(_)
+            | Update::TaskReadiness(..) => {
                 return Err(update);
             }
         })

@@ -47,7 +47,16 @@ impl Directory {
             Update::Identity(*network, *endpoint, container.clone())
         });
         let balanced = Update::BalancedAtPort(&self.balanced_at_port - &self.keeping_rules);
-        std::iter::once(balanced).chain(views).chain(identities).chain(self.records())
+        let services = Update::SwarmServices(self.zone.swarm.services());
+        let tasks = self.zone.swarm.readiness.iter();
+        let tasks =
+            tasks.map(|(&(of, id), &is_ready)| Update::TaskReadiness(of, id, Some(is_ready)));
+        [balanced, services]
+            .into_iter()
+            .chain(tasks)
+            .chain(views)
+            .chain(identities)
+            .chain(self.records())
     }
 
     /// Applies an update. Returns whether the sandboxes or their DNS search settings (views) may
@@ -95,6 +104,14 @@ impl Directory {
             Update::ContainerRemoved { network, endpoint } => {
                 self.zone.remove(network, endpoint);
                 self.identities.remove((network, endpoint));
+                self.zone.swarm.readiness.remove(&(network, endpoint));
+            }
+            Update::SwarmServices(all) => self.zone.swarm.set_services(all),
+            Update::TaskReadiness(network, endpoint, Some(is_ready)) => {
+                self.zone.swarm.readiness.insert((network, endpoint), is_ready);
+            }
+            Update::TaskReadiness(network, endpoint, None) => {
+                self.zone.swarm.readiness.remove(&(network, endpoint));
             }
             Update::Services(all) => self.zone.set_services(all),
             Update::BalancedAtPort(networks) => {
@@ -289,6 +306,15 @@ impl Directory {
         let later = &view.networks[found.position..];
         let subnets = later.iter().flat_map(|network| network.subnets.iter().copied());
         Some((crate::ask(0, &name)?, subnets.collect()))
+    }
+
+    /// Whether the name in `query` is in a Weft network that is searched after a Swarm network of
+    /// another driver, which may have the name too.
+    #[doc(hidden)]
+    pub fn needs_probe(&self, query: &[u8], view: &View) -> bool {
+        let Some(first) = view.networks.iter().position(|one| one.is_opaque) else { return false };
+        let found = asked_name(query).and_then(|name| self.search(view).find(&name));
+        found.is_some_and(|found| found.position > first)
     }
 
     /// Rewrites the name in `query` to `NAME.NETWORK`, where `NETWORK` is the first network in the

@@ -21,4 +21,6 @@ pub use directory::Directory;
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
+#[doc(hidden)]
+pub use zone::swarm::{SwarmRecord, service_of_task};
 pub use zone::{ContainerRecord, InNetwork, ServiceRecord, TASKS, Zone};

@@ -76,7 +76,7 @@ impl Search<'_> {
                 let name = link.map_or(name, String::as_str);
                 let Some(id) = network.id else {
                     let set = self.engine_sets.get(&network.engine_set);
-                    if set.is_some_and(|names| names.contains(name)) {
+                    if !network.is_opaque && set.is_some_and(|names| names.contains(name)) {
                         return Some(Found { position, addresses: None });
                     }
                     continue;

@@ -7,6 +7,7 @@ use weft_api::{EndpointId, NetworkId};
 
 use crate::clients::{Host, Sandbox};
 use crate::view::View;
+use crate::zone::swarm::SwarmRecord;
 use crate::zone::{ContainerRecord, ServiceRecord};
 
 /// A change to a [`Directory`](crate::Directory).
@@ -86,4 +87,10 @@ pub enum Update {
     /// The sandbox at this path has left its last network.
     #[serde(rename = "left")]
     SandboxRemoved(String),
+    /// Replaces all Swarm services.
+    #[doc(hidden)]
+    SwarmServices(Vec<SwarmRecord>),
+    /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
+    #[doc(hidden)]
+    TaskReadiness(NetworkId, EndpointId, Option<bool>),
 }

@@ -67,6 +67,9 @@ pub struct ViewNetwork {
     /// The network's position in the DNS search order, lowest first. It is used when one network
     /// namespace is known under several paths, and the network lists of these paths are merged.
     pub rank: u64,
+    /// Whether this is a Swarm network of another driver. Only the engine knows its names.
+    #[doc(hidden)]
+    pub is_opaque: bool,
 }
 
 impl ViewNetwork {

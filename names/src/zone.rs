@@ -1,5 +1,7 @@
 //! The DNS records of all containers known to this node, indexed by name and by address.
 
+pub(crate) mod swarm;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -53,6 +55,7 @@ pub struct Zone {
     revision: u64,
     /// The virtual IPs of services, by network and lower-case name.
     services: BTreeMap<(NetworkId, String), Vec<IpAddr>>,
+    pub(crate) swarm: swarm::Swarm,
 }
 
 /// A service, whose name resolves to its virtual IPs instead of its containers' addresses.
@@ -175,6 +178,9 @@ impl Zone {
         };
         let old: Vec<_> = self.networks.iter().flat_map(old).collect();
         old.into_iter().for_each(|(network, endpoint)| self.remove(network, endpoint));
+        self.swarm.readiness.retain(|(network, endpoint), _| {
+            self.networks.get(network).is_some_and(|names| names.entries.contains_key(endpoint))
+        });
     }
 
     /// All containers, each with a flag that is set if its agent is unreachable.
@@ -242,10 +248,7 @@ impl Zone {
             return Some(Selection { endpoints: names.prefer_reachable(backends), addresses });
         }
         let name = name.strip_prefix(TASKS).filter(|of| service(of).is_some()).unwrap_or(name);
-        let endpoints = names.prefer_reachable(names.by_name.get(name)?.iter());
-        let records = endpoints.iter().filter_map(|endpoint| self.get(network, *endpoint));
-        let addresses = records.flat_map(|record| record.addresses.iter().copied()).collect();
-        Some(Selection { endpoints, addresses })
+        self.swarm.select(network, names, name)
     }
 
     pub(crate) fn networks_with_backends(&self) -> impl Iterator<Item = NetworkId> {
@@ -285,7 +288,8 @@ impl Zone {
     pub fn name(&self, of: &[InNetwork], address: IpAddr) -> Option<String> {
         of.iter().find_map(|one| {
             let names = self.networks.get(&one.network)?;
-            let endpoint = names.by_address.get(&address)?.first()?;
+            let mut holders = names.by_address.get(&address)?.iter();
+            let endpoint = holders.find(|id| !self.swarm.hides(one.network, **id))?;
             let name = names.entries.get(endpoint)?.record.names.first()?;
             Some(format!("{name}.{}", one.name))
         })
@@ -311,6 +315,10 @@ impl Names {
                 .is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
         });
         if sure.is_empty() { unsure } else { sure }
+    }
+
+    fn addresses(&self, endpoints: &BTreeSet<EndpointId>) -> BTreeSet<IpAddr> {
+        endpoints.iter().flat_map(|id| &self.entries[id].record.addresses).copied().collect()
     }
 
     fn with_name(&self, name: &str) -> impl Iterator<Item = &Entry> {

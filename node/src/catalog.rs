@@ -34,6 +34,9 @@ pub struct Container {
     pub names: Vec<String>,
     /// The virtual IPs for which the container is a healthy backend.
     pub serves: Vec<IpAddr>,
+    /// Whether a Swarm task is healthy and not stopping. `None` for other containers, and for the
+    /// tasks on nodes of release 0.3.0.
+    pub is_ready: Option<bool>,
     /// When the container was attached, in seconds since 1970.
     pub since_s: Option<u64>,
     /// The id that the container's endpoints in all networks share on their node.
@@ -183,6 +186,9 @@ impl Catalog {
                 let Container { node, sandbox, names, addresses, serves, .. } = container.clone();
                 let id = sandbox.map(|sandbox| format!("{node}/{sandbox}"));
                 updates.extend(id.map(|id| Update::Identity(network, endpoint, id)));
+                if weft_names::service_of_task(&names).is_some() {
+                    updates.push(Update::TaskReadiness(network, endpoint, container.is_ready));
+                }
                 let record = ContainerRecord { names, addresses, serves };
                 let is_unreachable = !container.is_reachable;
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });

@@ -42,7 +42,7 @@ pub struct Hostnames {
 }
 
 /// The value of an entry in the table of host names. Earlier releases neither write nor read
-/// `sandbox` and `labels`.
+/// the fields after `hostnames`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Value {
     #[serde(flatten)]
@@ -50,12 +50,14 @@ pub(crate) struct Value {
     sandbox: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) labels: Option<Labels>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) is_ready: Option<bool>,
 }
 
 impl Value {
     /// Decodes an entry. A container with unreadable labels keeps its names, but is unidentified.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
-        let bare = |hostnames| Self { hostnames, sandbox: None, labels: None };
+        let bare = |hostnames| Self { hostnames, sandbox: None, labels: None, is_ready: None };
         serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))
     }
 
@@ -113,11 +115,14 @@ impl Node {
         if names.is_empty() {
             return None;
         }
-        let addresses = endpoint.addresses().map(|address| address.ip()).collect();
-        let serves = sandbox.serves.clone();
+        let addresses: Vec<IpAddr> = endpoint.addresses().map(|address| address.ip()).collect();
+        let mut serves = sandbox.serves.clone();
+        // A ready Swarm task without a virtual IP serves its own address.
+        let is_ready = weft_names::service_of_task(&names).map(|_| !serves.is_empty());
+        serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
         let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
         let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
-        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()), labels };
+        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()), labels, is_ready };
         let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
     }

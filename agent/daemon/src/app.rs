@@ -381,7 +381,7 @@ async fn start_docker(
     let discovered = plugin.discovered();
     tasks.background.spawn_on(&plugin, Plugin::collect_garbage);
     tasks.background.spawn_on(&plugin, Plugin::follow_names);
-    tasks.background.spawn_on(&plugin, Plugin::publish_vips);
+    tasks.background.spawn_on(&plugin, Plugin::await_swarm_network);
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),

@@ -89,7 +89,11 @@ impl EventRouter {
                 self.definitions.notify_changed();
                 self.restorer.became_ready().await;
             }
-            CoreEvent::TunnelEnds => self.wireguard.wake(),
+            CoreEvent::TunnelEnds => {
+                self.wireguard.wake();
+                // This event also follows a change to the records of Swarm services.
+                self.dns.changed.notify_one();
+            }
             // The node's cluster membership has ended. The drivers' state is not cleared here, but
             // by `Task::Clear` in the operation queue.
             CoreEvent::Ended => {
@@ -173,6 +177,7 @@ impl EventRouter {
     async fn resync(&self) {
         tracing::warn!("events were dropped; replaying all tables to the drivers");
         self.subscriptions.replay_all().await;
+        self.dns.changed.notify_one();
         self.wireguard.wake();
         self.restorer.became_ready().await;
     }

@@ -26,6 +26,8 @@ pub(crate) struct DnsState {
     pub(crate) changed: Notify,
     /// Notified when the engine sends a signal to a container.
     pub(crate) signalled: Notify,
+    /// On a Swarm manager, the `weft.*` labels of the services without a Weft network, by name.
+    pub(crate) unattached_services: watch::Sender<BTreeMap<String, BTreeMap<String, String>>>,
     containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,

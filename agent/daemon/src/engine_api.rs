@@ -172,7 +172,7 @@ impl EngineApi {
         let is_running = container.state.running && !container.state.restarting;
         let mut details = Details::of(&container);
         let mut places = places_of(container);
-        for place in places.iter_mut().filter(|place| place.service.is_none()) {
+        for place in &mut places {
             // Tolerate a failure to inspect the network. A proxy in front of the Docker socket may
             // allow only requests for containers and events, and DNS names must still work.
             let network = self.network(&place.network).await.unwrap_or_else(|error| {

@@ -8,6 +8,7 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod engine_lookup;
 mod handover;
 mod host;
 pub mod name_servers;
@@ -94,13 +95,13 @@ pub fn namespace(sandbox: &str) -> Option<Namespace> {
 }
 
 /// Resolves a name with Docker's embedded DNS server in a container's network namespace. An unknown
-/// name gives an empty list.
+/// name gives an empty list, and is not forwarded.
 pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
     let odd = || io::Error::other(format!("cannot resolve `{name}` with the engine's DNS server"));
     let query = weft_names::ask(0, name).ok_or_else(odd)?;
     let gone = || io::Error::from(io::ErrorKind::NotFound);
     let namespace = Arc::new(namespaces::open(sandbox).ok_or_else(gone)?);
-    weft_names::addresses(&sockets::ask(&namespace, &query).await?).ok_or_else(odd)
+    sockets::ask(&namespace, &query).await
 }
 
 /// Returns whether Docker's embedded DNS server accepts connections in a container's network

@@ -10,7 +10,7 @@ use weft_names::{Inspection, Transport};
 use weft_overlay::netlink::Namespace;
 
 use super::sockets::{self, SocketPool};
-use super::{Shared, upstream};
+use super::{Shared, engine_lookup, upstream};
 
 /// How long DNS queries wait for the Docker Engine to report a container's networks. This time plus
 /// `PROBE_TIMEOUT` is below the 5 s after which glibc and musl time out.
@@ -46,13 +46,18 @@ impl Queries {
     /// Answers a query from the resolver's own records. Returns `None` if the query must be
     /// forwarded, or must wait for Docker to report the container's networks.
     pub(super) fn answer_now(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        if self.is_pending() { None } else { self.answer(query, transport) }
+        if self.is_pending() || self.needs_probe(query) {
+            None
+        } else {
+            self.answer(query, transport)
+        }
     }
 
     /// Answers a query, waiting or forwarding it if needed. Returns `None` if the query is
     /// malformed, or if Docker's embedded DNS server is down.
     pub(super) async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let is_engines = !self.wait_for_inspection().await && self.engine_precedes(query).await;
+        let is_unsure = !self.wait_for_inspection().await || self.needs_probe(query);
+        let is_engines = is_unsure && self.engine_precedes(query).await;
         if !is_engines && let Some(answer) = self.answer(query, transport) {
             return Some(answer);
         }
@@ -77,6 +82,11 @@ impl Queries {
         self.shared.view(self.namespace.inode(), |directory, view| {
             directory.answer_in(query, view, transport, self.shared.shuffle_seed())
         })?
+    }
+
+    fn needs_probe(&self, query: &[u8]) -> bool {
+        self.shared.view(self.namespace.inode(), |all, view| all.needs_probe(query, view))
+            == Some(true)
     }
 
     fn hold_until(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -115,8 +125,8 @@ impl Queries {
         let probe = async {
             let inode = self.namespace.inode();
             let (probe, later) = self.shared.view(inode, |all, view| all.probe(query, view))??;
-            let answer = self.ask_engine(self.engine.as_ref()?, &probe, Transport::Udp).await;
-            let address = *weft_names::addresses(&answer.ok()?)?.first()?;
+            let socket = self.engine.as_ref()?.take().await.ok()?;
+            let address = *engine_lookup::lookup(socket, &probe).await.ok()?.first()?;
             Some(!later.iter().any(|subnet| subnet.contains(address)))
         };
         timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))

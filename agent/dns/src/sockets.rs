@@ -2,7 +2,7 @@
 //! them to Docker's embedded DNS server.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use tokio::time::timeout;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::nft::dns_redirect::MARK;
+
+use super::engine_lookup;
 
 /// The address of the engine's embedded DNS server in each container.
 pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -89,10 +91,10 @@ pub(super) async fn connect(namespace: &Arc<Namespace>) -> io::Result<TcpStream>
 }
 
 /// Queries the engine's server in a sandbox, bypassing Weft's resolver.
-pub(super) async fn ask(namespace: &Arc<Namespace>, query: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) async fn ask(namespace: &Arc<Namespace>, query: &[u8]) -> io::Result<Vec<IpAddr>> {
     let socket = inside(namespace, || to_engine(Type::DGRAM)).await?;
     let socket = UdpSocket::from_std(socket.into())?;
-    timeout(CONNECT_TIMEOUT, exchange_udp(socket, query)).await?
+    timeout(CONNECT_TIMEOUT, engine_lookup::lookup(socket, query)).await?
 }
 
 /// Sends a query on a connected socket, and waits for the response with the same id.

@@ -32,6 +32,8 @@ pub struct SwarmService {
     pub aliases: Vec<String>,
     /// Whether the endpoint mode is DNS round robin.
     pub is_dnsrr: bool,
+    /// The desired number of tasks, or 0 unless the service is replicated.
+    pub replicas: u64,
     /// The `weft.*` keys of `deploy.labels`.
     pub labels: BTreeMap<String, String>,
 }

@@ -239,6 +239,7 @@ impl Container {
         if let Some(value) = value.and_then(Value::decode) {
             self.sandbox = value.container_id();
             self.labels = value.labels;
+            self.is_ready = value.is_ready;
             let Hostnames { names, addresses, since_s, serves } = value.hostnames;
             (self.names, self.addresses) = (names, addresses);
             (self.since_s, self.serves) = (since_s, serves);

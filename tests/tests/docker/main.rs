@@ -15,4 +15,5 @@ mod seeds;
 mod services;
 mod standalone;
 mod swarm;
+mod swarm_dns;
 mod testbed;

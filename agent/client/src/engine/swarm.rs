@@ -94,17 +94,6 @@ pub struct SwarmNetwork {
     pub subnets: Vec<IpNetwork>,
 }
 
-/// A virtual IP that the Swarm has assigned to a service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListedVip {
-    /// The service's name.
-    pub service: String,
-    /// The Swarm's id of the network.
-    pub network: String,
-    /// The address.
-    pub address: IpAddr,
-}
-
 impl Engine {
     /// Describes the engine's host.
     pub async fn host(&self) -> Result<EngineHost, EngineError> {
@@ -139,21 +128,6 @@ impl Engine {
     /// network.
     pub async fn swarm_network(&self, id: &str) -> Result<SwarmNetwork, EngineError> {
         Ok(network(&self.read(&format!("/networks/{}?scope=swarm", segment(id))).await?))
-    }
-
-    /// Lists the virtual IPs that `docker service inspect` shows.
-    pub async fn listed_vips(&self) -> Result<Vec<ListedVip>, EngineError> {
-        let services: Vec<Value> = self.read("/services").await?;
-        let vips = services.iter().flat_map(|service| {
-            items(&service["Endpoint"]["VirtualIPs"]).filter_map(|vip| {
-                Some(ListedVip {
-                    service: text(&service["Spec"]["Name"]),
-                    network: text(&vip["NetworkID"]),
-                    address: text(&vip["Addr"]).parse::<IpNetwork>().ok()?.ip(),
-                })
-            })
-        });
-        Ok(vips.collect())
     }
 }
 

@@ -18,7 +18,9 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_dns::{Report, STUCK_PREDECESSOR};
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
-use weft_names::{Host, InNetwork, ServiceRecord, Update};
+use weft_names::{Host, InNetwork, ServiceRecord, SwarmRecord, Update};
+use weft_node::Node;
+use weft_node::access::swarm_services;
 use weft_node::catalog::Catalog;
 use weft_node::services::Service;
 
@@ -183,12 +185,17 @@ impl DnsSync {
         }
     }
 
-    /// Returns the changes to sandboxes and host settings since the last update.
+    /// Returns the changes to sandboxes, Swarm services and host settings since the last update.
     async fn local_changes(&self, served: &mut Served) -> Vec<Update> {
         let joined = self.endpoint_changes(&mut served.endpoints).await;
         let (host, mut changes) = (self.host_names().await, Vec::new());
         if served.host.as_ref() != Some(&host) {
             changes.push(Update::Host(served.host.insert(host).clone()));
+        }
+        let read = self.core.with_core(|core, _| core.node().map(swarm_records));
+        let swarm = unless_stopping(read).await.unwrap_or_default();
+        if served.swarm.as_ref() != Some(&swarm) {
+            changes.push(Update::SwarmServices(served.swarm.insert(swarm).clone()));
         }
         let containers = self.dns.containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
@@ -237,6 +244,19 @@ impl DnsSync {
     }
 }
 
+/// Lists the Swarm services of the networks that this node is attached to.
+fn swarm_records(node: &Node) -> Vec<SwarmRecord> {
+    let all = swarm_services::all(node).into_iter();
+    let attached = all.filter(|((network, _), _)| node.db().is_attached(*network));
+    let records = attached.map(|((network, name), service)| SwarmRecord {
+        network,
+        name,
+        aliases: service.aliases,
+        addresses: (!service.is_dnsrr).then_some(service.addresses),
+    });
+    records.collect()
+}
+
 /// Waits for the core's response, and forever if the agent is stopping. An empty result would clear
 /// the resolver's records, which it must keep serving.
 async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
@@ -254,6 +274,7 @@ struct Served {
     host: Option<Host>,
     catalog: Catalog,
     services: Option<Vec<Service>>,
+    swarm: Option<Vec<SwarmRecord>>,
     balanced_at_port: Option<BTreeSet<NetworkId>>,
     endpoints: EndpointChanges,
     sandboxes: Views,

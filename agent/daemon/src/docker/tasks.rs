@@ -1,9 +1,8 @@
-//! Tracks the backends of Swarm services' virtual IPs.
+//! Tracks which local Swarm tasks are ready, and which virtual IPs they serve.
 //!
-//! The engine load-balances only in its built-in networks. In plugin networks, its DNS server still
-//! returns each service's VIP and healthy tasks. A task is listed from when it is healthy until two
-//! seconds before it is stopped. Each agent therefore queries its own engine for the local tasks,
-//! and announces them to the other members.
+//! The engine's DNS server lists a task from when it is healthy until two seconds before it is
+//! stopped. No event announces the latter, so each agent polls its own engine. An engine knows its
+//! own tasks without Docker's gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -13,6 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
+use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::endpoints::{Endpoint, Sandbox};
 
 use super::Plugin;
@@ -21,9 +21,6 @@ use super::vips::{Service, healthy_tasks};
 /// The poll interval while a local task of a service is not a healthy backend yet.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long fast polling lasts after a service's tasks have changed.
-///
-/// Each poll is a DNS query to the engine. While no task is healthy, the engine forwards the query
-/// to the upstream DNS server, so unlimited fast polling would flood that server.
 const FAST_POLL_DURATION: Duration = Duration::from_secs(3);
 /// Minimum interval between reads of a service's virtual IP (VIP).
 const READ_AGAIN_MIN: Duration = Duration::from_secs(2);
@@ -96,10 +93,17 @@ impl Plugin {
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
             let mut waiting = BTreeSet::new();
+            let mut records = SwarmServices::new();
+            if !asked.is_empty() {
+                let read = self.core.with_node(|node, _| swarm_services::all(node));
+                records = read.await.unwrap_or_default();
+            }
             while let Some((service, health)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(ServiceState::new);
                 let looked = match health {
-                    Ok(Some(health)) => self.update_backends(&service, health, known).await,
+                    Ok(Some(health)) => {
+                        self.update_backends(&service, health, known, &records).await
+                    }
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
@@ -124,8 +128,7 @@ impl Plugin {
 
     /// Lists this engine's Swarm tasks by service and network.
     ///
-    /// Omits tasks whose health check has not succeeded yet. The engine has no DNS records for
-    /// them, and would forward the queries to the upstream DNS server.
+    /// Omits tasks whose health check has not succeeded yet.
     fn tasks(&self) -> Tasks {
         let mut tasks = Tasks::new();
         let containers = self.dns.containers();
@@ -148,17 +151,25 @@ impl Plugin {
         endpoints: Vec<String>,
     ) -> anyhow::Result<Option<TaskHealth>> {
         let here = self.engine_endpoints.joined(endpoints).await?;
-        let Some((_, sandbox)) = here.values().next() else { return Ok(None) };
-        let healthy = healthy_tasks(&sandbox.key, service).await?;
+        if here.is_empty() {
+            return Ok(None);
+        }
+        // The engine logs an error for an unknown name, so do not ask if all tasks are stopping.
+        let running = here.iter().find(|(id, _)| !self.dns.containers().is_stopping(id));
+        let healthy = match running {
+            Some((_, (_, sandbox))) => healthy_tasks(&sandbox.key, service).await?,
+            None => Vec::new(),
+        };
         Ok(Some(TaskHealth { here, healthy }))
     }
 
-    /// Announces the healthy local tasks to the members. Returns whether all are healthy.
+    /// Announces the healthy local tasks to the members. Returns false to be polled again soon.
     async fn update_backends(
         &self,
         service: &Service,
         health: TaskHealth,
         known: &mut ServiceState,
+        records: &SwarmServices,
     ) -> anyhow::Result<bool> {
         known.note(&health);
         let backends = health.here.iter().filter(|(_, (endpoint, _))| {
@@ -171,7 +182,8 @@ impl Plugin {
                 self.endpoints.set_served(endpoint.id, Vec::new()).await?;
             }
         }
-        let mut is_settled = backends.len() == health.here.len();
+        let mut is_settled = backends.len() == health.here.len()
+            || (backends.is_empty() && !known.read_for.is_empty());
         let Some((first, sandbox)) = backends.first().map(|id| &health.here[id]) else {
             return Ok(is_settled);
         };
@@ -191,15 +203,21 @@ impl Plugin {
             let served = || backends.iter().flat_map(|id| health.here[id].1.serves.clone());
             match resolved {
                 Some(addresses) => known.addresses = addresses,
-                None if is_first_read => known.addresses = served().collect(),
+                None if is_first_read => {
+                    known.addresses =
+                        served().filter(|one| !health.healthy.contains(one)).collect();
+                }
                 None => {}
             }
         }
-        let published = self.published_vips(first.network, &service.name).await?;
-        let serves: Vec<IpAddr> = known.addresses.union(&published).copied().collect();
+        let vips = self.vips_to_serve(first.network, &service.name, &known.addresses, records);
+        let vips = vips.await?;
         for (endpoint, sandbox) in backends.iter().map(|id| &health.here[id]) {
+            // Without a VIP, a task serves its own address, which marks it as ready.
+            let own = endpoint.addresses().map(|address| address.ip());
+            let serves = if vips.is_empty() { own.collect() } else { vips.clone() };
             if sandbox.serves != serves {
-                self.endpoints.set_served(endpoint.id, serves.clone()).await?;
+                self.endpoints.set_served(endpoint.id, serves).await?;
             }
         }
         Ok(is_settled)

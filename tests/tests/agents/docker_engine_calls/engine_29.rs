@@ -57,7 +57,7 @@ async fn the_oldest_offered_api_version_is_used_if_no_tested_one_is_offered() {
     let socket = directory.path().join("docker.sock");
     replay(&socket, serde_json::from_str::<Value>(RECORDED).unwrap()["from 1.52"].take());
     let engine = weft_agent_client::engine::Engine::connect(&socket).await.unwrap();
-    assert_eq!(engine.listed_vips().await.unwrap(), []);
+    assert!(engine.read::<Vec<serde_json::Value>>("/services").await.unwrap().is_empty());
 }
 
 /// Engine 29 repeats `ProgramExternalConnectivity` with all ports whenever another network takes or

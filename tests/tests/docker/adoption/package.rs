@@ -307,7 +307,7 @@ async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its
     .await;
     leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, NETWORK, 2).await;
-    assert_eq!(client.resolve().await, old, "the engine keeps the old address");
+    assert_eq!(client.resolve().await, new, "only the engine keeps the old address");
     client.reaches_at(old, 2).await;
     client.reaches_at(new, 2).await;
     docker.testbed.hosts[1].finds("swarm service", "disagree on the virtual IP").await;

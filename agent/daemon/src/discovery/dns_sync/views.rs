@@ -16,6 +16,8 @@ use crate::engine_api::{ContainerNetwork, Containers};
 
 /// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
+/// The network of the Swarm's routing mesh, which has no DNS names.
+const INGRESS: &str = "ingress";
 
 /// One endpoint in its sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +27,6 @@ pub(super) struct Joined {
     behind: Upstream,
     network: ViewNetwork,
     is_internal: bool,
-    is_swarms: bool,
     is_built_in: bool,
     stamp: Stamp,
     engine_endpoint: Option<String>,
@@ -35,13 +36,7 @@ pub(super) struct Joined {
 impl Joined {
     pub(super) fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
-        let engine = endpoint.engine.as_ref();
         let (behind, id) = match sandbox.placed_by {
-            // The engine resolves all names of a Swarm network, so Weft sets up only the load
-            // balancing of services.
-            PlacedBy::Engine if engine.is_some_and(|of| is_swarm_network(&of.engine_network)) => {
-                (Upstream::Swarm, String::new())
-            }
             PlacedBy::Engine => (Upstream::Engine, String::new()),
             PlacedBy::Driver => (Upstream::Host, sandbox.id.clone()),
         };
@@ -69,7 +64,6 @@ impl Joined {
             behind,
             network,
             is_internal: definition.is_none_or(|definition| definition.internal),
-            is_swarms: behind == Upstream::Swarm,
             is_built_in: definition.is_some_and(|one| Definition::is_built_in(&one.driver)),
             stamp: endpoint.stamp,
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
@@ -130,7 +124,8 @@ impl Views {
                 removed.push(path);
                 continue;
             };
-            let endpoints = in_search_order(entry.endpoints.values().cloned().collect());
+            let mut endpoints: Vec<Joined> = entry.endpoints.values().cloned().collect();
+            endpoints.sort_by_key(Joined::order);
             let view = view(&endpoints, containers);
             let current = (sandbox(&endpoints, &view), view);
             if entry.sent.as_ref() != Some(&current) {
@@ -178,32 +173,15 @@ impl Views {
     }
 }
 
-/// Sorts the endpoints of one sandbox.
-fn in_search_order(mut endpoints: Vec<Joined>) -> Vec<Joined> {
-    // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's resolver
-    // must serve the container, to resolve the non-Swarm network's names.
-    if endpoints.iter().any(|one| one.behind == Upstream::Engine) {
-        let of_swarm = endpoints.iter_mut().filter(|one| one.behind == Upstream::Swarm);
-        of_swarm.for_each(|one| one.behind = Upstream::Engine);
-    }
-    endpoints.sort_by_key(Joined::order);
-    endpoints
-}
-
 fn sandbox(endpoints: &[Joined], view: &View) -> Sandbox {
     let first = &endpoints[0];
     let of_engine = view.networks.iter().filter(|network| network.id.is_none());
-    // Add the Swarm networks. The DNS view leaves their names to the engine, but the resolver
-    // process still needs these networks for its load balancing rules.
-    let is_left = |one: &&Joined| view.networks.iter().all(|other| other.id != one.network.id);
-    let of_swarm = endpoints.iter().filter(|one| one.is_swarms).filter(is_left);
-    let networks = view.networks.iter().chain(of_swarm.map(|one| &one.network));
     Sandbox {
         path: first.path.clone(),
         id: first.id.clone(),
         engine_told: view.inspection == Inspection::Done,
         behind: first.behind,
-        networks: networks.flat_map(ViewNetwork::by_name).collect(),
+        networks: view.networks.iter().flat_map(ViewNetwork::by_name).collect(),
         others: of_engine.map(|network| network.engine_set.clone()).collect(),
         netns: first.netns.clone(),
     }
@@ -230,16 +208,25 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
         !place.has_dns && ours(place).is_some_and(|one| one.is_internal)
     };
     view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
-    places.retain(|place| place.has_names());
-    places.sort_by_key(|place| place.search_order(ours(place).is_some()));
+    places.retain(|place| {
+        place.has_names() && (place.network_name != INGRESS || ours(place).is_some())
+    });
+    places.sort_by_key(|place| {
+        // The engine searches Swarm networks first. Like Weft's, its overlays have no gateway.
+        let is_local = !is_swarm_network(&place.network);
+        (is_local, place.search_order(is_local && ours(place).is_some()))
+    });
     let networks = places.into_iter().map(|place| {
-        // Leave the names of a Swarm network to the engine, because only the engine resolves a
-        // Swarm service to its virtual IP.
-        let mut network = match ours(place).filter(|one| !one.is_swarms) {
+        let mut network = match ours(place) {
             Some(joined) => joined.network.clone(),
             None => ViewNetwork::engine(place.network.clone()),
         };
         network.names.push(place.network_name.clone());
+        if is_swarm_network(&place.network) {
+            network.is_opaque = network.id.is_none();
+            // Reverse lookups return the Swarm's name of the network.
+            network.names.reverse();
+        }
         network.names.dedup();
         network.links.clone_from(&place.links);
         network
@@ -265,7 +252,6 @@ mod tests {
             behind,
             network: ViewNetwork::weft(network, format!("net{}", state % 2)),
             is_internal: false,
-            is_swarms: behind == Upstream::Swarm,
             is_built_in: true,
             stamp: Stamp { lamport: id.into(), node: NodeId::from_bytes([1; 16]) },
             engine_endpoint: None,

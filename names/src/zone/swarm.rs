@@ -1,0 +1,125 @@
+//! Resolves the names of Swarm services and tasks as a Docker Engine does (ADR 52).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weft_api::{EndpointId, NetworkId};
+
+use super::{Names, Selection, TASKS};
+
+/// A Swarm service in one network, as a manager has published it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwarmRecord {
+    /// The network.
+    pub network: NetworkId,
+    /// The service's name.
+    pub name: String,
+    /// The service's aliases in the network.
+    pub aliases: Vec<String>,
+    /// The virtual IPs. `None` for DNS round robin.
+    pub addresses: Option<Vec<IpAddr>>,
+}
+
+/// Returns the service of a Swarm task, given the task's DNS names. A task's first name starts with
+/// `SERVICE.`, and it also has the name `tasks.SERVICE`.
+pub fn service_of_task(names: &[String]) -> Option<&str> {
+    let (service, _) = names.first()?.split_once('.')?;
+    names.iter().any(|name| name.strip_prefix(TASKS) == Some(service)).then_some(service)
+}
+
+/// A network, and a name in lower case.
+type Key = (NetworkId, String);
+
+#[derive(Debug, Default)]
+pub(crate) struct Swarm {
+    services: BTreeMap<Key, SwarmRecord>,
+    /// The lower-case names of the services that have each alias.
+    by_alias: BTreeMap<Key, Vec<String>>,
+    /// Whether each task is ready. Release 0.3.0 does not report this for its tasks.
+    pub(crate) readiness: BTreeMap<(NetworkId, EndpointId), bool>,
+}
+
+impl Swarm {
+    pub(crate) fn set_services(&mut self, all: Vec<SwarmRecord>) {
+        self.services.clear();
+        self.by_alias.clear();
+        for service in all {
+            let name = service.name.to_ascii_lowercase();
+            for alias in &service.aliases {
+                let key = (service.network, alias.to_ascii_lowercase());
+                self.by_alias.entry(key).or_default().push(name.clone());
+            }
+            self.services.insert((service.network, name), service);
+        }
+    }
+
+    pub(crate) fn services(&self) -> Vec<SwarmRecord> {
+        self.services.values().cloned().collect()
+    }
+
+    /// Whether an endpoint belongs to a task that is starting or stopping, which has no names.
+    pub(super) fn hides(&self, network: NetworkId, endpoint: EndpointId) -> bool {
+        self.readiness.get(&(network, endpoint)) == Some(&false)
+    }
+
+    /// Selects all containers and Swarm services that have a lower-case name.
+    pub(super) fn select(&self, network: NetworkId, all: &Names, name: &str) -> Option<Selection> {
+        let bare = name.strip_prefix(TASKS).unwrap_or(name);
+        let aliased = self.by_alias.get(&(network, bare.to_owned())).into_iter().flatten();
+        let mut services: BTreeSet<String> = aliased.cloned().collect();
+        let (mut containers, tasks_name) = (Vec::new(), format!("{TASKS}{bare}"));
+        for id in all.by_name.get(name).into_iter().flatten() {
+            let names = &all.entries[id].record.names;
+            let is_of_service = || names.iter().any(|one| one.eq_ignore_ascii_case(&tasks_name));
+            match service_of_task(names).filter(|_| is_of_service()) {
+                Some(service) => drop(services.insert(service.to_ascii_lowercase())),
+                None if self.hides(network, *id) => {}
+                None => containers.push(id),
+            }
+        }
+        let mut endpoints = all.prefer_reachable(containers.into_iter());
+        let mut addresses = all.addresses(&endpoints);
+        for service in services {
+            let tasks = self.ready_tasks(network, all, &service);
+            let vips = self.virtual_ips(&(network, service), all, &tasks);
+            let uses_vips = bare == name && !vips.is_empty();
+            addresses.extend(if uses_vips { vips } else { all.addresses(&tasks) });
+            endpoints.extend(tasks);
+        }
+        (!endpoints.is_empty()).then_some(Selection { endpoints, addresses })
+    }
+
+    fn ready_tasks(&self, network: NetworkId, all: &Names, service: &str) -> BTreeSet<EndpointId> {
+        let named = all.by_name.get(&format!("{TASKS}{service}")).into_iter().flatten();
+        let tasks = named.filter(|id| {
+            let own = service_of_task(&all.entries[*id].record.names);
+            own.is_some_and(|own| own.eq_ignore_ascii_case(service))
+        });
+        let is_backend = |id: &EndpointId| !all.entries[id].record.serves.is_empty();
+        let has_backends = tasks.clone().any(is_backend);
+        all.prefer_reachable(tasks.filter(|id| {
+            let reported = self.readiness.get(&(network, **id)).copied();
+            reported.unwrap_or_else(|| !has_backends || is_backend(id))
+        }))
+    }
+
+    /// Returns the virtual IPs that reach the tasks, and prefers those that a manager published.
+    fn virtual_ips(
+        &self,
+        key: &Key,
+        all: &Names,
+        tasks: &BTreeSet<EndpointId>,
+    ) -> BTreeSet<IpAddr> {
+        let published = match self.services.get(key).map(|service| &service.addresses) {
+            Some(None) => return BTreeSet::new(),
+            Some(Some(addresses)) => addresses.as_slice(),
+            None => &[],
+        };
+        let served = tasks.iter().flat_map(|id| &all.entries[id].record.serves).copied();
+        let (current, others): (BTreeSet<IpAddr>, _) = served
+            .filter(|address| !all.by_address.contains_key(address))
+            .partition(|address| published.contains(address));
+        if current.is_empty() { others } else { current }
+    }
+}
