@@ -7,6 +7,9 @@
 #[doc(hidden)]
 pub mod declarations;
 mod desired;
+mod entries;
+#[doc(hidden)]
+pub mod stopping;
 pub mod swarm_services;
 pub mod waiting;
 

@@ -261,8 +261,11 @@ impl Tables {
                     "use 1 to {TABLE_BYTES_MAX} printable characters, without a slash"
                 )));
         }
-        let labels = weft_node::access::declarations::TABLE;
-        if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE, labels].contains(&table) {
+        let of_services =
+            [weft_node::access::declarations::TABLE, weft_node::access::stopping::TABLE];
+        if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE].contains(&table)
+            || of_services.contains(&table)
+        {
             return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
                 .with_hint("use another table name"));
         }

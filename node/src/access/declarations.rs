@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
-use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::{FactError, FactKind, TableError};
 
+use super::entries::set_entry;
 use super::{State, write};
 use crate::Node;
 
@@ -120,23 +120,12 @@ pub fn declare(
     if before == declaration.as_ref().map(|new| (new, was_healthy)) {
         return Ok(false);
     }
-    let (mut endpoint, mut sandbox) = (endpoint.clone(), sandbox.clone());
-    if let Some(declaration) = declaration {
+    let value = declaration.map(|declaration| {
         let ranks = values(node, network).map(|(_, other)| other.rank.saturating_add(1));
         let rank = ranks.fold(node.db().lamport(), u64::max);
-        let value = Value { declaration, was_healthy, rank };
-        let value = serde_json::to_vec(&value).expect("a declaration has no maps");
-        node.publish(network, &mut sandbox, TableEntry { table: TABLE.into(), key, value }, now)?;
-    } else {
-        sandbox.entries.retain(|(table, _)| table != TABLE);
-        node.unpublish(network, vec![(TABLE.into(), key)], now);
-    }
-    endpoint.sandbox = Some(sandbox);
-    node.persist(endpoint.to_write());
-    if let Some(life) = node.endpoints.life_mut(id) {
-        life.endpoint = endpoint;
-    }
-    node.settle(now);
+        serde_json::to_vec(&Value { declaration, was_healthy, rank }).expect("it has no maps")
+    });
+    set_entry(node, id, TABLE, value, now)?;
     Ok(old.is_none())
 }
 

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use weft_agent::control::Detail;
 use weft_tests::testbed::caller::Caller;
+use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{Docker, IMAGE, eventually};
 
 const NETWORK: &str = "blue";
@@ -111,8 +112,31 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
     }
     assert!(assert_logs_the_client(&docker).await.is_disjoint(&before), "all tasks are new");
 
+    // A service label overrides the container label without new tasks, until it is removed.
+    let outside = &docker.testbed.hosts[NODES].namespace;
+    let labels = ["--label-add=weft.publish=81:80", "--label-add=weft.pubish=1"];
+    manager.docker(&[&["service", "update", "--detach", SERVICE], &labels[..]].concat()).done();
+    let moves = async |from: u16, to: u16| {
+        for node in nodes {
+            let is_open =
+                |port| reporter::open(outside, 0, (node.address(), port).into(), ATTEMPT).is_ok();
+            let has_moved = async || (is_open(to) && !is_open(from)).then_some(());
+            eventually(&format!("{} opens port {to} instead of {from}", node.name), has_moved)
+                .await;
+        }
+    };
+    moves(80, 81).await;
+    nodes[docker.tasks(SERVICE)[0].0].finds("label", "`weft.pubish` is unknown").await;
+    manager.docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE]).done();
+    let astray = ["service", "create", "--detach", "--no-resolve-image", "--name=astray"];
+    manager
+        .docker(&[&astray[..], &["--replicas=0", "--label=weft.publish=82:80", IMAGE]].concat())
+        .done();
+    moves(81, 80).await;
+    nodes[0].finds("label", "`astray` has an unusable label `weft.publish=82:80`: none").await;
+
     let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
-    manager.docker(&["service", "rm", SERVICE]).done();
+    manager.docker(&["service", "rm", SERVICE, "astray"]).done();
     eventually("the network is removed", async || {
         (manager.docker(&["network", "rm", NETWORK]).code == 0).then_some(())
     })

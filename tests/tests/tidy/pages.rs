@@ -178,6 +178,7 @@ fn checks() -> BTreeSet<String> {
             "agent/diagnostics/src/doctor",
             "agent/src/commands/doctor",
             "agent/daemon/src/diagnostics/doctor",
+            "agent/daemon/src/access/labels/reports",
         ];
         if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
             continue;

@@ -76,6 +76,7 @@ impl LabelPublisher {
     /// Runs until the agent stops.
     pub(crate) async fn run(mut self) {
         let mut changed = self.access.access_changes.subscribe();
+        let mut unattached = self.access.dns.unattached_services.subscribe();
         loop {
             changed.mark_unchanged();
             let outcome = self.reconcile().await;
@@ -85,7 +86,10 @@ impl LabelPublisher {
             }
             sleep(POLL_INTERVAL).await;
             if outcome != Ok(true) {
-                let _ = changed.changed().await;
+                tokio::select! {
+                    _ = changed.changed() => {}
+                    _ = unattached.changed() => {}
+                }
             }
         }
     }
@@ -94,6 +98,7 @@ impl LabelPublisher {
     async fn reconcile(&mut self) -> Answer<bool> {
         let containers = self.access.dns.containers().labelled();
         let mut subjects = network_labels(&containers);
+        subjects.extend(self.access.dns.unattached_services.borrow().iter().filter_map(unattached));
         let mut reader = std::mem::take(&mut self.reader);
         let round = self.access.core.with_node(move |node, now| {
             reader.read(node, containers, now);
@@ -190,6 +195,26 @@ impl LabelPublisher {
         }
         Ok(())
     }
+}
+
+/// Reports the `deploy.labels` of a Swarm service that has no Weft network.
+fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
+    let (request, mut problems) = syntax::parse(labels, syntax::Kind::Task);
+    if request.publication.is_some() {
+        problems.push(Problem::of_error(
+            syntax::PUBLISH,
+            Cause::Placement,
+            placement::no_network(),
+        ));
+    }
+    let (name, labels) = (name.clone(), labels.clone());
+    (!problems.is_empty()).then_some(Subject {
+        noun: "service",
+        name,
+        network: None,
+        labels,
+        problems,
+    })
 }
 
 /// Reports the `weft.*` labels of the containers' networks.

@@ -25,6 +25,7 @@ use super::directory::Directory;
 use super::monitor::pool_usage;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
+use crate::discovery::monitored;
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
@@ -117,9 +118,10 @@ impl Diagnostics {
                 let containers = local.containers.iter().map(|view| &view.container);
                 doctor::connection_tables::eviction(eviction, containers, Instant::now())
             });
+            let services = local.services.iter().filter_map(|view| monitored(node, view));
             [
                 evictions.collect(),
-                doctor::service_health(&local.services),
+                doctor::service_health(&services.collect::<Vec<_>>()),
                 doctor::pools(&pools.collect::<Vec<_>>()),
             ]
         });

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
 use weft_node::SERVES_MAX;
 use weft_node::access::declarations::health_check_ports;
+use weft_node::access::stopping;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
 use weft_overlay::netlink::namespace::run_in;
@@ -39,6 +40,8 @@ struct LastRound {
     revision: Option<Revision>,
     services: Vec<Service>,
     ports: LabelledPorts,
+    /// The backends that this agent has marked as stopping.
+    stopping: Option<BTreeSet<EndpointId>>,
     endpoints: EndpointChanges,
     candidates: BTreeMap<EndpointId, Arc<Candidate>>,
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
@@ -100,6 +103,11 @@ impl HealthChecker {
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
         self.read_changes(known).await?;
         let draining = self.draining(known).await?;
+        let ids: BTreeSet<_> = draining.keys().copied().collect();
+        if !known.candidates.is_empty() && known.stopping.as_ref() != Some(&ids) {
+            known.stopping = Some(ids.clone());
+            self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
+        }
         let ours = {
             let containers = self.dns.containers();
             let to_check = known.candidates.values().filter_map(|one| {
@@ -143,7 +151,8 @@ impl HealthChecker {
         let stopping: BTreeMap<_, _> = {
             let containers = self.dns.containers();
             let stopping = known.candidates.values().filter(|one| {
-                one.engine_endpoint.as_ref().is_some_and(|id| containers.is_stopping(id))
+                !one.services.is_empty()
+                    && one.engine_endpoint.as_ref().is_some_and(|id| containers.is_stopping(id))
             });
             stopping.map(|one| (one.endpoint, one.clone())).collect()
         };

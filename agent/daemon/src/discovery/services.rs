@@ -5,12 +5,13 @@ mod labels;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::health;
 use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_ipam::Want;
-use weft_node::access::declarations::Settings;
-use weft_node::access::{self, Published};
+use weft_node::access::declarations::{self, Settings};
+use weft_node::access::{self, Published, stopping};
 use weft_node::services::{Service, ServiceName, of_network, reservations};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
@@ -220,6 +221,17 @@ impl Services {
             })
             .await
     }
+}
+
+/// Returns the part of a service whose problems are reported. It omits the backends that are
+/// stopping, and is `None` if labels created the service and it has no other container.
+pub(crate) fn monitored(node: &Node, view: &ServiceView) -> Option<ServiceView> {
+    let (mut view, network) = (view.clone(), view.service.network_id);
+    let unhealthy = view.unhealthy.as_mut()?;
+    unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
+    let is_idle = unhealthy.is_empty() && view.service.containers.is_empty();
+    let settings = declarations::settings(node, network, &view.service.name);
+    (!is_idle || settings.is_none_or(|settings| !settings.follows_labels)).then_some(view)
 }
 
 /// Checks that Weft can allocate and balance virtual IPs in a network.

@@ -18,6 +18,7 @@ pub(crate) struct Details {
     pub(crate) name: String,
     /// The Swarm service, if the container is a task.
     pub(crate) swarm_service: Option<String>,
+    pub(crate) compose_service: Option<String>,
     /// The default names for the container's Weft service, in order of preference.
     pub(crate) service_names: Vec<String>,
     /// The `weft.*` labels.
@@ -43,6 +44,7 @@ impl Details {
         Self {
             service_names: names.cloned().collect(),
             swarm_service: labels.get(SERVICE).cloned(),
+            compose_service: labels.get(COMPOSE_SERVICE).cloned(),
             name,
             labels: weft_labels(labels),
             network_labels: BTreeMap::new(),

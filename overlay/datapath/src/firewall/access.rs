@@ -26,6 +26,7 @@ use weft_planner::access::{HOST_V4, NetworkAccess, PublishedService};
 use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::matches::refused_connection;
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
@@ -228,7 +229,7 @@ impl Table {
         for chain in [REFUSED, RETRY] {
             self.changes.push(rule::add_called_chain(&self.chain(chain)));
         }
-        let refused = Expressions::default().refused_connection().redirected();
+        let refused = refused_connection().redirected();
         let from_backend = refused.group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
         self.add("replies", "weft refused", from_backend.jump(REFUSED));
         for rule in retries::rules(self.family) {

@@ -16,6 +16,15 @@ const SNAT: u32 = 1 << 4;
 const DNAT: u32 = 1 << 5;
 pub(super) const TRANSLATED: u32 = SNAT | DNAT;
 
+/// `ct status dying ct status & assured == 0`: conntrack has just deleted a connection that was
+/// never established.
+pub(super) fn refused_connection() -> Expressions {
+    const ASSURED: u32 = 1 << 2;
+    const DYING: u32 = 1 << 9;
+    let dying = Expressions::default().connection_has(STATUS, DYING);
+    dying.connection_bits(STATUS, ASSURED).compare(Is::Equal, &[0; 4])
+}
+
 impl Expressions {
     /// `iifname "PREFIX*"`.
     pub(super) fn link_prefix(self, key: Meta, prefix: &str) -> Self {
@@ -79,15 +88,6 @@ impl Expressions {
     pub(super) fn new_direct_connection(self) -> Self {
         const NEW: u32 = 8;
         self.connection_has(STATE, NEW).connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
-    }
-
-    /// `ct status dying ct status & assured == 0`: conntrack has just deleted a connection that was
-    /// never established.
-    pub(super) fn refused_connection(self) -> Self {
-        const ASSURED: u32 = 1 << 2;
-        const DYING: u32 = 1 << 9;
-        let dying = self.connection_has(STATUS, DYING);
-        dying.connection_bits(STATUS, ASSURED).compare(Is::Equal, &[0; 4])
     }
 
     /// `ct state invalid`.

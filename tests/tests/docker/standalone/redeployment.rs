@@ -13,10 +13,13 @@ use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually, reporter};
 
 use super::compose::project;
 
-/// Deploys a server that closes its listener on SIGTERM, and exits a second later. The clients in
+/// Deploys a server that closes its listener on SIGTERM, and exits later. The clients in
 /// `meanwhile` send requests until Compose has finished.
 fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: &[&Client<'_>]) {
-    let server = format!("httpd -f -p {port} -h /etc & trap 'kill $$!; sleep 1' TERM; wait");
+    // One server outlasts the delay after which an unhealthy backend causes an event.
+    let delay_s = if port == 80 { 1 } else { 7 };
+    let server =
+        format!("httpd -f -p {port} -h /etc & trap 'kill $$!; sleep {delay_s}' TERM; wait");
     let file = json!({
         "version": "3.7",
         "services": {"web": {"image": IMAGE, "command": ["sh", "-c", server], "labels": labels}},
@@ -110,6 +113,9 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     inside([10, 94, 0, 200].into(), 80).reaches(2).await;
     host.finds("label", "`weft.publish=7070:80`: none of its networks").await;
     astray.remove();
+
+    let events = host.weft(&["events"]).stdout;
+    assert!(!events.contains("unhealthy"), "{events}");
 
     // A command has precedence, also over a later container.
     host.weft(&["service", "create", "web", "--network=shop", "--port=80", "-p", "6060:80"]).done();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use weft_api::EndpointId;
 use weft_node::Node;
 use weft_node::access::declarations::{self, Declaration, Settings};
+use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
 
@@ -44,6 +45,7 @@ impl Reader {
         let joined = node.endpoints().all().filter(|one| one.sandbox.is_some());
         let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
         let joined: BTreeMap<_, _> = joined.filter_map(id_of).collect();
+        let services = swarm_services::all(node);
         for (container, attachments) in containers {
             let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping());
             let endpoints = places.iter().flatten().map(|(endpoint, _)| endpoint.id).collect();
@@ -55,7 +57,7 @@ impl Reader {
                 continue;
             }
             let Some(places) = places else { continue };
-            let (mut subject, mut declared) = evaluate(node, &container, &places);
+            let (mut subject, mut declared) = evaluate(&services, &container, &places);
             for id in &endpoints {
                 let declaration = declared.remove(id);
                 match declarations::declare(node, *id, declaration.clone(), now) {
@@ -116,16 +118,29 @@ fn places<'n>(
 }
 
 fn evaluate(
-    node: &Node,
+    services: &SwarmServices,
     container: &Details,
     places: &[Place<'_>],
 ) -> (Subject, BTreeMap<EndpointId, Declaration>) {
-    let (kind, noun, name) = match &container.swarm_service {
-        Some(service) => (Kind::Task, "service", service.clone()),
-        None => (Kind::Container, "container", container.name.clone()),
+    let (kind, noun, name) = match (&container.swarm_service, &container.compose_service) {
+        (Some(service), _) => (Kind::Task, "service", service.clone()),
+        (None, Some(service)) => (Kind::Container, "service", service.clone()),
+        (None, None) => (Kind::Container, "container", container.name.clone()),
     };
-    let labels = container.labels.clone();
-    let (request, mut problems) = syntax::parse(&labels, kind);
+    let of_swarm = places
+        .iter()
+        .find_map(|(_, network)| services.get(&(network.id, container.swarm_service.clone()?)));
+    let mut labels = container.labels.clone();
+    labels.extend(of_swarm.into_iter().flat_map(|service| service.labels.clone()));
+    let (mut request, mut problems) = syntax::parse(&labels, kind);
+    if of_swarm.is_some_and(|service| service.is_dnsrr) && request.publication.take().is_some() {
+        let reason = "published ports need a virtual IP, which `endpoint_mode: dnsrr` removes";
+        problems.push(Problem::new(syntax::PUBLISH, Cause::Placement, reason));
+    }
+    for (key, own) in container.labels.iter().filter(|(key, own)| labels[*key] != **own) {
+        let reason = format!("the tasks also have this label, and their value `{own}` is ignored");
+        problems.push(Problem::new(key, Cause::Pending, reason));
+    }
     let declared = place(container, &request, places, &mut problems);
     let network = places.first().map(|(_, network)| network.name.clone());
     (Subject { noun, name, network, labels, problems }, declared)

@@ -100,7 +100,7 @@ impl Reports {
                 }
                 if self.recorded.insert(key.clone(), now).is_none() {
                     tracing::warn!("{noun} `{name}` {text}");
-                    let class = (Severity::Warning, Topic::Endpoint);
+                    let class = (Severity::Warning, Topic::Service);
                     journal.record(class, network.as_deref(), name, &text);
                 }
                 let hint = hint.as_deref().unwrap_or("correct or remove the label, and redeploy");

@@ -16,6 +16,7 @@ use weft_node::Node;
 
 use crate::containers::container_views;
 use crate::diagnostics::{Diagnostics, locked};
+use crate::discovery::monitored;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -101,7 +102,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         let containers = container_views(node, network);
         let own = weft_node::services::of_network(node, network);
         for view in services::of_network(network, own, Some(&containers)) {
-            conditions.extend(Condition::of_service(&view));
+            conditions.extend(monitored(node, &view).iter().flat_map(Condition::of_service));
             let unhealthy = view.unhealthy.as_ref().map_or(0, Vec::len);
             for (state, count) in
                 [("healthy", view.service.containers.len()), ("unhealthy", unhealthy)]
