@@ -45,6 +45,8 @@ pub struct Container {
     pub labels: Option<Labels>,
     /// If false, DNS and load balancing select the container only if they have no other.
     pub is_reachable: bool,
+    /// The hash of the kernel's boot id at the container's start.
+    host_boot: Option<u16>,
     /// The value of the forwarding entry, for the network driver after a restart.
     peer_record: Option<Vec<u8>>,
     /// A copy of the node's log that is complete up to this sequence number is at least as recent

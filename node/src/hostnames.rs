@@ -49,6 +49,8 @@ pub(crate) struct Value {
     pub(crate) hostnames: Hostnames,
     sandbox: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) host_boot: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) labels: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) is_ready: Option<bool>,
@@ -57,7 +59,13 @@ pub(crate) struct Value {
 impl Value {
     /// Decodes an entry. A container with unreadable labels keeps its names, but is unidentified.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
-        let bare = |hostnames| Self { hostnames, sandbox: None, labels: None, is_ready: None };
+        let bare = |hostnames| Self {
+            hostnames,
+            sandbox: None,
+            host_boot: None,
+            labels: None,
+            is_ready: None,
+        };
         serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))
     }
 
@@ -122,7 +130,9 @@ impl Node {
         serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
         let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
         let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
-        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()), labels, is_ready };
+        let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);
+        let value =
+            Value { hostnames, sandbox: Some(sandbox.id.clone()), host_boot, labels, is_ready };
         let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
     }

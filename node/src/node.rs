@@ -366,7 +366,7 @@ impl Node {
             MemberEvent::Up(Member { id, .. }) | MemberEvent::Left(id) | MemberEvent::Forgotten(id),
         ) = output
         {
-            self.tracker.update_reachability(&self.db, *id, now);
+            self.tracker.handle_member_event(&self.db, *id, now);
         } else if let Db::Deleted(network) = output {
             self.tracker.set_services(*network, Vec::new());
         } else if let Db::Defined(_)

@@ -1,4 +1,4 @@
-//! Distinguishes the members that run release 0.3.0 or earlier (ADR 50).
+//! Reads a member's release (ADR 50) and the boot of its host (ADR 47) from its boot nonce.
 //!
 //! Later releases start their boot nonce with a marker. The nonce is part of a member's identity,
 //! so the answer is known for failed members too, and changes with an upgrade or a rollback.
@@ -8,17 +8,30 @@ use weft_networkdb::Member;
 use crate::Node;
 
 const MARKER: u64 = 0x57_4654;
-const RANDOM_BITS: u32 = 40;
+const RANDOM_BITS: u32 = 24;
+const MARKER_SHIFT: u32 = RANDOM_BITS + u16::BITS;
 
-/// Turns a random number into a boot nonce of this release.
-pub const fn boot_nonce(random: u64) -> u64 {
-    (MARKER << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS))
+/// Builds a boot nonce of this release from a random number and the kernel's boot id.
+pub fn boot_nonce(random: u64, host_boot: Option<&str>) -> u64 {
+    let host_boot = u64::from(host_boot.map_or(0, host_boot_hash));
+    (MARKER << MARKER_SHIFT) | (host_boot << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS))
+}
+
+/// Hashes a kernel's boot id. The result is never 0, which stands for an unknown id.
+pub(crate) fn host_boot_hash(id: &str) -> u16 {
+    (xxhash_rust::xxh3::xxh3_64(id.as_bytes()) as u16).max(1)
+}
+
+/// Returns the hash of the kernel's boot id on a member's host, if the member has sent it.
+pub(crate) fn host_boot_of(member: &Member) -> Option<u16> {
+    let hash = (member.boot.nonce >> RANDOM_BITS) as u16;
+    (member.boot.nonce >> MARKER_SHIFT == MARKER && hash != 0).then_some(hash)
 }
 
 /// Lists the peers, also failed ones, that last ran release 0.3.0 or earlier.
 pub fn older_members(node: &Node) -> impl Iterator<Item = &Member> {
     let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
-    peers.filter(|one| one.boot.nonce >> RANDOM_BITS != MARKER)
+    peers.filter(|one| one.boot.nonce >> MARKER_SHIFT != MARKER)
 }
 
 /// Returns whether any peer is among the [`older_members`].

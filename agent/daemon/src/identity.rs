@@ -29,6 +29,10 @@ pub struct Identity {
     pub joined: bool,
 }
 
+fn new_nonce() -> Result<u64, getrandom::Error> {
+    Ok(boot_nonce(getrandom::u64()?, crate::boot::host_boot().as_deref()))
+}
+
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
@@ -45,7 +49,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn new(cluster: ClusterId, key_id: u8, key: [u8; 32]) -> Result<Self, getrandom::Error> {
-        let boot = Boot { counter: 1, nonce: boot_nonce(getrandom::u64()?) };
+        let boot = Boot { counter: 1, nonce: new_nonce()? };
         Ok(Self { node: NodeId::from_bytes(random()?), cluster, key_id, key, boot, joined: false })
     }
 
@@ -79,7 +83,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn next_boot(&mut self) -> Result<(), getrandom::Error> {
-        self.boot = Boot { counter: self.boot.counter + 1, nonce: boot_nonce(getrandom::u64()?) };
+        self.boot = Boot { counter: self.boot.counter + 1, nonce: new_nonce()? };
         Ok(())
     }
 

@@ -16,7 +16,7 @@ const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
 /// How long a ready node without a stored catalog waits for its peers' tables.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unreachable node that returns with a new agent process still counts as unreachable.
-/// Its host may have rebooted, and it needs a few round trips to withdraw the lost containers.
+/// It needs a few round trips to withdraw the containers that exited while its agent was down.
 const RETURN_DELAY: Duration = Duration::from_secs(3);
 
 /// The catalog, and the state that only its updates need.
@@ -50,7 +50,7 @@ impl Tracker {
             for (endpoint, container) in network.records().filter(|(_, one)| one.node != own) {
                 let seq = self.restored.entry((id, container.node)).or_default();
                 *seq = container.seq.max(*seq);
-                if !container.is_reachable {
+                if !container.is_reachable && !container.is_of_earlier_boot(db) {
                     let peer = db.member(container.node).filter(|_| !container.is_partial);
                     self.unreachable.insert(container.node, peer.map(|peer| peer.boot));
                 }
@@ -118,7 +118,7 @@ impl Tracker {
     /// Stores a container, or removes it if it has neither table entry.
     fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, mut new: Container) {
         let old = self.catalog.container(network, id);
-        new.is_reachable = !self.unreachable.contains_key(&new.node);
+        new.is_reachable = self.is_reachable(db, &new);
         new.seq = old.map_or(0, |old| old.seq);
         if old != Some(&new) {
             (_, new.seq) = db.log_progress(network, new.node);
@@ -137,7 +137,17 @@ impl Tracker {
         }
     }
 
-    pub(crate) fn update_reachability(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
+    fn is_reachable(&self, db: &NetworkDb, container: &Container) -> bool {
+        !self.unreachable.contains_key(&container.node) && !container.is_of_earlier_boot(db)
+    }
+
+    /// Handles a member that has started, returned or been removed.
+    pub(crate) fn handle_member_event(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
+        self.update_reachability(db, node, now);
+        self.mark_containers(db, node);
+    }
+
+    fn update_reachability(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
         let member = db.member(node).filter(|member| !member.state.is_gone());
         let return_at = self.returning.remove(&node).unwrap_or(now + RETURN_DELAY);
         match (member, self.unreachable.get(&node)) {
@@ -152,9 +162,15 @@ impl Tracker {
             }
             (_, Some(_)) => _ = self.unreachable.remove(&node),
         }
-        let (is_reachable, before) = (!self.unreachable.contains_key(&node), self.catalog.clone());
+        self.mark_containers(db, node);
+    }
+
+    /// Updates the reachability of a node's containers.
+    fn mark_containers(&mut self, db: &NetworkDb, node: NodeId) {
+        let before = self.catalog.clone();
         for (id, network) in before.networks() {
             for (endpoint, container) in network.records().filter(|(_, one)| one.node == node) {
+                let is_reachable = self.is_reachable(db, container);
                 self.catalog.set(
                     id,
                     endpoint,
@@ -217,6 +233,12 @@ impl Tracker {
 }
 
 impl Container {
+    /// Whether the host has rebooted since the container started, so that it no longer exists.
+    fn is_of_earlier_boot(&self, db: &NetworkDb) -> bool {
+        let current = db.member(self.node).and_then(crate::release::host_boot_of);
+        self.host_boot.zip(current).is_some_and(|(then, current)| then != current)
+    }
+
     fn forwarding_entry(&self, network: NetworkId, id: EndpointId) -> Option<Entry> {
         let value = self.peer_record.as_deref()?.into();
         let (table, key) = (PEER_TABLE.into(), id.to_string().into());
@@ -238,7 +260,7 @@ impl Container {
         *self = Self { node, mac, addresses, peer_record, ..Self::default() };
         if let Some(value) = value.and_then(Value::decode) {
             self.sandbox = value.container_id();
-            self.labels = value.labels;
+            (self.labels, self.host_boot) = (value.labels, value.host_boot);
             self.is_ready = value.is_ready;
             let Hostnames { names, addresses, since_s, serves } = value.hostnames;
             (self.names, self.addresses) = (names, addresses);

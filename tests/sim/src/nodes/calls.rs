@@ -81,7 +81,7 @@ impl EndpointRequest {
         if id[8].is_multiple_of(4) { vec![first, Vec::new()] } else { vec![first] }
     }
 
-    fn place(&self, placed_by: PlacedBy) -> Box<Place> {
+    fn place(&self, placed_by: PlacedBy, boot_id: &str) -> Box<Place> {
         Box::new(Place {
             key: format!("/netns/{}", self.id),
             ifname: "eth0".to_owned(),
@@ -89,12 +89,12 @@ impl EndpointRequest {
             default_route: true,
             there: Vec::new(),
             id: self.id.to_string(),
-            boot: None,
+            boot: Some(boot_id.to_owned()),
             placed_by,
         })
     }
 
-    fn make(&self, definition: &Definition, addresses: &[IpAddr]) -> CreateEndpoint {
+    fn make(&self, definition: &Definition, addresses: &[IpAddr], boot_id: &str) -> CreateEndpoint {
         let unasked =
             if addresses.is_empty() { FamilyPolicy::Given } else { FamilyPolicy::LeftOut };
         let wanted = AddressPlan::of(definition, addresses, &[], unasked);
@@ -119,7 +119,7 @@ impl EndpointRequest {
             options: std::collections::BTreeMap::new(),
             engine: (client == Client::Engine).then_some(engine),
             container: (client == Client::Runtime).then_some(container),
-            place: (client != Client::Engine).then(|| self.place(PlacedBy::Driver)),
+            place: (client != Client::Engine).then(|| self.place(PlacedBy::Driver, boot_id)),
         }
     }
 }
@@ -146,7 +146,8 @@ impl Nodes {
             self.ledger.given.insert(request.id, AllocationReason::Requested);
         }
         if request.client() != Client::Engine {
-            let make = request.make(&definition, request.named.as_slice());
+            let make =
+                request.make(&definition, request.named.as_slice(), &self.hosts[host].boot_id);
             let call = self.call(host, PendingCall::Attach(request));
             return self.process_mut(host).node.make_endpoint(make, call, now);
         }
@@ -304,7 +305,10 @@ impl Nodes {
             }
             (PendingCall::Make(request), Ok(_)) => {
                 if !self.forgets() {
-                    let (now, place) = (self.local(host), request.place(PlacedBy::Engine));
+                    let (now, place) = (
+                        self.local(host),
+                        request.place(PlacedBy::Engine, &self.hosts[host].boot_id),
+                    );
                     let call = self.call(
                         host,
                         PendingCall::Attach(EndpointRequest { named: None, ..request }),
@@ -340,7 +344,7 @@ impl Nodes {
         let Some(definition) = definition.filter(|_| !self.forgets()) else { return };
         let now = self.local(host);
         for _ in 0..self.times() {
-            let make = request.make(&definition, &[address.ip()]);
+            let make = request.make(&definition, &[address.ip()], &self.hosts[host].boot_id);
             let call = self.call(host, PendingCall::Make(request));
             self.process_mut(host).node.make_endpoint(make, call, now);
         }

@@ -97,6 +97,7 @@ impl Nodes {
     /// Starts a crashed agent on a host that has lost its containers and its kernel state.
     pub fn reboot(&mut self, host: usize) {
         self.note_on(host, "reboot");
+        self.hosts[host].boot_id.push('+');
         self.sweep(host);
         let Some(identity) = self.hosts[host].identity else { return };
         self.start(host, identity);
@@ -139,7 +140,10 @@ impl Nodes {
             node: identity.node,
             boot: Boot {
                 counter: identity.boots,
-                nonce: weft_node::release::boot_nonce(self.rng.next_u64()),
+                nonce: weft_node::release::boot_nonce(
+                    self.rng.next_u64(),
+                    Some(&self.hosts[host].boot_id),
+                ),
             },
             name: format!("host-{host}"),
             advertise: self.hosts[host].addr,

@@ -51,6 +51,8 @@ pub(super) struct Host {
     pub(super) crash_point: Option<(u32, CrashPoint)>,
     /// Number of commits, across all restarts.
     pub(super) commits: u64,
+    /// The kernel's boot id.
+    pub(super) boot_id: String,
     pub(super) clock: Clock,
     /// The end of the current stall.
     pub(super) stalled: Option<Instant>,
@@ -116,6 +118,7 @@ impl Host {
             wake: None,
             crash_point: None,
             commits: 0,
+            boot_id: index.to_string(),
             clock: Clock::default(),
             stalled: None,
             is_stale: false,

@@ -82,6 +82,25 @@ fn no_host_selects_the_lost_containers_of_a_rebooted_host() {
 }
 
 #[test]
+fn lost_containers_are_not_selected_if_the_rebooted_host_never_withdraws_them() {
+    for running_ms in 0..12 {
+        let (mut nodes, network) = cluster(running_ms);
+        let rebooted = nodes.node(2).id();
+        nodes.crash(2, Crash::Now);
+        nodes.run(OUTAGE);
+        nodes.reboot(2);
+        nodes.run(Duration::from_millis(running_ms));
+        nodes.crash(2, Crash::Now);
+        for _ in 0..100 {
+            nodes.run(Duration::from_millis(100));
+            let known = nodes.node(0).catalog().network(network);
+            let mut lost = known.containers().filter(|(_, one)| one.node == rebooted);
+            assert!(!lost.any(|(_, one)| one.is_reachable), "after {running_ms} ms");
+        }
+    }
+}
+
+#[test]
 fn withdrawing_lost_containers_does_not_hide_a_rolled_back_disk() {
     for connected_ms in 0..12 {
         let (mut nodes, network) = cluster(connected_ms);
