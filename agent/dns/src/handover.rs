@@ -25,6 +25,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long the old resolver waits for the new one.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the new resolver waits for another new resolver to finish its handover.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The byte that the new resolver sends to let the old resolver exit.
 const END: u8 = b'\n';
 
@@ -45,6 +47,7 @@ enum Predecessor {
 /// connect to the old resolver.
 pub(super) struct Takeover {
     predecessor: Predecessor,
+    was_lock_stuck: bool,
     begun: Instant,
     own: PathBuf,
     socket: PathBuf,
@@ -57,18 +60,27 @@ pub(super) async fn take_over(
     shared: &Shared,
 ) -> io::Result<(Takeover, HandoverListener)> {
     let lock = File::create(socket.with_extension("lock"))?;
-    let locked = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
-    let lock_file = locked.await.map_err(io::Error::other)??;
-    let predecessor = fetch_snapshot(socket, shared).await;
     let own = socket.with_extension("new");
+    let mut locking = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
+    let in_time = timeout(LOCK_TIMEOUT, &mut locking).await;
+    let was_lock_stuck = in_time.is_err();
+    if was_lock_stuck && let Ok(holder) = UnixStream::connect(&own).await {
+        kill_peer(&holder);
+    }
+    let locked = match in_time {
+        Ok(locked) => locked,
+        Err(_) => locking.await,
+    };
+    let _lock = locked.map_err(io::Error::other)??;
     let handover = HandoverListener::listen(&own)?;
+    let predecessor = fetch_snapshot(socket, shared).await;
     let (begun, socket) = (Instant::now(), socket.to_owned());
-    Ok((Takeover { predecessor, begun, own, socket, _lock: lock_file }, handover))
+    Ok((Takeover { predecessor, was_lock_stuck, begun, own, socket, _lock }, handover))
 }
 
 impl Takeover {
     pub(super) const fn was_predecessor_stuck(&self) -> bool {
-        matches!(self.predecessor, Predecessor::Stuck)
+        self.was_lock_stuck || matches!(self.predecessor, Predecessor::Stuck)
     }
 
     /// Returns whether the new resolver has used up its time to start serving all sandboxes.
@@ -116,13 +128,17 @@ async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Predecessor {
     match timeout(SNAPSHOT_TIMEOUT, learn).await {
         Ok(true) => Predecessor::Waiting(stream),
         Err(_) if !has_responded => {
-            // The id is 0 if the process is outside this PID namespace.
-            if let Some(id @ 1..) = stream.peer_cred().ok().and_then(|peer| peer.pid()) {
-                let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
-            }
+            kill_peer(&stream);
             Predecessor::Stuck
         }
         Ok(false) | Err(_) => Predecessor::Absent,
+    }
+}
+
+fn kill_peer(stream: &UnixStream) {
+    // The id is 0 if the process is outside this PID namespace.
+    if let Some(id @ 1..) = stream.peer_cred().ok().and_then(|peer| peer.pid()) {
+        let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
     }
 }
 

@@ -136,3 +136,28 @@ async fn a_stuck_resolver_of_the_previous_agent_is_replaced_and_reported() {
     host.finds("lookups", "stopped responding, and was replaced").await;
     resolves(&fixture.client, "db", db.addresses[0]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resolver_that_is_stuck_during_its_handover_is_replaced_and_reported() {
+    let mut fixture = Fixture::new().await;
+    let host = &mut fixture.testbed.hosts[0];
+    let run_dir = host.run_dir();
+    let stop_listener = async |socket: &str| {
+        let connect = async || UnixStream::connect(run_dir.join(socket)).await.ok();
+        let peer = eventually("a resolver listens", connect).await.peer_cred().unwrap();
+        let resolver = Stopped(Pid::from_raw(peer.pid().unwrap()));
+        kill(resolver.0, Signal::SIGSTOP).unwrap();
+        resolver
+    };
+    // The second resolver holds the handover's lock while it waits for the first.
+    let mut stopped = Vec::new();
+    for socket in ["dns.sock", "dns.new"] {
+        stopped.push(stop_listener(socket).await);
+        host.kill();
+        host.start(&[]);
+    }
+    host.answers().await;
+    host.finds("lookups", "stopped responding, and was replaced").await;
+    let db = fixture.testbed.container(0, "db", "blue");
+    resolves(&fixture.client, "db", db.addresses[0]).await;
+}
