@@ -2,5 +2,6 @@
 
 mod image;
 mod package;
+mod pools;
 mod redeployment;
 mod stack;

@@ -111,9 +111,13 @@ impl Diagnostics {
         let evictions = self.overlay.evictions().await;
         let health = self.core.with_node(move |node, _| {
             let local = Directory::local(node);
-            let attached = node.db().own_attachments().into_iter();
-            let networks = attached.filter_map(|id| node.db().definition(id));
-            let pools = networks.flat_map(|network| pool_usage(node, network, &local.containers));
+            let (db, swarm) = (node.db(), weft_node::access::swarm_services::all(node));
+            // This node knows the containers of its own networks, and others may have none.
+            let networks = db
+                .definitions()
+                .filter(|one| db.is_attached(one.id) || db.attached(one.id).is_empty());
+            let pools =
+                networks.flat_map(|network| pool_usage(node, network, &local.containers, &swarm));
             let evictions = evictions.into_iter().filter_map(|eviction| {
                 let containers = local.containers.iter().map(|view| &view.container);
                 doctor::connection_tables::eviction(eviction, containers, Instant::now())

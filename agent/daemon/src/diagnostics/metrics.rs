@@ -2,12 +2,13 @@
 
 pub(crate) mod server;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
+use weft_node::swarm::has_swarm_ipam;
 use weft_overlay::netlink::executor::Denials;
 use weft_overlay::netlink::filters::{Health, ProgramStatus};
 use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
@@ -34,6 +35,8 @@ const ENDPOINT_STATES: [(EndpointState, &str); 3] = [
 struct NodeSnapshot {
     /// Display names of the networks.
     networks: BTreeMap<NetworkId, String>,
+    /// The networks whose addresses the Swarm allocates.
+    swarm_allocated: BTreeSet<NetworkId>,
     segments: Vec<(NetworkId, Vec<Vni>)>,
     peers: BTreeMap<NodeId, String>,
     endpoints: BTreeMap<(NetworkId, EndpointState), u64>,
@@ -53,6 +56,11 @@ impl NodeSnapshot {
         }
         Self {
             networks: disambiguate(networks.collect(), NetworkId::short),
+            swarm_allocated: db
+                .definitions()
+                .filter(|one| has_swarm_ipam(one))
+                .map(|one| one.id)
+                .collect(),
             segments: segments.map(|network| (network.id, vnis(network))).collect(),
             peers: disambiguate(
                 db.members().map(|member| (member.id, member.name.clone())).collect(),
@@ -121,7 +129,7 @@ impl Diagnostics {
             );
             let denials = self.overlay.policy_status().await.denials;
             write_denials(&mut page, &named(&known.networks, denials));
-            write_pools(&mut page, &pools?, &known.networks);
+            write_pools(&mut page, &pools?, &known, self.monitor.swarm_addresses());
             let traffic = traffic.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the tunnel counters");
                 BTreeMap::new()
@@ -238,17 +246,24 @@ fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
     page.each(&f::ENDPOINTS, ["network", "state"], endpoints);
 }
 
-fn write_pools(page: &mut Page, pools: &[IpamPool], networks: &BTreeMap<NetworkId, String>) {
+fn write_pools(
+    page: &mut Page,
+    pools: &[IpamPool],
+    known: &NodeSnapshot,
+    swarm_addresses: Vec<([String; 3], f64)>,
+) {
     let network = |pool: &IpamPool| {
-        let name = pool.network.and_then(|id| networks.get(&id));
+        let name = pool.network.and_then(|id| known.networks.get(&id));
         name.cloned().unwrap_or_default()
     };
-    let addresses = pools.iter().flat_map(|pool| {
+    let is_own =
+        |pool: &&IpamPool| pool.network.is_none_or(|id| !known.swarm_allocated.contains(&id));
+    let addresses = pools.iter().filter(is_own).flat_map(|pool| {
         [("used", pool.used), ("resting", pool.resting), ("free", pool.free)].map(
             |(state, count)| ([network(pool), pool.pool.clone(), state.to_owned()], number(count)),
         )
     });
-    page.each(&f::POOL_ADDRESSES, ["network", "pool", "state"], addresses);
+    page.each(&f::POOL_ADDRESSES, ["network", "pool", "state"], addresses.chain(swarm_addresses));
 }
 
 /// Maps the counters of `weft status` to metric families.

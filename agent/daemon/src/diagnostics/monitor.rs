@@ -53,6 +53,11 @@ impl Monitor {
             .collect()
     }
 
+    /// Returns the samples of `weft_pool_addresses` for the subnets that the Swarm allocates.
+    pub(super) fn swarm_addresses(&self) -> Vec<([String; 3], f64)> {
+        locked(&self.networks).swarm_addresses.clone()
+    }
+
     /// Adds the background checks' metrics to `page`. `peers` maps each peer to the value of its
     /// `peer` label.
     pub(super) fn write_metrics(&self, page: &mut Page, peers: &BTreeMap<NodeId, String>) {

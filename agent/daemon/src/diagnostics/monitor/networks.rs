@@ -3,6 +3,7 @@
 //! Only one node checks each network, so that a change causes only one event. That node is the one
 //! with the lowest id among the live nodes that are attached to the network.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::ContainerView;
@@ -13,6 +14,8 @@ use weft_api::{Definition, NodeId};
 use weft_ipam::Space;
 use weft_networkdb::MemberState;
 use weft_node::Node;
+use weft_node::access::swarm_services::{self, SwarmServices};
+use weft_node::swarm::has_swarm_ipam;
 
 use crate::containers::container_views;
 use crate::diagnostics::{Diagnostics, locked};
@@ -29,6 +32,8 @@ const PAUSE_FACTOR: u32 = 2000;
 pub(super) struct Gauges {
     pub(super) backends: Vec<([String; 3], f64)>,
     pub(super) available: Vec<([String; 2], f64)>,
+    /// The used and free addresses of the subnets that the Swarm allocates.
+    pub(super) swarm_addresses: Vec<([String; 3], f64)>,
 }
 
 /// A value that changes whenever a table, a cluster-wide record or the number of live nodes
@@ -88,6 +93,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
     let db = node.db();
     let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
     let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
+    let swarm = swarm_services::all(node);
     for network in db.definitions() {
         let attached = db.attached(network.id);
         let reporter = attached.iter().copied().find(|id| is_live(node, *id));
@@ -111,10 +117,18 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
                 gauges.backends.push((labels, count as f64));
             }
         }
-        for usage in pool_usage(node, network, &containers) {
+        for usage in pool_usage(node, network, &containers, &swarm) {
             conditions.push(Condition::of_pool(&usage));
             let labels = [network.name.clone(), usage.pool.to_string()];
             gauges.available.push((labels, usage.available() as f64 / usage.size.max(1) as f64));
+            if has_swarm_ipam(network) {
+                for (state, count) in
+                    [("used", usage.used), ("resting", 0), ("free", usage.available())]
+                {
+                    let labels = [network.name.clone(), usage.pool.to_string(), state.to_owned()];
+                    gauges.swarm_addresses.push((labels, count as f64));
+                }
+            }
         }
     }
     Some((conditions, gauges))
@@ -125,9 +139,22 @@ pub(in crate::diagnostics) fn pool_usage(
     node: &Node,
     network: &Definition,
     containers: &[ContainerView],
+    swarm: &SwarmServices,
 ) -> Vec<PoolUsage> {
     let own = containers.iter().filter(|one| one.container.network_id == network.id);
     let own: Vec<ContainerView> = own.cloned().collect();
+    let swarm = swarm.range((network.id, String::new())..);
+    let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
+    let mut running = BTreeMap::<&str, u128>::new();
+    for service in own.iter().filter_map(|one| services::swarm_service(&one.container)) {
+        *running.entry(service).or_default() += 1;
+    }
+    // The Swarm allocates a task's address before it finds a node for the task.
+    let pending = swarm.clone().map(|service| {
+        let running = running.get(service.name.as_str()).copied().unwrap_or_default();
+        u128::from(service.replicas).saturating_sub(running)
+    });
+    let mut pending: u128 = if has_swarm_ipam(network) { pending.sum() } else { 0 };
     let has_failed = node.db().members().any(|member| member.state == MemberState::Failed);
     let holdings = if has_failed { node.ipam().holdings() } else { Vec::new() };
     let usage = |subnet: &weft_api::definition::Subnet| {
@@ -135,7 +162,13 @@ pub(in crate::diagnostics) fn pool_usage(
         let reserved = node.ipam().allocations(space).into_iter().map(|(address, _)| address);
         let failed = holdings.iter().filter(|of| of.space == space && !is_live(node, of.owner));
         let failed = failed.map(|of| (of.owner, (node.member_name(of.owner), of.owned)));
-        PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect())
+        let reserved = reserved.chain(swarm.clone().flat_map(|one| one.addresses.iter().copied()));
+        let mut usage = PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect());
+        if subnet.pool.is_ipv4() {
+            let allocated = pending.min(usage.available());
+            (usage.used, pending) = (usage.used + allocated, pending - allocated);
+        }
+        usage
     };
     network.subnets.iter().map(usage).collect()
 }
