@@ -29,7 +29,7 @@ const PAGING_TIMEOUT: Duration = Duration::from_secs(5);
 const DUPLICATES_MAX: usize = 1024;
 /// Interval at which event subscriptions to peers are renewed.
 const RENEW_EVERY: Duration = Duration::from_secs(5);
-/// Reports of the same membership change within this window count as one event.
+/// Reports of the same cluster-wide change within this window count as one event.
 const DEDUP_WINDOW_MS: u64 = 30_000;
 const NOT_FOLLOWED: &str = "sends no events while it is unreachable; when it returns, list the \
      missed events with `--since`";
@@ -189,17 +189,19 @@ fn gap(at_ms: u64, node: String, text: &str) -> Event {
 
 /// Sorts events by time, and removes duplicates.
 ///
-/// Several nodes report the same membership change, so only the first node's report is kept. If
-/// that same node reports the change again, the report counts as a new event.
+/// Several nodes report the same membership change or cluster-wide problem, so only the first
+/// node's report is kept. If that same node reports it again, the report counts as a new event.
 fn in_order(mut events: Vec<Event>) -> Vec<Event> {
     events.sort();
     events.dedup();
-    let mut noticed: BTreeMap<(String, String), (u64, String)> = BTreeMap::new();
+    let mut noticed: BTreeMap<_, (u64, String)> = BTreeMap::new();
     events.retain(|event| {
-        if event.kind != Topic::Member {
+        let is_shared_problem = event.severity != Severity::Info
+            && matches!(event.kind, Topic::Network | Topic::Policy | Topic::Pool | Topic::Service);
+        if event.kind != Topic::Member && !is_shared_problem {
             return true;
         }
-        let what = (event.subject.clone(), event.text.clone());
+        let what = (event.network.clone(), event.subject.clone(), event.text.clone());
         let is_known =
             |(at, by): &(u64, String)| event.at_ms - at <= DEDUP_WINDOW_MS && *by != event.host;
         if noticed.get(&what).is_some_and(is_known) {
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn membership_change_is_reported_once() {
+    fn cluster_wide_change_is_reported_once() {
         let event = |at_ms, host: &str, kind, subject: &str| Event {
             at_ms,
             host: host.to_owned(),
@@ -239,5 +241,8 @@ mod tests {
         assert_eq!(response, [first.clone(), other, again]);
         let soon = event(9_000, "h2", Topic::Member, "h3");
         assert_eq!(in_order(vec![soon.clone(), first.clone()]), [first, soon]);
+        let count =
+            |kind| in_order(vec![event(1, "h1", kind, "x"), event(2, "h2", kind, "x")]).len();
+        assert_eq!([Topic::Policy, Topic::Repair].map(count), [1, 2]);
     }
 }

@@ -28,8 +28,8 @@ impl<'a> ComposeName<'a> {
     }
 }
 
-/// Reports Compose containers that exist under the same name on several hosts, and service names
-/// that several Compose projects use in one network.
+/// Reports service names that several Compose projects use in one network. Also lists the
+/// containers that run on several hosts, without a warning, because replicas look the same.
 pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     let mut hosts = BTreeMap::<_, BTreeSet<&str>>::new();
     let mut projects = BTreeMap::<_, BTreeSet<&str>>::new();
@@ -43,15 +43,13 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     }
     let repeated = hosts.into_iter().filter(|(_, hosts)| hosts.len() > 1);
     let repeated = repeated.map(|((network, project, service, number), hosts)| {
-        Check::warn(
+        Check::ok(
             "compose container",
             format!(
                 "`{project}-{service}-{number}` runs on {}, so `{service}` resolves to all of \
                  them in network `{network}`",
                 quoted(hosts)
             ),
-            "if that is unintended, remove the extra containers, and start only the services you \
-             need on each host: `docker compose up --no-deps SERVICE`",
         )
     });
     let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);

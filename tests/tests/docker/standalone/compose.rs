@@ -148,9 +148,11 @@ async fn doctor_reports_repeated_containers_shared_names_and_unconnected_network
     start(0, "shop");
     start(1, "blog");
     host.finds("compose project", "`db` resolves to projects `blog` and `shop`").await;
-    host.finds_well("compose container").await;
     start(1, "shop");
-    host.finds("compose container", "`shop-db-1` runs on `h1` and `h2`").await;
+    let replicas = "`shop-db-1` runs on `h1` and `h2`";
+    let is_listed = async || host.weft(&["doctor"]).stdout.contains(replicas).then_some(());
+    eventually("doctor lists the replicas", is_listed).await;
+    host.finds_well("compose container").await;
     host.finds_well("unconnected network").await;
     for engine in &docker.engines {
         let refused = engine.docker(&["network", "create", "-d", "weft", "red"]);
