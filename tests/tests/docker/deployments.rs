@@ -17,7 +17,7 @@ mod report;
 mod resources;
 mod traffic;
 
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use cluster::Cluster;
 use model::{Mode, Model};
@@ -30,13 +30,14 @@ const DEFAULT_STEPS: usize = 4;
 async fn run(mode: Mode, seed: u64, steps: &[Step]) {
     let mut cluster = Cluster::create(Model::new(mode, seed)).await;
     for (number, &step) in steps.iter().enumerate() {
-        let start = Instant::now();
+        let (start, since, before) = (Instant::now(), SystemTime::now(), cluster.model.clone());
         cluster.progress = format!("{mode:?} seed {seed}, step {number}, {step:?}");
         cluster.apply(step).await;
         cluster.clients_agree().await;
         let converged = start.elapsed();
         cluster.lost_no_request();
         cluster.agents_agree().await;
+        cluster.events_are_quiet(step, &before, since);
         if step == Step::RemoveAll && mode != Mode::Overlay {
             cluster.leaked_nothing().await;
         }

@@ -111,11 +111,13 @@ pub(super) fn project(model: &Model, stack: usize, host: usize) -> Option<Value>
 }
 
 pub(super) fn policy(stack: &Stack) -> Option<Value> {
-    let clients = match stack.policy? {
-        Policy::ByName => "service:web",
-        Policy::ByLabel => "label:trusted",
+    let either_name = |name| json!([format!("service:{name}"), format!("service:{name}2")]);
+    let (clients, [web, db]) = match stack.policy? {
+        Policy::ByName => ("service:web", ["web", "db"].map(either_name)),
+        Policy::ByLabel => {
+            ("label:trusted", FIXED_ALIASES.map(|alias| json!(format!("service:{alias}"))))
+        }
     };
-    let [web, db] = FIXED_ALIASES.map(|alias| format!("service:{alias}"));
     Some(json!({
         "name": stack.name,
         "network": stack.network(),

@@ -56,6 +56,21 @@ pub(super) enum Step {
     RemoveAll,
 }
 
+impl Step {
+    pub(super) fn is_fault(self) -> bool {
+        matches!(
+            self,
+            Self::Crash(..)
+                | Self::RestartAgent(_)
+                | Self::KillAgent(_)
+                | Self::RestartEngine(_)
+                | Self::ChangeLeader
+                | Self::Reboot(_)
+                | Self::PowerOff(_)
+        )
+    }
+}
+
 const OPENING: [Step; 3] = [
     Step::Deploy(SHOP),
     Step::SetPolicy(SHOP, Some(Policy::ByName)),

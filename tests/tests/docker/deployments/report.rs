@@ -1,14 +1,15 @@
 //! Compares what the agents report with the model, and prints the cluster's state after a failure.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use weft_agent_client::views::Findings;
+use weft_agent_client::views::{Event, Findings, Severity};
 use weft_api::control::CheckStatus;
 use weft_tests::testbed::Ran;
 
 use super::cluster::{Cluster, Outcome, ensure};
-use super::model::{Mode, SHOP};
+use super::model::{Mode, Model, SHOP};
+use super::plan::Step;
 
 const REPORT_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -19,6 +20,26 @@ impl Cluster {
             let outcome = self.within(REPORT_DEADLINE, async || self.doctor_agrees()).await;
             self.defer(outcome);
         }
+    }
+
+    /// Checks that a step without a fault has logged only the warnings that the model predicts.
+    pub(super) fn events_are_quiet(&mut self, step: Step, before: &Model, since: SystemTime) {
+        if self.model.mode == Mode::Overlay || before.powered_off.is_some() || step.is_fault() {
+            return;
+        }
+        let mut during = before.clone();
+        if let Step::AbortUpdate(stack, service, change, _) = step {
+            during.apply(Step::Update(stack, service, change));
+        }
+        let predicted = [before, &during, &self.model].map(predicted_warnings);
+        let window = format!("--since={}s", since.elapsed().unwrap_or_default().as_secs() + 30);
+        let mut events: Vec<Event> = self.live_host().weft(&["events", &window, "--json"]).json();
+        events.retain(|event| {
+            event.severity != Severity::Info
+                && SystemTime::UNIX_EPOCH + Duration::from_millis(event.at_ms) > since
+                && !predicted.iter().flatten().any(|(_, words)| event.text.contains(words))
+        });
+        self.defer(ensure(events.is_empty(), || format!("unexpected events: {events:?}")));
     }
 
     /// Policies and exposures are listed whether or not their network exists.
@@ -34,15 +55,7 @@ impl Cluster {
     }
 
     fn doctor_agrees(&self) -> Outcome {
-        let deployed = self.model.stacks.iter().filter(|stack| stack.is_deployed);
-        let services = deployed.flat_map(|stack| &stack.services);
-        let keys = services.flat_map(|service| service.mistakes(self.model.mode));
-        let mut predicted: BTreeSet<_> = keys.map(|key| ("label", format!("`{key}="))).collect();
-        let shop = &self.model.stacks[SHOP];
-        if shop.is_deployed && shop.policy.is_some() {
-            // Without Weft's gateway, containers have a second interface that bypasses the policy.
-            predicted.insert(("policy", format!("`{}`, policies do not filter", shop.network())));
-        }
+        let predicted = predicted_warnings(&self.model);
         let ran = self.live_host().weft(&["doctor", "--cluster", "--json"]);
         let Findings { checks } = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         let mut missing = predicted.clone();
@@ -100,4 +113,18 @@ impl Drop for Cluster {
             eprintln!("{}", self.describe());
         }
     }
+}
+
+/// The name of each check that must warn, and a part of its message.
+fn predicted_warnings(model: &Model) -> BTreeSet<(&'static str, String)> {
+    let deployed = model.stacks.iter().filter(|stack| stack.is_deployed);
+    let services = deployed.flat_map(|stack| &stack.services);
+    let keys = services.flat_map(|service| service.mistakes(model.mode));
+    let mut predicted: BTreeSet<_> = keys.map(|key| ("label", format!("`{key}="))).collect();
+    let shop = &model.stacks[SHOP];
+    if shop.is_deployed && shop.policy.is_some() {
+        // Without Weft's gateway, containers have a second interface that bypasses the policy.
+        predicted.insert(("policy", format!("`{}`, policies do not filter", shop.network())));
+    }
+    predicted
 }
