@@ -123,6 +123,11 @@ impl Cluster {
             unknown.retain(|name| *name != service.name && *name != service.alias);
         }
         names.extend(unknown.into_iter().map(|name| (name, Answer::Containers, Vec::new())));
+        if model.mode == Mode::Compose && model.powered_off.is_some() {
+            // A failed host may only have lost its agent, so Weft returns its containers for names
+            // that no other container has.
+            names.retain(|(.., to)| !to.is_empty());
+        }
         let probe = |(name, answer, to): (String, Answer, Vec<&'a Replica>)| {
             Probe::inside(from, &name.clone(), move || check_name(model, from, &name, answer, &to))
         };
@@ -173,9 +178,10 @@ impl Cluster {
             let is_allowed = self.model.connects(to.stack, None, to.service, port);
             let connects = is_exposed && is_allowed;
             let check = move || reaches(&[(to.address, port).into()], &ids(&[to]), connects.into());
-            // Weft's gateway and published services also give a host a route into the network.
-            // Only a policy then guarantees that the host cannot connect.
+            // Weft's gateway, published services and other hosts' exposures also give a host a
+            // route into the network. Only a policy then guarantees that it cannot connect.
             let has_route = to.stack == BLOG
+                || (to.host == host && !stack.exposed.is_empty())
                 || stack.services.iter().any(|service| service.is_published(self.model.mode));
             (is_exposed || !has_route || !is_allowed).then(|| Probe {
                 title: format!("h{} to {}", host + 1, to.name),
