@@ -178,10 +178,10 @@ impl Cluster {
             let is_allowed = self.model.connects(to.stack, None, to.service, port);
             let connects = is_exposed && is_allowed;
             let check = move || reaches(&[(to.address, port).into()], &ids(&[to]), connects.into());
-            // Weft's gateway, published services and other hosts' exposures also give a host a
-            // route into the network. Only a policy then guarantees that it cannot connect.
+            // A host can also have a route to its own containers, and through Weft's gateway or a
+            // published service. Only a policy then guarantees that it cannot connect.
             let has_route = to.stack == BLOG
-                || (to.host == host && !stack.exposed.is_empty())
+                || to.host == host
                 || stack.services.iter().any(|service| service.is_published(self.model.mode));
             (is_exposed || !has_route || !is_allowed).then(|| Probe {
                 title: format!("h{} to {}", host + 1, to.name),
