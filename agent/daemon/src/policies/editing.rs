@@ -8,6 +8,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
+use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, waiting};
 use weft_policy::{
@@ -114,10 +115,12 @@ impl Policies {
             return Ok(Applied { changed, warnings, cut, ..Applied::default() });
         }
         let name = candidate.policy.name.clone();
-        let stamp = self.store((network.id, &network.name), &name, Some(candidate.policy)).await?;
+        let (key, stamp) =
+            self.store((network.id, &network.name), &name, Some(candidate.policy)).await?;
         drop(editing);
-        let pending = self.diagnostics.await_edit((network.id, name), stamp).await?;
-        Ok(Applied { changed, warnings, pending, ..Applied::default() })
+        let waiting = key.0 == BY_NAME;
+        let pending = self.diagnostics.await_edit(key, stamp).await?;
+        Ok(Applied { changed, warnings, pending, waiting, ..Applied::default() })
     }
 
     pub(super) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
@@ -133,34 +136,38 @@ impl Policies {
             return Err(self.no_such(&network, &name).await);
         }
         check_editable(&network, &name)?;
-        let stamp = self.store((network.id, &network.name), &name, None).await?;
+        let (key, stamp) = self.store((network.id, &network.name), &name, None).await?;
         drop(editing);
-        let pending = self.diagnostics.await_edit((id, name), stamp).await?;
+        let pending = self.diagnostics.await_edit(key, stamp).await?;
         Ok(Applied { changed: true, pending, ..Applied::default() })
     }
 
     /// Writes an edit, even if it changes nothing: it must win against an older edit that was made
-    /// elsewhere and has not arrived yet.
+    /// elsewhere and has not arrived yet. Returns the record's key and the edit's stamp.
     pub(super) async fn store(
         &self,
         (id, network): (NetworkId, &str),
         name: &str,
         policy: Option<Arc<Policy>>,
-    ) -> Answer<Stamp> {
+    ) -> Answer<((NetworkId, String), Stamp)> {
         let text = policy.as_ref().map_or_else(
             || "was removed".to_owned(),
             |policy| format!("was applied in {} mode", policy.mode.name()),
         );
-        let key = if id == BY_NAME { waiting::key(network, name) } else { name.to_owned() };
-        let write =
-            move |node: &mut _, now| policies::write(node, (id, &key), policy.as_deref(), now);
-        let stamp = self.core.with_node(write).await?.map_err(|error| {
+        let (own, copy) = ((id, name.to_owned()), (BY_NAME, waiting::key(network, name)));
+        let write = move |node: &mut Node, now| {
+            // An engine may have removed the network since the request began.
+            let key = if node.db().definition(id).is_some() { own } else { copy };
+            let stamp = policies::write(node, (key.0, &key.1), policy.as_deref(), now);
+            stamp.map(|stamp| (key, stamp))
+        };
+        let edit = self.core.with_node(write).await?.map_err(|error| {
             ControlError::invalid(format!("cannot store policy `{name}`: {error}"))
         })?;
         let (journal, subject) = (&self.settings.journal, format!("policy {name}"));
         journal.record((Severity::Info, Topic::Policy), Some(network), &subject, &text);
         self.access_changes.send_replace(());
-        Ok(stamp)
+        Ok(edit)
     }
 }
 

@@ -63,20 +63,18 @@ impl Policies {
         let editing = self.editing.lock().await;
         let applied = self.review_waiting(&policy).await?;
         let (network, name) = (policy.network.clone(), policy.name.clone());
-        let stamp = self.store((BY_NAME, &network), &name, Some(Arc::new(policy))).await?;
+        let (key, stamp) = self.store((BY_NAME, &network), &name, Some(Arc::new(policy))).await?;
         drop(editing);
-        let edit = (BY_NAME, waiting::key(&network, &name));
-        Ok(Applied { pending: self.diagnostics.await_edit(edit, stamp).await?, ..applied })
+        Ok(Applied { pending: self.diagnostics.await_edit(key, stamp).await?, ..applied })
     }
 
     pub(super) async fn remove_unbound(&self, policy: Unbound) -> Answer<Applied> {
         let Unbound { network, name, is_lost, .. } = policy;
-        let stamp = self.store((BY_NAME, &network), &name, None).await?;
+        let (key, stamp) = self.store((BY_NAME, &network), &name, None).await?;
         let mut applied = Applied { changed: true, ..Applied::default() };
         // A lost policy has no effect on any node, and older nodes cannot confirm its removal.
         if !is_lost {
-            let edit = (BY_NAME, waiting::key(&network, &name));
-            applied.pending = self.diagnostics.await_edit(edit, stamp).await?;
+            applied.pending = self.diagnostics.await_edit(key, stamp).await?;
         }
         Ok(applied)
     }
