@@ -69,8 +69,10 @@ pub(crate) static SPEC: Spec = Spec {
     resumes: true,
     is_resident: false,
     number_max: NETWORKS - 1,
-    need: |desired, namespace, _| match &desired.policies {
+    need: |desired, namespace, devices| match &desired.policies {
         Some(all) if all.contains_key(namespace) => Need::Yes,
+        // A deleted network is not restored, but its containers stay connected until the cleanup.
+        Some(_) if devices.bridges.is_empty() && !devices.unrestored.is_empty() => Need::Unknown,
         Some(_) => Need::No,
         None => Need::Unknown,
     },
