@@ -90,6 +90,17 @@ impl Join for AccessJoin {
     }
 }
 
+/// Returns whether a network's name has the form of an engine's or a Swarm's id, which the next
+/// deployment will not have.
+pub fn is_docker_id(name: &str) -> bool {
+    if let Some(id) = name.strip_prefix("docker-") {
+        return id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    }
+    name.len() == 25
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        && name.bytes().any(|byte| byte.is_ascii_digit())
+}
+
 fn version(state: &[u8]) -> Result<u64, JoinError> {
     if state.len() > FACT_BYTES_MAX {
         return Err(JoinError(format!("access record: {} bytes", state.len())));

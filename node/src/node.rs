@@ -77,6 +77,8 @@ pub struct Node {
     are_services_outdated: bool,
     /// A policy, network or member has changed since the policies were compared with their copies.
     are_policies_outdated: bool,
+    /// False during [`Node::new`], whose caller may still have to report a rollback.
+    can_repair_policies: bool,
     /// The local endpoints that lost their sandbox while the agent was down, and whose table
     /// entries are not deleted yet.
     pub(crate) lost: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
@@ -123,6 +125,7 @@ impl Node {
             tracker,
             are_services_outdated: true,
             are_policies_outdated: true,
+            can_repair_policies: false,
             lost: BTreeMap::new(),
         };
         let definitions: Vec<_> = node.db.definitions().cloned().collect();
@@ -142,6 +145,7 @@ impl Node {
             node.ipam.on_ready(now);
         }
         node.settle(now);
+        node.can_repair_policies = true;
         Ok(node)
     }
 
@@ -323,7 +327,10 @@ impl Node {
 
     /// Updates the policies' copies, and returns whether it wrote a record.
     fn repair_policies(&mut self, now: Instant) -> bool {
-        if !self.db.is_ready() || !std::mem::take(&mut self.are_policies_outdated) {
+        if !self.can_repair_policies
+            || !self.db.is_ready()
+            || !std::mem::take(&mut self.are_policies_outdated)
+        {
             return false;
         }
         let mut is_written = false;
@@ -383,11 +390,8 @@ impl Node {
         use weft_networkdb::Output as Db;
         self.are_policies_outdated |= matches!(
             output,
-            Db::Defined(_)
-                | Db::Deleted(_)
-                | Db::Member(_)
-                | Db::Fact { kind: FactKind::POLICY | FactKind::ACCESS, .. }
-        );
+            Db::Defined(_) | Db::Deleted(_) | Db::Member(_)
+        ) || matches!(&output, Db::Fact { kind, subject, .. } if policies::waiting::depends_on(*kind, subject));
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
             Db::Datagram { to, bytes } => Effect::Datagram { to, bytes },

@@ -107,11 +107,15 @@ pub fn read(node: &Node, network: NetworkId, name: &str) -> Option<Vec<u8>> {
 
 /// Returns whether this node may know a network but not yet the policies that waited for it: the
 /// node has just started or reconnected, and is still fetching the cluster-wide records.
-pub fn are_incomplete(node: &Node) -> bool {
+pub fn are_incomplete(node: &Node, network: NetworkId) -> bool {
     let db = node.db();
-    let peers = db.members().filter(|one| one.id != node.id() && one.state == MemberState::Alive);
-    let mut peers = peers.peekable();
-    peers.peek().is_some() && !peers.any(|one| db.facts_synced(one.id))
+    let peers =
+        || db.members().filter(|one| one.id != node.id() && one.state == MemberState::Alive);
+    let creator = db.definition(network).map(|one| one.stamp.node);
+    match peers().find(|one| Some(one.id) == creator) {
+        Some(creator) => !db.facts_synced(creator.id),
+        None => peers().any(|one| !db.facts_synced(one.id)),
+    }
 }
 
 /// Replaces a policy, or removes it with `None`, and returns the edit's stamp. The edit supersedes

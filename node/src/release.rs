@@ -31,7 +31,12 @@ pub(crate) fn host_boot_of(member: &Member) -> Option<u16> {
 /// Lists the peers, also failed ones, that last ran release 0.3.0 or earlier.
 pub fn older_members(node: &Node) -> impl Iterator<Item = &Member> {
     let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
-    peers.filter(|one| one.boot.nonce >> MARKER_SHIFT != MARKER)
+    peers.filter(|one| is_older(one.boot.nonce))
+}
+
+/// Returns whether release 0.3.0 or earlier generated a boot nonce.
+pub const fn is_older(nonce: u64) -> bool {
+    nonce >> MARKER_SHIFT != MARKER
 }
 
 /// Returns whether any peer is among the [`older_members`].

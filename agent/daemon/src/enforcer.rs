@@ -251,7 +251,7 @@ impl Enforcer {
     /// container gets an interface.
     pub(crate) async fn prepare(&self, network: NetworkId) -> Answer<()> {
         self.await_records("this node has not received the cluster's policies yet", move |node| {
-            !policies::are_incomplete(node)
+            !policies::are_incomplete(node, network)
                 || node.endpoints().of(network).any(|one| one.sandbox.is_some())
         })
         .await?;
@@ -278,7 +278,8 @@ impl Enforcer {
             }
             sleep(ARRIVAL_INTERVAL).await;
         }
-        Err(ControlError::unavailable(if_late).with_hint("try again, or run `weft doctor`"))
+        Err(ControlError::unavailable(if_late)
+            .with_hint("try again in a moment, or run `weft doctor`"))
     }
 
     /// Waits until the policies apply to a container that has just been announced, here and

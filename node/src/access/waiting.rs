@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_networkdb::FactError;
 
-use super::{BY_NAME, EXPOSURE, Exposure, exposures, read, records, write};
+use super::{BY_NAME, EXPOSURE, Exposure, exposures, is_docker_id, read, records, write};
 use crate::swarm::swarm_network_id;
 use crate::{Node, release};
 
@@ -183,6 +183,7 @@ fn wanted(node: &Node, name: &str) -> Option<Declaration> {
     let is_user = network.is_some_and(|one| is_local_user(node, one));
     // `weft unexpose`, also that of an older release, removes the exposure's record.
     let known = known.filter(|one| one.applied_to.is_none() || one.applied_to != id);
+    let known = known.filter(|_| id.is_some() || !is_docker_id(name));
     if !is_ready || release::is_mixed(node) {
         let unchanged = active.map(|exposure| Declaration { exposure, applied_to: id, is_user });
         return unchanged.or(known.filter(|_| !is_ready));

@@ -11,11 +11,16 @@ use weft_networkdb::{FactError, FactKind};
 
 use super::record::Record;
 use super::{Version, stored, stored_in, subject, write};
-use crate::access::{self, BY_NAME};
+use crate::access::{self, BY_NAME, is_docker_id};
 use crate::{Node, release};
 
 /// The tag of the access record with the stamp of an edit that was lost with its network.
 const LOST: u8 = b'x';
+
+/// A record's kind, subject and new state.
+type Repair = (FactKind, Vec<u8>, Vec<u8>);
+/// Decides whether the copy with this key applies to a network.
+type CanWait = fn(&Node, &str, &Record<'_>) -> bool;
 
 /// A policy that is in force in no network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +33,7 @@ pub struct Unbound {
     pub version: Version,
     /// The policy as JSON.
     pub json: Vec<u8>,
-    /// An older node was a member, so the policy does not wait for the next network.
+    /// The policy does not wait, because an older node was a member or the name cannot recur.
     pub is_lost: bool,
 }
 
@@ -66,6 +71,14 @@ fn can_wait(node: &Node, key: &str, copy: &Record<'_>) -> bool {
 
 /// Returns the record that is in force in a network.
 pub(super) fn effective<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
+    effective_with(node, (network, name), can_wait)
+}
+
+fn effective_with<'a>(
+    node: &'a Node,
+    (network, name): (NetworkId, &str),
+    can_wait: CanWait,
+) -> Option<Record<'a>> {
     let copy = name_of(node, network).and_then(|network| {
         let key = key(network, name);
         stored_in(node, BY_NAME, &key).filter(|copy| can_wait(node, &key, copy))
@@ -87,7 +100,7 @@ pub fn unbound(node: &Node) -> Vec<Unbound> {
             network: network.to_owned(),
             name: name.to_owned(),
             version: copy.version(),
-            is_lost: !can_wait(node, &key(network, name), &copy),
+            is_lost: is_docker_id(network) || !can_wait(node, &key(network, name), &copy),
         })
     });
     all.collect()
@@ -109,9 +122,39 @@ pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), Fa
     Ok(())
 }
 
+/// Returns whether a change of this record can call for [`repairs`].
+pub(crate) fn depends_on(kind: FactKind, subject: &[u8]) -> bool {
+    let tag = subject.strip_prefix(&BY_NAME.as_bytes()[..]).and_then(<[u8]>::first);
+    kind == FactKind::POLICY || (kind == FactKind::ACCESS && tag == Some(&LOST))
+}
+
+/// Ends the waiting of policies and of this host's exposures. Call it before the first input if the
+/// previous agent was of an older release, which may have changed them without their copies.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn end_after_rollback(node: &mut Node, now: Instant) -> Result<(), FactError> {
+    let mut writes = repairs_with(node, |_, _, _| false);
+    // New copies must wait for the sync, because their network may have been deleted.
+    writes
+        .retain(|(kind, key, _)| *kind != FactKind::POLICY || node.db().fact(*kind, key).is_some());
+    node.with_db(now, |db| {
+        writes.iter().try_for_each(|(kind, key, state)| db.put_fact(*kind, key, state, now))
+    })?;
+    let own = node.id();
+    for (network, ..) in access::waiting::list(node) {
+        access::waiting::remove(node, &network, |host| host == own, now)?;
+    }
+    Ok(())
+}
+
 /// Returns the writes that bring the copies and the networks' own records up to date with each
 /// other, and that mark lost policies. They depend only on the records, so nodes write the same.
-pub(crate) fn repairs(node: &Node) -> Vec<(FactKind, Vec<u8>, Vec<u8>)> {
+pub(crate) fn repairs(node: &Node) -> Vec<Repair> {
+    repairs_with(node, can_wait)
+}
+
+fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
     let mut writes = Vec::new();
     for (id, name) in stored(node).filter(|(id, _)| !node.db().is_barred(*id)) {
         let Some((network, own)) = name_of(node, id).zip(stored_in(node, id, name)) else {
@@ -130,7 +173,8 @@ pub(crate) fn repairs(node: &Node) -> Vec<(FactKind, Vec<u8>, Vec<u8>)> {
     }
     for (network, name, copy) in copies(node) {
         let (key, network) = (key(network, name), target(node, network));
-        let current = network.and_then(|one| Some((one, effective(node, one.id, name)?)));
+        let current =
+            network.and_then(|one| Some((one, effective_with(node, (one.id, name), can_wait)?)));
         let is_lost = current.is_none() && copy.value().is_some() && !can_wait(node, &key, &copy);
         let lost = is_lost.then(|| copy.version().stamp);
         if lost != lost_edit(node, &key) {

@@ -9,6 +9,7 @@ use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
+use weft_node::policies::waiting::end_after_rollback;
 use weft_node::{Effect, Node, NodeConfig};
 
 use super::{Core, CoreEvent, Settings};
@@ -110,13 +111,22 @@ impl Core {
             self.store.commit(&writes)?;
             return Ok(());
         }
+        let was_older = weft_node::release::is_older(identity.boot.nonce);
         identity.next_boot().context("cannot get random bytes")?;
         self.store.commit(&[identity.to_write()])?;
-        self.start_node(identity, now)
+        let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
+        if was_older && let Err(error) = end_after_rollback(&mut node, now) {
+            tracing::warn!(%error, "cannot update the waiting policies and exposures");
+        }
+        self.run_node(node, identity, now)
     }
 
     fn start_node(&mut self, identity: Identity, now: Instant) -> anyhow::Result<()> {
-        let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
+        let node = restore_node(&self.store, &identity, &self.settings, now)?;
+        self.run_node(node, identity, now)
+    }
+
+    fn run_node(&mut self, mut node: Node, identity: Identity, now: Instant) -> anyhow::Result<()> {
         node.with_db(now, NetworkDb::require_dial_back);
         self.tunnel_keys = match identity.boot.counter {
             // On a node identity's first start, generate new WireGuard keys. Any stored keys may

@@ -53,7 +53,7 @@ pub fn lost(network: &str, name: &str, cause: Loss) -> Check {
         Loss::OlderNode => ("a node ran release 0.3.0 or earlier", "apply the policy again"),
         Loss::UnnamedNetwork => (
             "the next Docker network gets another name",
-            "name the network with the option `network=NAME` and apply the policy to that name",
+            "set the option `network=NAME`, apply the policy to that name, and discard this one",
         ),
         Loss::ThirdPartyDriver => (
             "the new network uses a third-party driver",

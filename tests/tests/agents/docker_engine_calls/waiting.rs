@@ -231,3 +231,18 @@ async fn lost_policies_are_reported_and_policies_wait_after_an_upgrade() {
     stack.is_reached_from(host).await;
     stack.remove(&testbed).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_that_a_rollback_removed_stays_out_of_force_after_an_upgrade() {
+    let mut testbed = Testbed::cluster(1).await;
+    weft(&testbed.hosts[0], "network create blue").done();
+    testbed.hosts[0].enforce(POLICY);
+    weft(&testbed.hosts[0], "expose blue").done();
+    testbed.upgrade_to(&Release::Last.binary()).await;
+    for command in ["unexpose blue", "policy rm test", "network rm blue", "network create blue"] {
+        weft(&testbed.hosts[0], command).done();
+    }
+    testbed.upgrade_to(&weft_binary()).await;
+    assert!(Stack::start(&testbed, "open", (0, 0)).leaks().await > 0);
+    lists(&testbed.hosts[0], "expose", &[]).await;
+}

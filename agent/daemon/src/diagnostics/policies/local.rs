@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation};
 use weft_agent_diagnostics::peer_messages::{Survey, SurveyDepth};
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::NetworkId;
 use weft_api::control::Check;
+use weft_node::access::is_docker_id;
 use weft_node::endpoints::Endpoint;
 use weft_node::{Node, policies};
 use weft_overlay::netlink::{Connection, Namespace, address, link};
@@ -62,20 +62,13 @@ impl Container {
     }
 }
 
-/// A Swarm network is named after its id if the leader's agent cannot read its name.
-fn resembles_swarm_id(name: &str) -> bool {
-    name.len() == 25
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-        && name.bytes().any(|byte| byte.is_ascii_digit())
-}
-
 /// Reports the policies that no later network will receive.
 fn unbound_checks(node: &Node) -> Vec<Check> {
     let checks = policies::waiting::unbound(node).into_iter().filter_map(|one| {
-        let cause = if one.is_lost {
-            Loss::OlderNode
-        } else if is_engine_local(&one.network) || resembles_swarm_id(&one.network) {
+        let cause = if is_docker_id(&one.network) {
             Loss::UnnamedNetwork
+        } else if one.is_lost {
+            Loss::OlderNode
         } else {
             node.db().definition_by_name(&one.network).map(|_| Loss::ThirdPartyDriver)?
         };
