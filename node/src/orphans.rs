@@ -13,9 +13,15 @@ use weft_ipam::{Purpose, ReturnReason};
 use weft_networkdb::Entry;
 use weft_planner::PEER_TABLE;
 
+use crate::access::{declarations, stopping};
 use crate::endpoints::Reply;
 use crate::node::Node;
 use crate::{HOSTNAMES_TABLE, NAMES_TABLE};
+
+/// The tables whose keys are endpoint ids. A leftover entry would keep this node attached to the
+/// network, which could then never be deleted.
+const ENDPOINT_TABLES: [&str; 4] =
+    [PEER_TABLE, HOSTNAMES_TABLE, declarations::TABLE, stopping::TABLE];
 
 impl Node {
     /// Deletes this node's replicated table entries that no endpoint needs, and detaches from
@@ -58,12 +64,12 @@ impl Node {
 
     /// Deletes the entries that announce an endpoint to the peers.
     pub(crate) fn withdraw(&mut self, network: NetworkId, id: EndpointId, now: Instant) {
-        let entries = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
+        let entries = ENDPOINT_TABLES.map(|table| (table.to_owned(), id.to_string()));
         self.unpublish(network, entries.into(), now);
     }
 
     pub(crate) fn delete_orphans_of(&mut self, network: NetworkId, now: Instant) {
-        for table in [PEER_TABLE, HOSTNAMES_TABLE, NAMES_TABLE] {
+        for table in ENDPOINT_TABLES.into_iter().chain([NAMES_TABLE]) {
             let entries = self.db.walk_counting(network, table).into_iter();
             let orphans: Vec<Entry> = entries.filter(|entry| self.is_orphan(entry)).collect();
             for entry in orphans {
