@@ -12,8 +12,8 @@ async fn doctor_and_metrics_count_the_swarms_addresses_before_tasks_get_stuck() 
     docker.start_packaged_agent(0).await;
     docker.testbed.hosts[0].stop();
     docker.testbed.hosts[0].start(&["--metrics", socket.to_str().expect("a path")]);
+    docker.testbed.hosts[0].answers().await;
     let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
-    host.answers().await;
     docker.weft_swarm(0, &["setup", "--init"]).done();
     let run = |command: &str| {
         let ran = engine.docker(&command.split(' ').collect::<Vec<_>>());
