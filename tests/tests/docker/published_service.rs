@@ -127,13 +127,17 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
     };
     moves(80, 81).await;
     nodes[docker.tasks(SERVICE)[0].0].finds("label", "`weft.pubish` is unknown").await;
-    manager.docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE]).done();
+    // The manager's engine uses port 2377, which must not close port 81.
+    let conflict = "--label-add=weft.publish=81:80,2377:80";
+    manager.docker(&["service", "update", "--detach", conflict, SERVICE]).done();
     let astray = ["service", "create", "--detach", "--no-resolve-image", "--name=astray"];
     manager
         .docker(&[&astray[..], &["--replicas=0", "--label=weft.publish=82:80", IMAGE]].concat())
         .done();
-    moves(81, 80).await;
     nodes[0].finds("label", "`astray` has an unusable label `weft.publish=82:80`: none").await;
+    moves(80, 81).await;
+    manager.docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE]).done();
+    moves(81, 80).await;
 
     let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
     manager.docker(&["service", "rm", SERVICE, "astray"]).done();

@@ -103,10 +103,11 @@ impl LabelPublisher {
         let round = self.access.core.with_node(move |node, now| {
             reader.read(node, containers, now);
             let read = reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
-            (reader, Plan::new(node, &read, now))
+            (reader, Plan::new(node, &read, now), reader::services_without_tasks(node))
         });
-        let mut plan;
-        (self.reader, plan) = round.await?;
+        let (mut plan, taskless);
+        (self.reader, plan, taskless) = round.await?;
+        subjects.extend(taskless);
         self.withdraw_unrequested(&plan).await?;
         self.pursue_goals(&mut plan).await;
         if plan.syncing.is_empty() {
@@ -170,10 +171,16 @@ impl LabelPublisher {
             let host_port = (new.address, new.port, new.is_udp);
             open.iter().any(|old| (old.address, old.port, old.is_udp) == host_port)
         };
+        let (mut possible, mut checked) = (publication.clone(), Ok(()));
         if !publication.ports.iter().all(is_open) {
-            host.check_publication(&network, name, publication).await?;
+            checked = host.check_publication(&network, name, publication).await;
         }
-        host.publish(&network, name, publication.clone(), Some(*endpoint)).await
+        // If a new port is unavailable, the open ones still get the new targets and options.
+        possible.ports.retain(|port| checked.is_ok() || is_open(port));
+        if !possible.ports.is_empty() {
+            host.publish(&network, name, possible, Some(*endpoint)).await?;
+        }
+        checked
     }
 
     async fn withdraw_unrequested(&mut self, plan: &Plan) -> Answer<()> {

@@ -8,6 +8,8 @@ use nix::sys::signal::Signal;
 use super::{Container, SERVICE};
 
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// Marks a container of `docker compose run`, which has its service's labels but is no backend.
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// A container that still runs this long after its stop signal has ignored the signal.
 const STOPPING_MAX: Duration = Duration::from_secs(60);
 
@@ -41,12 +43,13 @@ impl Details {
         let short_id = container.id.get(..super::SHORT_ID_LENGTH);
         let aliases = aliases.filter(|alias| Some(alias.as_str()) != short_id);
         let names = labels.get(COMPOSE_SERVICE).into_iter().chain(aliases).chain([&name]);
+        let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
         Self {
             service_names: names.cloned().collect(),
             swarm_service: labels.get(SERVICE).cloned(),
             compose_service: labels.get(COMPOSE_SERVICE).cloned(),
             name,
-            labels: weft_labels(labels),
+            labels: if is_one_off { Labels::new() } else { weft_labels(labels) },
             network_labels: BTreeMap::new(),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),

@@ -49,10 +49,6 @@ async fn forwarded_connections_avoid_a_backend_that_has_just_closed_its_listener
             eventually(&format!("{name} responds at {to}"), responds).await;
         }
     }
-    for (from, to) in [("client", "web:81"), ("h1", "h1:8081"), ("h2", "h1:8081"), ("h1", "web:81")]
-    {
-        eprintln!("{}", node.weft(&["trace", from, to]).stdout);
-    }
     let closed = reporter::tcp(outside, (node.address(), 8081).into(), PATIENCE);
     assert_eq!(closed.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     node.run("sh", &["-c", r#"echo "flush ruleset; $(nft list ruleset)" | nft --check -f -"#]);

@@ -127,6 +127,19 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     deploy(&docker, 0, 80, &json!({}), &[]);
     deploy(&docker, 1, 80, &json!({}), &[]);
     published(9090).is_refused().await;
+    // A renamed service takes over the fixed address.
+    for name in ["old", "new"] {
+        let (alias, label) = (format!("--network-alias={name}"), format!("-lweft.service={name}"));
+        let address = "-lweft.service.ip=10.94.0.201";
+        let container = docker.engines[0].run(&["--network=shop", &alias, &label, address]);
+        eventually(&format!("`{name}` has the address"), async || {
+            let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+            all.into_iter()
+                .find(|it| it.name == name && it.addresses == [IpAddr::from([10, 94, 0, 201])])
+        })
+        .await;
+        container.remove();
+    }
     host.finds_well("label").await;
     inside(service(&docker, 80).await.addresses[0], 80).reaches(2).await;
     let events = host.weft(&["events"]).stdout;

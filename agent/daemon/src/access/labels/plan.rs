@@ -8,9 +8,9 @@ use weft_api::access::Publication;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::MemberState;
-use weft_node::Node;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::{self, Published};
+use weft_node::{Node, release};
 
 use super::reports::{Cause, Problem};
 use super::syntax::{ADDRESS, PUBLISH, SERVICE};
@@ -168,11 +168,17 @@ impl Group<'_> {
         read: &BTreeSet<EndpointId>,
     ) -> bool {
         let mut reachable = self.declarers.iter().filter(|one| one.is_reachable);
-        if reachable.any(|one| one.declaration.publication.as_ref() == Some(ports)) {
+        let includes = |own: &Publication| {
+            own.from == ports.from && ports.ports.iter().all(|port| own.ports.contains(port))
+        };
+        if reachable.any(|one| one.declaration.publication.as_ref().is_some_and(includes)) {
             return true;
         }
         // Release 0.3.0 writes no declarations, so only the holder's node knows its labels.
-        if self.node.catalog().container(self.key.0, holder).is_some_and(|one| one.is_reachable) {
+        // That release also does not take over from an unreachable holder.
+        let is_mixed = || release::older_members(self.node).next().is_some();
+        let container = self.node.catalog().container(self.key.0, holder);
+        if container.is_some_and(|one| one.is_reachable || is_mixed()) {
             return !read.contains(&holder);
         }
         let network = self.node.catalog().network(self.key.0);

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weft_api::EndpointId;
-use weft_node::Node;
+use weft_api::control::ControlError;
 use weft_node::access::declarations::{self, Declaration, Settings};
-use weft_node::access::swarm_services::{self, SwarmServices};
+use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
+use weft_node::{Node, access, release};
 
 use super::placement::{Place, place};
 use super::reports::{Cause, Problem, Subject};
@@ -27,6 +28,8 @@ pub(super) type Inspected = (Details, Vec<(String, String)>);
 pub(super) struct Reading {
     pub(super) subject: Subject,
     pub(super) endpoints: BTreeSet<EndpointId>,
+    /// The last record of a task's service. A removed service's tasks outlive its record.
+    swarm_service: Option<SwarmService>,
     /// When the container was found to be stopping, or to have left a network.
     pub(super) leaving_since: Option<Instant>,
 }
@@ -46,7 +49,10 @@ impl Reader {
         let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
         let joined: BTreeMap<_, _> = joined.filter_map(id_of).collect();
         let services = swarm_services::all(node);
+        let (published, is_mixed) =
+            (access::published(node), release::older_members(node).next().is_some());
         for (container, attachments) in containers {
+            let last_record = before.get(&container.name).and_then(|it| it.swarm_service.clone());
             let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping());
             let endpoints = places.iter().flatten().map(|(endpoint, _)| endpoint.id).collect();
             if let Some(mut last) = before.remove(&container.name)
@@ -57,7 +63,23 @@ impl Reader {
                 continue;
             }
             let Some(places) = places else { continue };
-            let (mut subject, mut declared) = evaluate(&services, &container, &places);
+            let record = places.iter().find_map(|(_, network)| {
+                services.get(&(network.id, container.swarm_service.clone()?))
+            });
+            let swarm_service = record.cloned().or(last_record);
+            let (mut subject, mut declared) = evaluate(swarm_service.as_ref(), &container, &places);
+            // Unknown `deploy.labels` may restrict the ports. Older managers never publish them.
+            let opens_ports = |one: &Declaration| {
+                let mut open = published.iter().filter(|((_, name), _)| *name == one.service);
+                one.is_task
+                    && !open.any(|(_, it)| Some(&it.publication) == one.publication.as_ref())
+            };
+            if swarm_service.is_none() && !is_mixed && declared.values().any(opens_ports) {
+                declared.clear();
+                let error = ControlError::invalid("the service's `deploy.labels` are unknown")
+                    .with_hint("start the agent on a Swarm manager");
+                subject.problems.push(Problem::of_error(syntax::PUBLISH, Cause::Conflict, error));
+            }
             for id in &endpoints {
                 let declaration = declared.remove(id);
                 match declarations::declare(node, *id, declaration.clone(), now) {
@@ -70,8 +92,10 @@ impl Reader {
                     ),
                 }
             }
-            self.readings
-                .insert(container.name, Reading { subject, endpoints, leaving_since: None });
+            self.readings.insert(
+                container.name,
+                Reading { subject, endpoints, swarm_service, leaving_since: None },
+            );
         }
     }
 
@@ -93,6 +117,30 @@ impl Reader {
         let settings = is_inherited.then_some(Settings { port, follows_labels: true })?;
         declarations::set_settings(node, (network, &name.name), Some(settings), now).ok()
     }
+}
+
+/// Reports the invalid `deploy.labels` of Swarm services without a task, on one node per network.
+pub(super) fn services_without_tasks(node: &Node) -> Vec<Subject> {
+    let live = || node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
+    let mut subjects = Vec::new();
+    for ((id, name), SwarmService { labels, .. }) in swarm_services::all(node) {
+        // The tasks may have the label that the others depend on.
+        let mut completed = labels.clone();
+        completed.entry(syntax::PUBLISH.to_owned()).or_insert_with(|| "1:1".to_owned());
+        let (_, mut problems) = syntax::parse(&completed, Kind::Task);
+        if problems.is_empty() {
+            continue;
+        }
+        let attached = node.db().attached(id);
+        let reporter = live().min_by_key(|member| (!attached.contains(member), *member));
+        let known = node.catalog().network(id);
+        if reporter == Some(node.id()) && !known.records().any(|(_, it)| it.names.contains(&name)) {
+            problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
+            let network = Some(node.network_name(id));
+            subjects.push(Subject { noun: "service", name, network, labels, problems });
+        }
+    }
+    subjects
 }
 
 fn is_smaller(new: &BTreeSet<EndpointId>, old: &BTreeSet<EndpointId>) -> bool {
@@ -118,7 +166,7 @@ fn places<'n>(
 }
 
 fn evaluate(
-    services: &SwarmServices,
+    of_swarm: Option<&SwarmService>,
     container: &Details,
     places: &[Place<'_>],
 ) -> (Subject, BTreeMap<EndpointId, Declaration>) {
@@ -127,9 +175,6 @@ fn evaluate(
         (None, Some(service)) => (Kind::Container, "service", service.clone()),
         (None, None) => (Kind::Container, "container", container.name.clone()),
     };
-    let of_swarm = places
-        .iter()
-        .find_map(|(_, network)| services.get(&(network.id, container.swarm_service.clone()?)));
     let mut labels = container.labels.clone();
     labels.extend(of_swarm.into_iter().flat_map(|service| service.labels.clone()));
     let (mut request, mut problems) = syntax::parse(&labels, kind);

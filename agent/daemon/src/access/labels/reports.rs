@@ -41,7 +41,7 @@ impl Cause {
 #[derive(Debug, Clone)]
 pub(super) struct Problem {
     pub(super) key: String,
-    cause: Cause,
+    pub(super) cause: Cause,
     reason: String,
     hint: Option<String>,
 }

@@ -10,7 +10,7 @@ use weft_node::access::declarations::{self, Settings};
 use weft_node::services::{ServiceName, reservations};
 
 use super::{Services, requests};
-use crate::control::Answer;
+use crate::control::{Answer, NetworkRef};
 
 impl Services {
     /// Creates a service, or changes its health check port and its fixed virtual IPs. Does nothing
@@ -32,6 +32,7 @@ impl Services {
         if self.edit_settings(network.id, name, edit).await? != wanted {
             return Ok(());
         }
+        self.delete_unused_holders(network.id, name, fixed).await?;
         let named = |port| ServiceName { name: name.to_owned(), port };
         self.allocate(network, &named(port), fixed, &held).await?;
         for (subnet, want) in requests(network, fixed)? {
@@ -54,6 +55,29 @@ impl Services {
                     .note_network(&network.name, &format!("moved service `{name}` to {new}"));
             }
             self.release(network, name, is_old).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the other services that have one of these virtual IPs, if labels created them and
+    /// they have no container. A renamed service thereby keeps its address.
+    async fn delete_unused_holders(&self, id: NetworkId, name: &str, ips: &[IpAddr]) -> Answer<()> {
+        let (own, ips) = (name.to_owned(), ips.to_vec());
+        let unused = self.core.with_node(move |node, _| {
+            let network = node.catalog().network(id);
+            let all = network.services().iter();
+            let holders = all.filter(|one| ips.iter().any(|ip| one.addresses.contains(ip)));
+            let mut unused: Vec<String> = holders.map(|one| one.name.name.clone()).collect();
+            unused.retain(|name| {
+                let mut names = network.records().flat_map(|(_, one)| &one.names);
+                *name != own
+                    && declarations::settings(node, id, name).is_some_and(|it| it.follows_labels)
+                    && !names.any(|other| other.eq_ignore_ascii_case(name))
+            });
+            unused
+        });
+        for name in unused.await? {
+            self.delete_service(&NetworkRef::new(id.to_string()), &name).await?;
         }
         Ok(())
     }
