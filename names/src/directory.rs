@@ -317,6 +317,15 @@ impl Directory {
         found.is_some_and(|found| found.position > first)
     }
 
+    /// Returns an A query for the name in `query` if the name may be a Swarm service's alias that
+    /// only the engine knows.
+    #[doc(hidden)]
+    pub fn alias_probe(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
+        let mut networks = view.networks.iter().filter_map(|one| one.id);
+        networks.find(|id| self.zone.has_unpublished_service(*id))?;
+        crate::ask(0, &asked_name(query)?)
+    }
+
     /// Rewrites the name in `query` to `NAME.NETWORK`, where `NETWORK` is the first network in the
     /// search order that contains the name. Returns `None` unless that is a non-Weft network and a
     /// Weft network contains the name too.

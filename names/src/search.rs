@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use weft_api::{EndpointId, NetworkId};
 
 use crate::view::View;
+use crate::zone::swarm::service_of_task;
 use crate::zone::{Selection, Zone};
 
 type Endpoint = (NetworkId, EndpointId);
@@ -124,8 +125,22 @@ impl Search<'_> {
             same.then_some(there.addresses)
         });
         equivalent.or_else(|| {
-            let records = endpoints.iter().filter_map(|(of, id)| self.zone.get(*of, *id));
-            Some(records.flat_map(|record| record.addresses.iter().copied()).collect())
+            let (mut addresses, mut services) = (BTreeSet::new(), BTreeSet::new());
+            for id in &selected.endpoints {
+                let (own, (other, sibling)) =
+                    (self.zone.get(network, *id)?, preferred((network, *id)));
+                // Clients cache a Swarm service's virtual IP, so never replace it with tasks.
+                let is_direct = own.addresses.iter().any(|one| selected.addresses.contains(one));
+                match service_of_task(&own.names).filter(|_| !is_direct) {
+                    Some(service) => _ = services.insert((other, service.to_ascii_lowercase())),
+                    None => {
+                        addresses.extend(self.zone.get(other, sibling)?.addresses.iter().copied())
+                    }
+                }
+            }
+            let vips = services.iter().filter_map(|(of, service)| self.zone.select(*of, service));
+            addresses.extend(vips.flat_map(|selection| selection.addresses));
+            Some(addresses).filter(|all| !all.is_empty())
         })
     }
 }

@@ -25,6 +25,7 @@ const EVENTS: &str = concat!(
 const CACHED_NETWORKS_MAX: usize = 1024;
 /// The label with the service name of a Swarm task.
 const SERVICE: &str = "com.docker.swarm.service.name";
+const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// The label with the name of a Swarm task's stack.
 const STACK: &str = "com.docker.stack.namespace";
 
@@ -217,6 +218,7 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
     let mut labels = container.config.labels.unwrap_or_default();
     let service = labels.remove(SERVICE);
+    let service_id = labels.remove(SERVICE_ID).unwrap_or_default();
     // In the Docker stack `shop`, the service `shop_web` also has the alias `web`.
     let alias = labels.remove(STACK).zip(service.as_ref());
     let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
@@ -245,6 +247,7 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
             is_unhealthy,
             is_starting,
             service: service.clone(),
+            service_id: service_id.clone(),
         }
     });
     places.filter(|place| !place.endpoint.is_empty()).collect()

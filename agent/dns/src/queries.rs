@@ -62,11 +62,13 @@ impl Queries {
             return Some(answer);
         }
         let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
+        let is_denied =
+            is_internal && self.is_engine_endpoint && !self.is_engine_alias(query).await;
         match &self.engine {
             // A container with only internal networks must not resolve outside names. Deny the
             // query here, because older Docker Engines would forward it to a name server on the
             // host's loopback interface.
-            Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
+            Some(_) if is_denied => weft_names::deny(query),
             Some(engine) => self.forward_to_engine(engine, query, transport).await,
             None => {
                 // If the container's Weft networks are all internal, send the query from the
@@ -130,6 +132,17 @@ impl Queries {
             Some(!later.iter().any(|subnet| subnet.contains(address)))
         };
         timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
+    }
+
+    /// Returns whether the engine knows the name as the alias of an unpublished Swarm service.
+    async fn is_engine_alias(&self, query: &[u8]) -> bool {
+        let probe = async {
+            let inode = self.namespace.inode();
+            let probe = self.shared.view(inode, |all, view| all.alias_probe(query, view))??;
+            let socket = self.engine.as_ref()?.take().await.ok()?;
+            engine_lookup::lookup(socket, &probe).await.ok()?.pop()
+        };
+        matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Some(_)))
     }
 
     async fn forward_to_engine(

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
-use super::{Names, Selection, TASKS};
+use super::{Names, Selection, TASKS, Zone};
 
 /// A Swarm service in one network, as a manager has published it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +40,17 @@ pub(crate) struct Swarm {
     pub(crate) readiness: BTreeMap<(NetworkId, EndpointId), bool>,
 }
 
+impl Zone {
+    /// Whether a network has a ready task of a service that no manager has published.
+    pub(crate) fn has_unpublished_service(&self, network: NetworkId) -> bool {
+        let entries = self.networks.get(&network).into_iter().flat_map(|all| &all.entries);
+        entries
+            .filter(|(id, entry)| !entry.is_unreachable && !self.swarm.hides(network, **id))
+            .filter_map(|(_, entry)| service_of_task(&entry.record.names))
+            .any(|name| !self.swarm.services.contains_key(&(network, name.to_ascii_lowercase())))
+    }
+}
+
 impl Swarm {
     pub(crate) fn set_services(&mut self, all: Vec<SwarmRecord>) {
         self.services.clear();
@@ -68,24 +79,26 @@ impl Swarm {
         let bare = name.strip_prefix(TASKS).unwrap_or(name);
         let aliased = self.by_alias.get(&(network, bare.to_owned())).into_iter().flatten();
         let mut services: BTreeSet<String> = aliased.cloned().collect();
-        let (mut containers, tasks_name) = (Vec::new(), format!("{TASKS}{bare}"));
+        let (mut containers, tasks_name) = (BTreeSet::new(), format!("{TASKS}{bare}"));
         for id in all.by_name.get(name).into_iter().flatten() {
             let names = &all.entries[id].record.names;
             let is_of_service = || names.iter().any(|one| one.eq_ignore_ascii_case(&tasks_name));
             match service_of_task(names).filter(|_| is_of_service()) {
                 Some(service) => drop(services.insert(service.to_ascii_lowercase())),
                 None if self.hides(network, *id) => {}
-                None => containers.push(id),
+                None => _ = containers.insert(*id),
             }
         }
-        let mut endpoints = all.prefer_reachable(containers.into_iter());
-        let mut addresses = all.addresses(&endpoints);
-        for service in services {
-            let tasks = self.ready_tasks(network, all, &service);
+        let with_tasks = |service: String| (self.ready_tasks(network, all, &service), service);
+        let services: Vec<_> = services.into_iter().map(with_tasks).collect();
+        let tasks = services.iter().flat_map(|(tasks, _)| tasks);
+        let endpoints = all.prefer_reachable(containers.iter().chain(tasks));
+        let mut addresses = all.addresses(&(&containers & &endpoints));
+        for (tasks, service) in services {
+            let tasks = &tasks & &endpoints;
             let vips = self.virtual_ips(&(network, service), all, &tasks);
             let uses_vips = bare == name && !vips.is_empty();
             addresses.extend(if uses_vips { vips } else { all.addresses(&tasks) });
-            endpoints.extend(tasks);
         }
         (!endpoints.is_empty()).then_some(Selection { endpoints, addresses })
     }
@@ -98,10 +111,15 @@ impl Swarm {
         });
         let is_backend = |id: &EndpointId| !all.entries[id].record.serves.is_empty();
         let has_backends = tasks.clone().any(is_backend);
-        all.prefer_reachable(tasks.filter(|id| {
+        // A failed node cannot withdraw the tasks of a removed service.
+        let is_removed = !self.services.contains_key(&(network, service.to_owned()))
+            && self.services.keys().any(|(of, _)| *of == network);
+        let ready = tasks.filter(|id| {
             let reported = self.readiness.get(&(network, **id)).copied();
             reported.unwrap_or_else(|| !has_backends || is_backend(id))
-        }))
+                && !(is_removed && all.entries[*id].is_unreachable)
+        });
+        ready.copied().collect()
     }
 
     /// Returns the virtual IPs that reach the tasks, and prefers those that a manager published.

@@ -10,11 +10,14 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
+use weft_names::{TASKS, service_of_task};
 use weft_networkdb::FactError;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{records, write};
 use crate::Node;
+use crate::endpoints::Endpoint;
+use crate::hostnames::usable;
 
 /// A record's key is the network's id, this byte, and the bucket's number.
 const TAG: u8 = b'v';
@@ -24,6 +27,8 @@ const BUCKETS: u8 = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SwarmService {
+    /// The Swarm's id, which distinguishes the service from an earlier one of the same name.
+    pub id: String,
     /// The name, including the stack's prefix.
     pub name: String,
     /// The virtual IPs that the Swarm has assigned.
@@ -47,6 +52,26 @@ pub fn all(node: &Node) -> SwarmServices {
         services.into_iter().map(move |service| ((network, service.name.clone()), service))
     });
     services.collect()
+}
+
+/// Adds a service's aliases to the `names` that the engine reports for one of its tasks, so that
+/// policies can select them. While the service has no record, the task keeps its last aliases.
+pub fn task_names(
+    services: &SwarmServices,
+    service_id: &str,
+    task: &Endpoint,
+    mut names: Vec<String>,
+) -> Vec<String> {
+    let Some(service) = service_of_task(&names) else { return usable(names) };
+    match services.get(&(task.network, service.to_owned())).filter(|one| one.id == service_id) {
+        Some(record) => {
+            for alias in &record.aliases {
+                names.extend([format!("{TASKS}{alias}"), alias.clone()]);
+            }
+        }
+        None => names.extend_from_slice(&task.hostnames),
+    }
+    usable(names)
 }
 
 /// Replaces a network's services. Writes only the records that change.

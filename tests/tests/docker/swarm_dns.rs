@@ -170,6 +170,9 @@ async fn tasks_get_a_healthy_engines_answers_without_dockers_gossip() {
     let client = &task(&docker, 1, "client").await.sandbox();
     answers_equal_the_engines(&docker, client).await;
 
+    // Policies select containers by the names that `weft ps` lists.
+    assert!(docker.testbed.hosts[1].weft(&["ps", "--json"]).stdout.contains("\"www\""));
+
     // A stopping task has no names.
     let db = task(&docker, 2, "db").await;
     manage(&docker, "service scale --detach db=0");

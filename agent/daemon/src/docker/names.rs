@@ -251,8 +251,8 @@ impl Plugin {
             }
         };
         for place in &places {
-            let renamed =
-                self.engine_endpoints.rename(&place.endpoint, place.names.clone(), labels.clone());
+            let names = self.names_with_aliases(place).await;
+            let renamed = self.engine_endpoints.rename(&place.endpoint, names, labels.clone());
             if let Err(error) = renamed.await {
                 tracing::warn!(container = id, %error, "cannot apply container names");
             }

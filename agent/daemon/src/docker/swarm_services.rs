@@ -162,6 +162,7 @@ fn records(
             .filter(|vip| vip["NetworkID"] == attachment["Target"])
             .filter_map(|vip| text(&vip["Addr"]).parse::<IpNetwork>().ok());
         let record = SwarmService {
+            id: text(&service["ID"]),
             name: text(&spec["Name"]),
             addresses: vips.map(|vip| vip.ip()).collect(),
             aliases: items(&attachment["Aliases"]).map(text).collect(),

@@ -12,11 +12,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
-use weft_node::access::swarm_services::{self, SwarmServices};
-use weft_node::endpoints::{Endpoint, Sandbox};
+use weft_node::access::swarm_services::{self, SwarmServices, task_names};
+use weft_node::endpoints::{Endpoint, EndpointCommand, Sandbox};
 
 use super::Plugin;
 use super::vips::{Service, healthy_tasks};
+use crate::engine_api::ContainerNetwork;
 
 /// The poll interval while a local task of a service is not a healthy backend yet.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -93,11 +94,7 @@ impl Plugin {
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
             let mut waiting = BTreeSet::new();
-            let mut records = SwarmServices::new();
-            if !asked.is_empty() {
-                let read = self.core.with_node(|node, _| swarm_services::all(node));
-                records = read.await.unwrap_or_default();
-            }
+            let records = self.update_aliases().await;
             while let Some((service, health)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(ServiceState::new);
                 let looked = match health {
@@ -126,6 +123,40 @@ impl Plugin {
         }
     }
 
+    /// Returns a container's names in a network, with the service's aliases if it is a task.
+    pub(super) async fn names_with_aliases(&self, place: &ContainerNetwork) -> Vec<String> {
+        if place.service.is_none() {
+            return place.names.clone();
+        }
+        let task = place.clone();
+        let names = self.core.with_node(move |node, _| {
+            let endpoint = node.endpoints().of_engine(&task.endpoint)?;
+            Some(task_names(&swarm_services::all(node), &task.service_id, endpoint, task.names))
+        });
+        names.await.ok().flatten().unwrap_or_else(|| place.names.clone())
+    }
+
+    /// Applies changed aliases to the local tasks. Returns the managers' records if there is a task.
+    async fn update_aliases(&self) -> SwarmServices {
+        let tasks: Vec<_> = self.dns.containers().tasks().map(|(_, task)| task.clone()).collect();
+        if tasks.is_empty() {
+            return SwarmServices::new();
+        }
+        let update = self.core.with_node(move |node, now| {
+            let records = swarm_services::all(node);
+            for task in tasks {
+                let Some(endpoint) = node.endpoints().of_engine(&task.endpoint) else { continue };
+                let names = task_names(&records, &task.service_id, endpoint, task.names);
+                if endpoint.sandbox.is_some() && names != endpoint.hostnames {
+                    let id = endpoint.id;
+                    node.order(id, EndpointCommand::Rename(names), None, now);
+                }
+            }
+            records
+        });
+        update.await.unwrap_or_default()
+    }
+
     /// Lists this engine's Swarm tasks by service and network.
     ///
     /// Omits tasks whose health check has not succeeded yet.
@@ -135,6 +166,7 @@ impl Plugin {
         for (name, place) in containers.tasks().filter(|(_, place)| !place.is_starting) {
             let service = Service {
                 name: name.to_owned(),
+                id: place.service_id.clone(),
                 network: place.network.clone(),
                 network_name: place.network_name.clone(),
             };
@@ -210,7 +242,7 @@ impl Plugin {
                 None => {}
             }
         }
-        let vips = self.vips_to_serve(first.network, &service.name, &known.addresses, records);
+        let vips = self.vips_to_serve(first.network, service, &known.addresses, records);
         let vips = vips.await?;
         for (endpoint, sandbox) in backends.iter().map(|id| &health.here[id]) {
             // Without a VIP, a task serves its own address, which marks it as ready.

@@ -28,6 +28,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Service {
     pub(super) name: String,
+    pub(super) id: String,
     /// The engine's id of the network.
     pub(super) network: String,
     pub(super) network_name: String,
@@ -88,11 +89,11 @@ impl Plugin {
     pub(super) async fn vips_to_serve(
         &self,
         network: NetworkId,
-        service: &str,
+        service: &Service,
         of_engine: &BTreeSet<IpAddr>,
         records: &SwarmServices,
     ) -> Answer<Vec<IpAddr>> {
-        let name = service.to_owned();
+        let name = service.name.clone();
         let legacy = self.core.with_node(move |node, _| {
             let vips = node.db().walk(network, LEGACY_TABLE).filter_map(|entry| {
                 let (service, address) = entry.key.split_once('/')?.1.rsplit_once('/')?;
@@ -101,13 +102,14 @@ impl Plugin {
             vips.collect::<BTreeSet<IpAddr>>()
         });
         let mut vips = &legacy.await? | of_engine;
-        for (_, record) in records.iter().filter(|((of, _), _)| *of == network) {
-            if record.name == service {
-                vips.extend(&record.addresses);
-            } else {
-                // A stale engine may return an address that now belongs to another service.
+        // If the service itself has no record, the other records may be older than the engine's.
+        let own = records.get(&(network, service.name.clone()));
+        if let Some(own) = own.filter(|own| own.id == service.id) {
+            // A stale engine may return an address that now belongs to another service.
+            for (_, record) in records.iter().filter(|((of, _), _)| *of == network) {
                 vips.retain(|vip| !record.addresses.contains(vip));
             }
+            vips.extend(&own.addresses);
         }
         Ok(vips.into_iter().collect())
     }

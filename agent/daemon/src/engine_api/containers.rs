@@ -34,6 +34,8 @@ pub(crate) struct ContainerNetwork {
     pub(crate) is_starting: bool,
     /// The Swarm service, if the container is a task.
     pub(crate) service: Option<String>,
+    /// The Swarm's id of that service.
+    pub(crate) service_id: String,
 }
 
 impl ContainerNetwork {

@@ -1,0 +1,76 @@
+//! Swarm services with failed nodes, missing records and encrypted networks.
+
+use std::net::IpAddr;
+
+use weft_api::{EndpointId, NetworkId};
+use weft_names::{ContainerRecord, Directory, SwarmRecord, Transport, Update, View, ViewNetwork};
+
+const PLAIN: NetworkId = NetworkId::from_bytes([1; 16]);
+const ENCRYPTED: NetworkId = NetworkId::from_bytes([2; 16]);
+
+fn ip(last: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, last])
+}
+
+/// Adds a service's only task, whose address follows the virtual IP.
+fn add_task(all: &mut Directory, network: NetworkId, service: &str, vip: u8, is_unreachable: bool) {
+    let endpoint = EndpointId::from_bytes([vip; 16]);
+    let names = vec![format!("{service}.1.x"), format!("tasks.{service}"), service.to_owned()];
+    let record = ContainerRecord { names, addresses: vec![ip(vip + 1)], serves: vec![ip(vip)] };
+    all.apply(Update::Identity(network, endpoint, service.to_owned()));
+    all.apply(Update::TaskReadiness(network, endpoint, Some(true)));
+    all.apply(Update::Container { network, endpoint, record, is_unreachable });
+}
+
+/// Publishes services that share the alias `www`.
+fn publish(all: &mut Directory, services: &[(&str, u8)]) {
+    let records = services.iter().map(|&(name, vip)| SwarmRecord {
+        network: PLAIN,
+        name: name.to_owned(),
+        aliases: vec!["www".to_owned()],
+        addresses: Some(vec![ip(vip)]),
+    });
+    all.apply(Update::SwarmServices(records.collect()));
+}
+
+fn view() -> View {
+    let mut encrypted = ViewNetwork::weft(ENCRYPTED, "b".to_owned());
+    encrypted.is_encrypted = true;
+    View::new(vec![ViewNetwork::weft(PLAIN, "a".to_owned()), encrypted])
+}
+
+fn resolve(all: &Directory, name: &str) -> Option<Vec<IpAddr>> {
+    weft_names::addresses(&all.answer_in(&weft_names::ask(1, name)?, &view(), Transport::Udp, 0)?)
+}
+
+#[test]
+fn a_service_on_a_failed_node_is_the_last_resort_until_it_is_removed() {
+    let all = &mut Directory::default();
+    add_task(all, PLAIN, "old", 10, true);
+    add_task(all, PLAIN, "new", 20, false);
+    publish(all, &[("old", 10), ("new", 20)]);
+    assert_eq!(resolve(all, "www"), Some(vec![ip(20)]));
+    assert_eq!(resolve(all, "old"), Some(vec![ip(10)]));
+    publish(all, &[("new", 20)]);
+    assert_eq!(resolve(all, "old"), None);
+}
+
+#[test]
+fn an_unpublished_service_resolves_by_name_and_leaves_aliases_to_the_engine() {
+    let (all, query) = (&mut Directory::default(), weft_names::ask(1, "db").expect("a name"));
+    add_task(all, PLAIN, "web", 10, false);
+    assert_eq!(resolve(all, "web"), Some(vec![ip(10)]));
+    assert!(all.alias_probe(&query, &view()).is_some());
+    publish(all, &[("web", 10)]);
+    assert!(all.alias_probe(&query, &view()).is_none());
+}
+
+#[test]
+fn an_alias_resolves_to_the_virtual_ip_in_the_encrypted_network() {
+    let all = &mut Directory::default();
+    add_task(all, PLAIN, "web", 10, false);
+    add_task(all, ENCRYPTED, "web", 20, false);
+    publish(all, &[("web", 10)]);
+    assert_eq!(resolve(all, "www"), Some(vec![ip(20)]));
+    assert_eq!(resolve(all, "tasks.www"), Some(vec![ip(21)]));
+}
