@@ -65,7 +65,7 @@ impl Plugin {
                 if !is_manager {
                     self.set_unattached(BTreeMap::new());
                 } else if let Err(error) = self.copy_services(&engine, &mut refused).await {
-                    tracing::debug!(%error, "cannot read the Swarm's services; keeping the records");
+                    tracing::debug!(%error, "cannot read the Swarm's services");
                     is_manager = false;
                 }
                 interval = match timeout(interval, events.next()).await {
