@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use weft_api::{Definition, EndpointId};
+use weft_api::control::MemberState;
+use weft_api::{Definition, EndpointId, NetworkId};
 
 use crate::endpoints::Refusal;
 use crate::holders;
@@ -17,6 +18,8 @@ use crate::node::Node;
 /// How long to wait for a network's tables to arrive, or for the entry of a just deleted remote
 /// endpoint to disappear.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The additional wait for tables that may have been requested from a silent peer.
+const REFETCH_TIMEOUT: Duration = Duration::from_secs(7);
 /// The interval between checks for a conflict, until `CONFLICT_TIMEOUT` has passed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -51,6 +54,9 @@ impl Node {
         if !borrowed.is_empty() && self.db.is_fetching(network, now) && again.is_some() {
             return Ok(again);
         }
+        if !borrowed.is_empty() && now < until + REFETCH_TIMEOUT && self.awaits_refetch(network) {
+            return Ok(Some(now + POLL_INTERVAL));
+        }
         for address in borrowed {
             if let Some(holder) = holders::live_holder(self, network, address) {
                 return Err(Refusal::Borrowed { network, address, holder });
@@ -63,5 +69,14 @@ impl Node {
             Some(_) if again.is_some() => Ok(again),
             Some(holder) => Err(Refusal::Mac { network, mac, holder }),
         }
+    }
+
+    /// Whether a network's tables are missing while one of its peers is silent, and another peer
+    /// can still send them.
+    fn awaits_refetch(&self, network: NetworkId) -> bool {
+        let peers = self.db.attached(network).into_iter().filter(|id| *id != self.id);
+        let members = peers.filter_map(|id| self.db.member(id));
+        let alive: Vec<bool> = members.map(|peer| peer.state == MemberState::Alive).collect();
+        !self.db.is_compared(network) && alive.contains(&true) && alive.contains(&false)
     }
 }

@@ -49,6 +49,7 @@ fn start_task(testbed: &Testbed, host: usize, network: &Value, last: u8) -> Sand
     host.run("ip", &["link", "set", link, "netns", sandbox.text()]);
     host.run("nsenter", &[&inside, "ip", "address", "add", &address, "dev", link]);
     host.run("nsenter", &[&inside, "ip", "link", "set", link, "up"]);
+    host.run("nsenter", &[&inside, "ip", "route", "add", "default", "via", "10.0.1.1"]);
     sandbox
 }
 
