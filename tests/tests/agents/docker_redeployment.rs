@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
 use weft_api::control::{CheckStatus, MemberState};
 use weft_tests::callers::{engine_id, plugins, socket, start_again};
 use weft_tests::testbed::{Cut, Sandbox, Testbed, eventually, knows};
@@ -83,6 +85,70 @@ async fn is_suspected(testbed: &Testbed, host: usize) {
         members.iter().any(|member| member.state != MemberState::Alive).then_some(())
     })
     .await;
+}
+
+/// Serves the API of a manager whose Swarm has only the network `kept`.
+fn serve_manager(testbed: &Testbed, host: &str, swarm: &'static str) {
+    std::fs::create_dir_all(testbed.path(&format!("{host}/docker"))).expect("a directory");
+    let socket = testbed.path(&format!("{host}/docker/docker.sock"));
+    let listener = UnixListener::bind(socket).expect("a socket");
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(answer_requests(stream, swarm));
+        }
+    });
+}
+
+async fn answer_requests(mut stream: UnixStream, swarm: &str) -> Option<()> {
+    let (reader, mut writer) = stream.split();
+    let mut lines = BufReader::new(reader).lines();
+    loop {
+        let request = lines.next_line().await.ok()??;
+        while !lines.next_line().await.ok()??.is_empty() {}
+        let path = request.split([' ', '?']).nth(1)?;
+        let body = match path {
+            "/info" => json!({"Swarm": {"ControlAvailable": true}}),
+            "/swarm" => json!({"ID": swarm}),
+            // The engine still has its local copy of the removed network.
+            "/networks" => json!([
+                {"Id": "kept", "Driver": "weft:latest", "Containers": null},
+                {"Id": "removed", "Driver": "weft:latest", "Containers": {}},
+            ]),
+            _ => json!([]),
+        };
+        let response = match path {
+            "/events" => "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_owned(),
+            _ => {
+                let length = body.to_string().len();
+                format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}")
+            }
+        };
+        writer.write_all(response.as_bytes()).await.ok()?;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_detects_a_missed_removal_and_spares_another_swarms_network() {
+    let (mut testbed, engines) = plugins(2, "global", "").await;
+    serve_manager(&testbed, "h1", "ours");
+    // This leader's engine is unreadable, so its network has no Swarm id, as in release 0.3.0.
+    allocate(&engines[1], "foreign", "foreign");
+    for (id, subnet) in [("kept", "10.0.2.0/24"), ("removed", "10.0.3.0/24")] {
+        let mut request = allocation(id, id);
+        request["IPv4Data"] = json!([{"Pool": subnet}]);
+        engines[0].call("NetworkDriver.AllocateNetwork", request);
+    }
+    testbed.hosts[0].kill();
+    start_again(&mut testbed, 0, "global").await;
+    engines[0].call("NetworkDriver.GetCapabilities", json!({}));
+    eventually("only the removed network is deleted", async || {
+        let networks = testbed.hosts[0].client.networks(&Default::default()).await.ok()?;
+        networks.iter().map(|one| one.name.as_str()).eq(["foreign", "kept"]).then_some(())
+    })
+    .await;
+    for name in ["foreign", "kept"] {
+        engines[0].refused("NetworkDriver.AllocateNetwork", allocation("new", name), &[name]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

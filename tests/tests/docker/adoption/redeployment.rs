@@ -1,7 +1,7 @@
 //! A stack that is deployed again while a task of its previous deployment is still stopping.
 
 use serde_json::json;
-use weft_tests::testbed::{Docker, IMAGE, Role, eventually};
+use weft_tests::testbed::{Docker, IMAGE, Role, eventually, knows};
 
 use super::package::set_up;
 use super::stack::{self, Client, NETWORK};
@@ -14,6 +14,10 @@ async fn a_stack_starts_after_a_refusal_and_after_a_removal_by_the_previous_lead
     docker.join_swarm(1, Role::Manager);
     set_up(&mut docker).await;
     let (host, first) = (&docker.testbed.hosts[0], &docker.engines[0]);
+
+    let idle = ["network", "create", "-d", "weft:latest", "--ipam-driver", "weft:latest", "idle"];
+    first.docker(&idle).done();
+    let idle = knows(&host.client, "idle").await.id;
 
     // The Swarm would not repeat the refused call by itself.
     host.weft(&["network", "create", "blocker", "--subnet", SUBNET]).done();
@@ -36,6 +40,7 @@ async fn a_stack_starts_after_a_refusal_and_after_a_removal_by_the_previous_lead
     stack::deploy(&docker, 1, &network).await;
     stack::runs(&docker, NETWORK, 1).await;
     assert!(old.runs());
+    assert_eq!(knows(&host.client, "idle").await.id, idle, "the new leader keeps this network");
     host.weft(&["network", "inspect", NETWORK]).done();
     first.docker(&["kill", &old.id]).done();
     Client::on(&docker, 1, NETWORK).reaches(2).await;
