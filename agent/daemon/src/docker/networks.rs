@@ -9,7 +9,7 @@ use weft_api::control::ControlError;
 use weft_api::driver::{IpamData, Scope};
 use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkRequest};
 use weft_ipam::Want;
-use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_networkdb::{SWARM_NETWORK_OPTION, TableError};
 use weft_node::endpoints::{AttachedFor, Hold};
 use weft_node::swarm::{check_allocator, has_swarm_ipam, swarm_network_id};
 
@@ -19,6 +19,7 @@ use super::settings::{NETWORK, Settings};
 use super::transient::concurrent_change;
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
+use crate::errors::table_error;
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
 /// Suffixes of the address spaces of the engine's built-in IPAM driver.
@@ -85,7 +86,8 @@ impl Plugin {
         let id = hold.engine_network.clone();
         if let Err(error) = self.holds.acquire(&definition, hold).await {
             // The last other engine may have removed the network in the meantime.
-            let is_ending = self.definitions.is_ending(definition.id).await?;
+            let is_ending = error == table_error(TableError::Deleted(definition.id))
+                || self.definitions.is_ending(definition.id).await?;
             return Err(if is_ending { concurrent_change(&definition.name) } else { error });
         }
         if from == PoolsFrom::Weft

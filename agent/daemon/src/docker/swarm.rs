@@ -23,7 +23,8 @@ use super::networks::{check_swarm_owner, create_hint, own_name};
 use super::pool_id::PoolId;
 use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
-use super::swarm_listing::{SWARM_OPTION, swarm_id};
+use super::swarm_listing::{SWARM_OPTION, SwarmListing, swarm_id};
+use super::transient::{RETRY_DELAY, concurrent_change};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::networks::check_network_name;
@@ -145,11 +146,23 @@ impl Plugin {
     /// existing cluster network only if the user requests that with the option `network`.
     async fn default_name(&self, id: &str) -> Answer<String> {
         // Policies apply by name, so wait for a busy engine longer than usual.
-        let name = self.engine_name(id, NAME_TIMEOUT).await;
+        let mut name = self.engine_name(id, NAME_TIMEOUT).await;
+        if name.is_none() && self.engine.exists() {
+            tokio::time::sleep(RETRY_DELAY).await;
+            name = self.engine_name(id, ENGINE_TIMEOUT).await;
+        }
         let name = name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
         self.delete_predecessors(Some(&name), None).await?;
         self.finish_deletions(Some(&name), None).await?;
+        // A suffix would evade the name's policies, so the name's holder must be known to stay.
+        let holder = self.definitions.named(&name).await?;
+        if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some()) {
+            let read = self.read_swarm(|engine| async move { SwarmListing::read(&engine).await });
+            if read.await.is_none_or(|listing| listing.owns(&holder) && listing.lacks(&holder)) {
+                return Err(concurrent_change(&name));
+            }
+        }
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {
             if self.definitions.named(&name).await?.is_none() {

@@ -9,11 +9,13 @@ use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::plugin::network::NetworkRequest;
 use weft_node::access::withdraw_all;
+use weft_node::release::older_members;
 use weft_node::swarm::swarm_network_id;
 
 use super::network_match::has_name_or_subnet;
 use super::records::RetryPolicy;
 use super::swarm_listing::SwarmListing;
+use super::transient::concurrent_change;
 use super::{Plugin, checked_id};
 use crate::control::Answer;
 
@@ -64,9 +66,30 @@ impl Plugin {
                 self.end_grants(id).await?;
                 self.retire_removed(&definition).await?;
             }
+            self.check_policies_survive(&definition).await?;
             self.networks.delete_removed(&definition).await?;
         }
         Ok(())
+    }
+
+    /// Fails while a network with policies is in use on a live node of an earlier release, which
+    /// would stop enforcing them at the deletion. The Swarm is made to retry afterwards.
+    async fn check_policies_survive(&self, definition: &Definition) -> Answer<()> {
+        let network = definition.id;
+        let older = self.core.with_node(move |node, _| {
+            let attached = node.db().attached(network);
+            let user = older_members(node)
+                .find(|one| one.state.is_live() && attached.contains(&one.id))
+                .map(|one| one.name.clone());
+            user.filter(|_| weft_node::policies::versions(node).contains_key(&network))
+        });
+        let Some(user) = older.await? else { return Ok(()) };
+        Err(ControlError::unavailable(format!(
+            "removed network `{}` has policies, and is still in use on `{user}`, which runs an \
+             earlier release",
+            definition.name
+        ))
+        .with_hint("the new network is created when the old containers on that node have stopped"))
     }
 
     /// Returns whether this node already knows that the Swarm has removed a network.
@@ -87,17 +110,18 @@ impl Plugin {
         // An earlier release or an earlier Swarm on these hosts may have created the network. It
         // must not be mistaken for that of a second Swarm in this cluster.
         let nodes = self.read_swarm(|engine| async move { engine.swarm_nodes().await }).await;
-        self.is_confined_to(definition, nodes.unwrap_or_default()).await
+        let Some(nodes) = nodes else { return Err(concurrent_change(&definition.name)) };
+        self.is_confined_to(definition, nodes).await
     }
 
-    /// Returns whether a network's creator and all its live users are among `nodes`.
+    /// Returns whether a network's live users, and its creator unless removed, are among `nodes`.
     async fn is_confined_to(&self, definition: &Definition, nodes: Vec<SwarmNode>) -> Answer<bool> {
         let (network, creator) = (definition.id, definition.stamp.node);
         let check = self.core.with_node(move |node, _| {
             let db = node.db();
             let mut members = db.attached(network);
             members.retain(|id| db.member(*id).is_some_and(|member| member.state.is_live()));
-            members.push(creator);
+            members.extend(db.member(creator).filter(|one| !one.state.is_gone()).map(|one| one.id));
             members.into_iter().all(|id| {
                 db.member(id).is_some_and(|member| {
                     let address = Some(member.addr.ip());

@@ -33,8 +33,7 @@ impl SwarmListing {
         // So merge two lists, each read between two requests that do report that error.
         for _ in 0..2 {
             let listed: Vec<Value> = engine.read(&path).await?;
-            // The engine adds its local copies of removed networks. Only those list containers.
-            for network in listed.iter().filter(|network| network["Containers"].is_null()) {
+            for network in listed.iter().filter(|network| !is_local_copy(network, &listed)) {
                 let cluster_network = text(&network["Options"][CLUSTER_NETWORK]).parse().ok();
                 listing.networks.insert(text(&network["Id"]), cluster_network);
             }
@@ -61,6 +60,17 @@ impl SwarmListing {
         let used = swarm_network_id(definition).and_then(|id| *self.networks.get(id)?);
         all.iter().any(|other| other.id != definition.id && Some(other.id) == used)
     }
+}
+
+/// Returns whether an item of the list is only the engine's copy of a removed network.
+///
+/// Before Engine 29, only such copies list containers. A Swarm's names are unique, so a network
+/// with the name of an unallocated one is a copy too.
+fn is_local_copy(network: &Value, listed: &[Value]) -> bool {
+    let is_successor = |other: &Value| {
+        other["Driver"] == "" && other["Name"] == network["Name"] && other["Id"] != network["Id"]
+    };
+    !network["Containers"].is_null() || listed.iter().any(is_successor)
 }
 
 /// Reads the id of a manager's Swarm.

@@ -21,7 +21,7 @@ use crate::control::Answer;
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between checks whether the Swarm should repeat refused calls.
 const RETRY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between retries of refused calls while the cluster does not change.
+/// The longest interval between retries of refused calls while the cluster does not change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The Swarm network that is created and removed to trigger a retry.
 const TRIGGER_NETWORK: &str = "weft-retry-allocation";
@@ -40,9 +40,25 @@ impl Plugin {
     pub(super) async fn follow_removals(&self) -> Infallible {
         let mut connections = self.state.polled_engine.subscribe();
         loop {
-            drop(tokio::time::timeout(REMOVAL_POLL_INTERVAL, connections.changed()).await);
+            tokio::select! {
+                () = sleep(REMOVAL_POLL_INTERVAL) => {}
+                _ = connections.changed() => {}
+                () = self.await_duplicate() => {}
+            }
             if let Err(error) = self.retire_unlisted().await {
                 tracing::debug!(%error, "cannot look for removed Swarm networks");
+            }
+        }
+    }
+
+    /// Waits for a change after which two networks exist for one Swarm network.
+    async fn await_duplicate(&self) {
+        loop {
+            self.definitions.changed().await;
+            let all = self.definitions.all().await.unwrap_or_default();
+            let mut seen = BTreeSet::new();
+            if !all.iter().filter_map(swarm_network_id).all(|id| seen.insert(id)) {
+                return;
             }
         }
     }
@@ -57,8 +73,8 @@ impl Plugin {
             return Ok(());
         }
         let Ok(listing) = SwarmListing::read(&engine).await else { return Ok(()) };
-        for definition in all.iter().filter(|one| listing.owns(one) && !self.is_retired(one)) {
-            if listing.lacks(definition) {
+        for definition in all.iter().filter(|one| !self.is_retired(one)) {
+            if listing.owns(definition) && listing.lacks(definition) {
                 self.end_grants(swarm_network_id(definition).unwrap_or_default()).await?;
                 self.retire_removed(definition).await?;
             } else if listing.has_replaced(definition, &all) {
@@ -73,6 +89,7 @@ impl Plugin {
         // Calls may have failed while the agent was down.
         let mut is_due = true;
         let mut last: Option<(Conditions, Instant)> = None;
+        let mut delay = RETRY_POLL_INTERVAL;
         loop {
             sleep(RETRY_POLL_INTERVAL).await;
             is_due |= self.state.refusals.take_retriable();
@@ -81,9 +98,12 @@ impl Plugin {
             let engine = self.state.polled_engine.borrow().clone();
             let Some(engine) = engine.filter(|_| is_due && serves_swarm) else { continue };
             let Ok(now) = self.conditions().await else { continue };
-            if last.as_ref().is_some_and(|(then, at)| *then == now && at.elapsed() < RETRY_INTERVAL)
-            {
-                continue;
+            match last.as_ref().filter(|(then, _)| *then == now).map(|(_, at)| at.elapsed()) {
+                Some(waited) if waited < delay => continue,
+                Some(waited) if waited < RETRY_INTERVAL * 2 => {
+                    delay = (delay * 2).min(RETRY_INTERVAL);
+                }
+                Some(_) | None => delay = RETRY_POLL_INTERVAL,
             }
             match has_unallocated(&engine).await {
                 Ok(true) => {
@@ -93,7 +113,7 @@ impl Plugin {
                     });
                     is_due = triggered.is_err();
                 }
-                Ok(false) => is_due = false,
+                Ok(false) => (is_due, last) = (false, None),
                 Err(error) => tracing::debug!(%error, "cannot read the Swarm's objects"),
             }
         }
