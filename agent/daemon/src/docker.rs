@@ -81,7 +81,7 @@ pub struct Plugin {
     journal: Journal,
     tasks: RequestTasks,
     calls: Arc<Calls>,
-    access_changes: watch::Sender<()>,
+    pub(crate) access_changes: watch::Sender<()>,
     dns: Arc<DnsState>,
     definitions: Arc<Definitions>,
     addresses: Arc<Addresses>,

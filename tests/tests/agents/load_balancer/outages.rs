@@ -142,18 +142,15 @@ async fn a_resolver_that_is_stuck_during_its_handover_is_replaced_and_reported()
     let mut fixture = Fixture::new().await;
     let host = &mut fixture.testbed.hosts[0];
     let run_dir = host.run_dir();
-    let stop_listener = async |socket: &str| {
-        let connect = async || UnixStream::connect(run_dir.join(socket)).await.ok();
-        let peer = eventually("a resolver listens", connect).await.peer_cred().unwrap();
-        let resolver = Stopped(Pid::from_raw(peer.pid().unwrap()));
-        kill(resolver.0, Signal::SIGSTOP).unwrap();
-        resolver
-    };
     // The second resolver holds the handover's lock while it waits for the first.
     let mut stopped = Vec::new();
     for socket in ["dns.sock", "dns.new"] {
-        stopped.push(stop_listener(socket).await);
+        let connect = async || UnixStream::connect(run_dir.join(socket)).await.ok();
+        let peer = eventually("a resolver listens", connect).await.peer_cred().unwrap();
         host.kill();
+        let resolver = Stopped(Pid::from_raw(peer.pid().unwrap()));
+        kill(resolver.0, Signal::SIGSTOP).unwrap();
+        stopped.push(resolver);
         host.start(&[]);
     }
     host.answers().await;

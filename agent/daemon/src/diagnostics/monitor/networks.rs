@@ -44,8 +44,13 @@ impl Diagnostics {
     pub(super) async fn monitor_networks(&self) {
         let (mut tracker, mut version, mut pause) = (Tracker::default(), None, INTERVAL_MIN);
         let mut conditions = Vec::new();
+        let mut records = self.docker.as_ref().map(|plugin| plugin.access_changes.subscribe());
         loop {
             tokio::time::sleep(pause).await;
+            // The version does not cover the Swarm services that this node has published.
+            if records.as_mut().is_some_and(|records| records.borrow_and_update().has_changed()) {
+                version = None;
+            }
             let read = self.core.with_node(move |node, now| {
                 let (begun, current) = (Instant::now(), version_of(node));
                 let is_due = node.db().is_ready() && version != Some(current);
