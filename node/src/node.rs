@@ -388,10 +388,10 @@ impl Node {
 
     fn handle_db_output(&mut self, output: weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
-        self.are_policies_outdated |= matches!(
-            output,
-            Db::Defined(_) | Db::Deleted(_) | Db::Member(_)
-        ) || matches!(&output, Db::Fact { kind, subject, .. } if policies::waiting::depends_on(*kind, subject));
+        self.are_policies_outdated |=
+            matches!(output, Db::Defined(_) | Db::Deleted(_) | Db::Member(_))
+                || matches!(&output, Db::Fact { kind, subject, .. }
+            if policies::waiting::depends_on(*kind, subject));
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
             Db::Datagram { to, bytes } => Effect::Datagram { to, bytes },
