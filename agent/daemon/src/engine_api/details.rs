@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use super::{Container, SERVICE};
+use super::{Container, SERVICE, SERVICE_ID};
 
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
@@ -20,6 +20,7 @@ pub(crate) struct Details {
     pub(crate) name: String,
     /// The Swarm service, if the container is a task.
     pub(crate) swarm_service: Option<String>,
+    pub(crate) swarm_service_id: Option<String>,
     pub(crate) compose_service: Option<String>,
     /// The default names for the container's Weft service, in order of preference.
     pub(crate) service_names: Vec<String>,
@@ -47,6 +48,7 @@ impl Details {
         Self {
             service_names: names.cloned().collect(),
             swarm_service: labels.get(SERVICE).cloned(),
+            swarm_service_id: labels.get(SERVICE_ID).cloned(),
             compose_service: labels.get(COMPOSE_SERVICE).cloned(),
             name,
             labels: if is_one_off { Labels::new() } else { weft_labels(labels) },

@@ -66,6 +66,7 @@ impl Reader {
             let record = places.iter().find_map(|(_, network)| {
                 services.get(&(network.id, container.swarm_service.clone()?))
             });
+            let record = record.filter(|it| Some(&it.id) == container.swarm_service_id.as_ref());
             let swarm_service = record.cloned().or(last_record);
             let (mut subject, mut declared) = evaluate(swarm_service.as_ref(), &container, &places);
             // Unknown `deploy.labels` may restrict the ports. Older managers never publish them.
