@@ -202,7 +202,10 @@ impl Engine {
     /// Prints the tail of the log, for a failed test.
     pub(super) fn show_log(&self) {
         let log = self.log();
-        let lines: Vec<&str> = log.lines().rev().take(LOG_LINES).collect();
+        // Test hosts have no upstream DNS server, and share the machine's `/sys`.
+        let expected = ["query external DNS server", "/sys/class/net/"];
+        let lines = log.lines().filter(|line| !expected.iter().any(|text| line.contains(text)));
+        let lines: Vec<&str> = lines.rev().take(LOG_LINES).collect();
         for line in lines.iter().rev() {
             eprintln!("docker {} | {line}", self.name);
         }

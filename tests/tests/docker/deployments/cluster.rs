@@ -183,9 +183,12 @@ async fn swarm(model: &Model) -> Docker {
         docker.weft_swarm(0, &["setup", "--init"]).done();
         let token = docker.testbed.path("token").display().to_string();
         docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
-        for host in 1..HOSTS {
-            docker.weft_swarm(host, &["setup", "--token-file", &token]).done();
-        }
+        let set_up = |host| docker.weft_swarm(host, &["setup", "--token-file", &token]).done();
+        std::thread::scope(|scope| {
+            for host in 1..HOSTS {
+                scope.spawn(move || set_up(host));
+            }
+        });
     }
     docker
 }
