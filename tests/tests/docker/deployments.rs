@@ -38,6 +38,7 @@ async fn run(mode: Mode, seed: u64, steps: &[Step]) {
         cluster.lost_no_request();
         cluster.agents_agree().await;
         cluster.events_are_quiet(step, &before, since);
+        cluster.record_ebpf_peak();
         if step == Step::RemoveAll && mode != Mode::Overlay {
             cluster.leaked_nothing().await;
         }

@@ -48,6 +48,8 @@ pub(super) struct Cluster {
     pub(super) protected_since: [Option<SystemTime>; 2],
     /// The agents' resource usage when everything was first removed.
     pub(super) baseline: Option<Vec<Usage>>,
+    /// The most eBPF objects that an agent had open until then.
+    pub(super) ebpf_peak: usize,
 }
 
 pub(super) fn ensure(condition: bool, difference: impl FnOnce() -> String) -> Outcome {
@@ -81,6 +83,7 @@ impl Cluster {
             removed: BTreeSet::new(),
             protected_since: [None; 2],
             baseline: None,
+            ebpf_peak: 0,
         };
         cluster.nodes_are_ready().await;
         cluster

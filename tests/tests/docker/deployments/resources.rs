@@ -18,15 +18,20 @@ const MEMORY_SLACK_KIB: u64 = 4096;
 #[derive(Debug)]
 pub(super) struct Usage {
     anonymous_kib: u64,
-    /// Includes the resolver's descriptors.
+    /// Includes the resolver's descriptors, but not those of eBPF objects.
     descriptors: usize,
+    /// Varies with the features that were last in use.
+    ebpf_objects: usize,
 }
 
 impl Usage {
     fn of(host: &Host) -> Self {
         let status = fs::read_to_string(format!("/proc/{}/status", host.process_id()));
         let anonymous_kib = field(&status.expect("a process"), "RssAnon:").expect("a size");
-        Self { anonymous_kib, descriptors: descriptors(host).len() + host.resolvers_files() }
+        let all = descriptors(host);
+        let ebpf_objects = count_ebpf_objects(&all);
+        let descriptors = all.len() - ebpf_objects + host.resolvers_files();
+        Self { anonymous_kib, descriptors, ebpf_objects }
     }
 
     fn is_within(&self, baseline: &[Self]) -> bool {
@@ -37,6 +42,14 @@ impl Usage {
 }
 
 impl Cluster {
+    pub(super) fn record_ebpf_peak(&mut self) {
+        if self.baseline.is_none() {
+            let agents = self.docker.testbed.hosts.iter().filter(|host| host.runs());
+            let counts = agents.map(|host| count_ebpf_objects(&descriptors(host)));
+            self.ebpf_peak = counts.fold(self.ebpf_peak, usize::max);
+        }
+    }
+
     pub(super) async fn leaked_nothing(&mut self) {
         let nothing_is_left = async || {
             let left = self.docker.leftovers().await;
@@ -50,7 +63,9 @@ impl Cluster {
         let measure = async || {
             let now: Vec<Usage> = hosts.iter().map(Usage::of).collect();
             let old = self.baseline.as_ref().unwrap_or(&now);
-            let is_within = now.iter().all(|usage| usage.is_within(old));
+            let is_within = now.iter().all(|usage| {
+                usage.is_within(old) && usage.ebpf_objects <= self.ebpf_peak + DESCRIPTOR_SLACK
+            });
             ensure(is_within, || format!("the agents grew from {old:?} to {now:?}"))?;
             Ok(now)
         };
@@ -58,6 +73,11 @@ impl Cluster {
         eprintln!("{}: {usage:?}", self.progress);
         self.baseline.get_or_insert(usage);
     }
+}
+
+fn count_ebpf_objects(descriptors: &[String]) -> usize {
+    let keys = ["map_id:", "prog_id:", "btf_id:"];
+    descriptors.iter().filter(|one| keys.iter().any(|key| one.contains(*key))).count()
 }
 
 fn field(text: &str, name: &str) -> Option<u64> {
