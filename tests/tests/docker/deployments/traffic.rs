@@ -71,7 +71,10 @@ impl Cluster {
         // `backends_serve_traffic` needs a client that reaches all backends.
         let is_selective =
             [old, new].iter().any(|s| s.has(Label::Sticky) || s.has(Label::PreferLocal));
-        if old.public_port == new.public_port
+        // `deploy.labels` change immediately, but container labels only with the first new task.
+        let stays_declared = !old.has_deploy_labels || new.has_deploy_labels;
+        if stays_declared
+            && old.public_port == new.public_port
             && models.iter().all(|model| model.is_public(stack, WEB))
             && (before.mode == Mode::Swarm || !is_selective || !self.traffic.is_empty())
         {
