@@ -11,7 +11,9 @@ use weft_overlay::netlink::Namespace;
 use super::client::{TIMEOUT, reaches, request, resolve};
 use super::cluster::{Cluster, Outcome, Replica, ensure, text};
 use super::files::fixed_vip;
-use super::model::{ADMIN_PORT, BLOG, DB, FIXED_ALIASES, Label, Mode, Model, SHOP, WEB};
+use super::model::{
+    ADMIN_PORT, BLOG, DB, FIXED_ALIASES, Label, Mode, Model, SHOP, WEB, other_name,
+};
 
 /// A check that runs on its own thread, in a client's namespace.
 struct Probe<'a> {
@@ -121,6 +123,11 @@ impl Cluster {
                 names.push((first.name.clone(), Answer::Containers, namesakes.collect()));
             }
             unknown.retain(|name| *name != service.name && *name != service.alias);
+            if model.mode == Mode::Swarm && !service.is_dnsrr {
+                // Weft forwards unknown names to the engine, which keeps a virtual IP's former
+                // aliases. `listings_agree` checks that Weft's own records do not.
+                unknown.remove(&other_name(&service.alias));
+            }
         }
         names.extend(unknown.into_iter().map(|name| (name, Answer::Containers, Vec::new())));
         if model.mode == Mode::Compose && model.powered_off.is_some() {

@@ -42,7 +42,7 @@ pub(super) fn service(model: &Model, stack: usize, index: usize) -> Value {
         "image": IMAGES[usize::from(service.image)],
         "command": ["/server", port, stop_seconds, FIXED_ALIASES[1 - index]],
         "init": false,
-        // Nothing listens there, so a query for an unknown name fails immediately.
+        // The container's own server rejects unknown names.
         "dns": ["127.0.0.1"],
         "labels": labels,
         "networks": {"default": {"aliases": [FIXED_ALIASES[index], service.alias]}},

@@ -111,7 +111,7 @@ fn toggle<T: Ord + Copy>(set: &mut BTreeSet<T>, member: T) {
 }
 
 /// Alternates between `NAME` and `NAME2`.
-fn other_name(name: &str) -> String {
+pub(super) fn other_name(name: &str) -> String {
     name.strip_suffix('2').map_or_else(|| format!("{name}2"), str::to_owned)
 }
 

@@ -8,7 +8,7 @@ use weft_api::control::CheckStatus;
 use weft_tests::testbed::Ran;
 
 use super::cluster::{Cluster, Outcome, ensure};
-use super::model::{Mode, Model, SHOP};
+use super::model::{Mode, Model, SHOP, other_name};
 use super::plan::Step;
 
 const REPORT_DEADLINE: Duration = Duration::from_secs(60);
@@ -44,6 +44,12 @@ impl Cluster {
 
     /// Policies and exposures are listed whether or not their network exists.
     fn listings_agree(&self) -> Outcome {
+        let services = self.model.stacks.iter().flat_map(|stack| &stack.services);
+        let aliases = services.map(|service| other_name(&service.alias));
+        for former in aliases.filter(|alias| self.model.used_names.contains(alias)) {
+            let ran = self.live_host().weft(&["resolve", &former]);
+            ensure(ran.code != 0, || format!("Weft still resolves `{former}`: {}", ran.stdout))?;
+        }
         let policies = self.live_host().weft(&["policy", "ls"]).stdout;
         let exposures = self.live_host().weft(&["expose"]).stdout;
         self.model.stacks.iter().try_for_each(|stack| {

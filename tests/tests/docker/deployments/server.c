@@ -30,6 +30,21 @@ static void serve_backlog(int listener) {
     dprintf(fd, "%s %lld", name, admin_reached);
 }
 
+// Acts as the upstream DNS server, and answers every query with NXDOMAIN.
+static void *serve_dns(void *unused) {
+  struct sockaddr_in local = {AF_INET, htons(53), {htonl(INADDR_LOOPBACK)}}, client;
+  int fd = socket(AF_INET, SOCK_DGRAM, 0);
+  if (bind(fd, (void *)&local, sizeof local)) exit(2);
+  for (unsigned char message[512];;) {
+    socklen_t size = sizeof client;
+    ssize_t length = recvfrom(fd, message, sizeof message, 0, (void *)&client, &size);
+    if (length < 12) continue;
+    message[2] |= 0x84; // An authoritative response.
+    message[3] = 0x83;
+    sendto(fd, message, length, 0, (void *)&client, size);
+  }
+}
+
 // Runs from the container's start, to detect a policy that applies late.
 static void *probe_admin_port(void *name) {
   for (int attempt = 0;; usleep(attempt++ < 30 ? 100000 : 3000000)) {
@@ -61,7 +76,8 @@ int main(int count, char **arguments) {
       {listen_at(INADDR_LOOPBACK, CRASH_PORT), POLLIN},
       {signalfd(-1, &stop, 0), POLLIN},
   };
-  pthread_t prober;
+  pthread_t dns, prober;
+  pthread_create(&dns, 0, serve_dns, 0);
   pthread_create(&prober, 0, probe_admin_port, arguments[3]);
   while (!events[STOP].revents) {
     poll(events, EVENTS, -1);
