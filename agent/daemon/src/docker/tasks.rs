@@ -136,7 +136,7 @@ impl Plugin {
         names.await.ok().flatten().unwrap_or_else(|| place.names.clone())
     }
 
-    /// Applies changed aliases to the local tasks. Returns the managers' records if there is a task.
+    /// Applies changed aliases to the local tasks. Returns the records if there is a task.
     async fn update_aliases(&self) -> SwarmServices {
         let tasks: Vec<_> = self.dns.containers().tasks().map(|(_, task)| task.clone()).collect();
         if tasks.is_empty() {
