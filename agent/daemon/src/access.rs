@@ -121,27 +121,32 @@ impl HostAccess {
         Ok(ExposureResource { network: definition.name, node, kubernetes, waiting })
     }
 
-    /// Removes this host's waiting exposure of a network name, and returns whether it had one.
-    async fn remove_waiting(&self, name: &str) -> Answer<bool> {
+    /// Removes this host's exposure of a network name, and returns whether it had one.
+    async fn unexpose_name(&self, name: &str) -> Answer<bool> {
         let network = name.to_owned();
-        let removed = self.core.with_node(move |node, now| {
-            let own = node.id();
-            access::waiting::remove(node, &network, |host| host == own, now)
-        });
+        let removed =
+            self.core.with_node(move |node, now| access::waiting::unexpose(node, &network, now));
         let is_removed =
             removed.await?.map_err(|error| ControlError::invalid(error.to_string()))?;
         if is_removed {
+            self.sync.apply_and_wait().await?;
             self.journal.note_network(name, "is no longer exposed to this host");
         }
         Ok(is_removed)
     }
 
     async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
-        if self.remove_waiting(network.as_str()).await? {
+        if self.unexpose_name(network.as_str()).await? {
             return Ok(());
         }
         let definition = self.definitions.resolve(&network).await?;
-        self.remove_waiting(&definition.name).await?;
+        let (id, name) = (definition.id, definition.name.clone());
+        let named =
+            self.core.with_node(move |node, _| node.db().definition_by_name(&name).map(|it| it.id));
+        // A frozen network has lost its name to another network.
+        if named.await?.is_none_or(|named| named == id) {
+            self.unexpose_name(&definition.name).await?;
+        }
         if self.exposure(definition.id).await?.is_some() {
             self.set_exposure(definition.id, None).await?;
             self.journal.note_network(&definition.name, "is no longer exposed to this host");

@@ -138,6 +138,25 @@ pub fn remove(
     Ok(!waiting.is_empty())
 }
 
+/// Removes this host's exposure of a network name, whether it is active or waits, and returns
+/// whether there was one. The network's removal can change that state at any time.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn unexpose(node: &mut Node, name: &str, now: Instant) -> Result<bool, FactError> {
+    let own = node.id();
+    let is_declared = declaration(node, own, name).is_some();
+    if is_declared {
+        write(node, (BY_NAME, DECLARATION, &key(own, name)), None::<Declaration>, now)?;
+    }
+    let network = node.db().definition_by_name(name).map(|network| network.id);
+    let exposed = network.filter(|id| own_exposure(node, *id).is_some());
+    if let Some(network) = exposed {
+        super::set_exposure(node, network, None, now)?;
+    }
+    Ok(is_declared || exposed.is_some())
+}
+
 /// Returns whether [`reconcile`] depends on the peers' attachments, which change without an event.
 pub fn follows_attachments(node: &Node) -> bool {
     let own = declarations(node).filter(|(host, ..)| *host == node.id());
