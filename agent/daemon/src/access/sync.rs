@@ -1,6 +1,6 @@
 //! Applies the replicated records of exposed networks and published services to this host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,9 @@ use crate::settings::Settings;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which an exposing host checks whether any engine still has the network.
 const ATTACHMENT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long after a backend has left its published ports make clients retry. A Swarm stops the next
+/// task as soon as a new one runs, and the two changes can arrive in either order.
+const REPLACEMENT_PERIOD: Duration = Duration::from_secs(5);
 /// Changes are batched for this long.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long the driver may take to create the networks that this host forwards into.
@@ -47,6 +50,27 @@ struct State {
     /// The networks that this node was last told to stay attached to, because it forwards host
     /// traffic into them, and the time of that request.
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
+    /// When `REPLACEMENT_PERIOD` ends for each published service.
+    replacements: BTreeMap<(NetworkId, String), Instant>,
+}
+
+impl State {
+    /// Marks the published services that have recently lost a backend.
+    fn mark_replacements(&mut self, desired: &mut Access, now: Instant) {
+        self.replacements.retain(|_, end| now < *end);
+        for (id, network) in &mut desired.networks {
+            let before = self.applied.as_ref().and_then(|applied| applied.networks.get(id));
+            for (name, service) in &mut network.published {
+                let (key, before) =
+                    ((*id, name.clone()), before.and_then(|it| it.published.get(name)));
+                let mut backends = before.into_iter().flat_map(|before| before.backends.keys());
+                if backends.any(|backend| !service.backends.contains_key(backend)) {
+                    self.replacements.insert(key.clone(), now + REPLACEMENT_PERIOD);
+                }
+                service.awaits_replacement = self.replacements.contains_key(&key);
+            }
+        }
+    }
 }
 
 impl AccessSync {
@@ -77,11 +101,14 @@ impl AccessSync {
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let wanted = self.core.with_node(move |node, _| reply_routes::wanted(node, &access));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
+            let expiry = self.state.lock().await.replacements.values().min().copied();
+            let delays = retry_after.into_iter().chain(expiry.map(|at| at - Instant::now()));
+            let delay = delays.fold(POLL_INTERVAL, Duration::min).max(BATCH_DELAY);
             tokio::select! {
                 _ = changed.changed() => sleep(BATCH_DELAY).await,
                 Ok(()) = catalog.changed() => sleep(BATCH_DELAY).await,
                 () = self.follow_attachments() => {}
-                () = sleep(retry_after.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
+                () = sleep(delay) => {}
             }
             changed.mark_unchanged();
             catalog.mark_unchanged();
@@ -148,7 +175,8 @@ impl AccessSync {
         let mut state = self.state.lock().await;
         self.reconcile_exposures().await;
         let desired = self.core.with_core(|core, _| core.node().map(access::desired));
-        let desired = desired.await?.unwrap_or_default();
+        let mut desired = desired.await?.unwrap_or_default();
+        state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());
         if state.applied.as_ref() != Some(&desired) {
             outcome = self.overlay.set_access(desired.clone()).await;

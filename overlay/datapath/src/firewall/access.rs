@@ -286,7 +286,9 @@ impl Table {
         if let Some(address) = port.address.filter(|address| !address.is_unspecified()) {
             matching = matching.own_address(Side::Destination, Is::Equal, address.into());
         }
-        if !port.is_udp {
+        if !port.is_udp && service.awaits_replacement && service.backends.is_empty() {
+            self.add("input", &comment, matching.clone().verdict(Verdict::Drop));
+        } else if !port.is_udp {
             // Drop TCP segments that conntrack considers invalid. They skip DNAT, so the host would
             // answer with a reset that ends the client's connection.
             let invalid = matching.clone().invalid_connection().verdict(Verdict::Drop);
@@ -295,7 +297,8 @@ impl Table {
         if slots.is_empty() {
             return;
         }
-        if !port.is_udp && service.backends.keys().filter(|ip| self.has(**ip)).count() > 1 {
+        let has_several = service.backends.keys().filter(|ip| self.has(**ip)).count() > 1;
+        if !port.is_udp && (has_several || service.awaits_replacement) {
             let tcp = Expressions::default().transport(protocol);
             self.add(REFUSED, &comment, tcp.original_destination_port(port.port).jump(RETRY));
         }

@@ -59,3 +59,27 @@ async fn forwarded_connections_avoid_a_backend_that_has_just_closed_its_listener
         }
     });
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_published_port_waits_for_the_replacement_of_its_last_backend() {
+    let mut fixture = Fixture::new().await;
+    fixture.testbed.add_host().await;
+    let (_old, mut new) = (fixture.backend(0, "old"), fixture.backend(0, "new"));
+    new.server = None;
+    fixture.client.reaches(fixture.service()[0], &["old"]).await;
+    weft(&fixture.testbed, "service create web --network blue --port 80 -p 8080:80");
+    let (node, outside) = (&fixture.testbed.hosts[0], &fixture.testbed.hosts[2].namespace);
+    let to = SocketAddr::new(node.address(), 8080);
+    reporter::reaches(outside, to).await;
+    weft(&fixture.testbed, "endpoint rm --force old");
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| reporter::tcp(outside, to, PATIENCE));
+        let _server = Reporter::start(new.sandbox.namespace(), "new", 80);
+        assert_eq!(request.join().expect("a client").expect("a response").server, "new");
+    });
+    let is_refused = async || {
+        let error = reporter::tcp(outside, to, PATIENCE).err();
+        error.filter(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    eventually("the port refuses connections without a replacement", is_refused).await;
+}

@@ -35,7 +35,8 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
             thread::sleep(Duration::from_millis(20));
         }
         let made = requests.len();
-        let lost: Vec<_> = requests.into_iter().filter_map(|it| it.join().unwrap().err()).collect();
+        let lost: Vec<_> =
+            requests.into_iter().filter_map(|it| it.join().expect("a client").err()).collect();
         eprintln!("{} of {made} requests failed", lost.len());
         // This server does not accept the connections in its backlog before it closes the listener.
         let in_backlog = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
