@@ -64,14 +64,19 @@ async fn forwarded_connections_avoid_a_backend_that_has_just_closed_its_listener
 async fn a_published_port_waits_for_the_replacement_of_its_last_backend() {
     let mut fixture = Fixture::new().await;
     fixture.testbed.add_host().await;
-    let (_old, mut new) = (fixture.backend(0, "old"), fixture.backend(0, "new"));
+    let (mut old, mut new) = (fixture.backend(0, "old"), fixture.backend(0, "new"));
     new.server = None;
     fixture.client.reaches(fixture.service()[0], &["old"]).await;
     weft(&fixture.testbed, "service create web --network blue --port 80 -p 8080:80");
     let (node, outside) = (&fixture.testbed.hosts[0], &fixture.testbed.hosts[2].namespace);
     let to = SocketAddr::new(node.address(), 8080);
     reporter::reaches(outside, to).await;
-    weft(&fixture.testbed, "endpoint rm --force old");
+    old.server = None;
+    let has_left = async || {
+        let rules = node.run("nft", &["list", "table", "ip", "weft-access"]);
+        (!rules.contains("chain port-")).then_some(())
+    };
+    eventually("the port has no backend", has_left).await;
     std::thread::scope(|scope| {
         let request = scope.spawn(|| reporter::tcp(outside, to, PATIENCE));
         let _server = Reporter::start(new.sandbox.namespace(), "new", 80);
