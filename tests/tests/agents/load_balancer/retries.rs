@@ -73,7 +73,7 @@ async fn a_published_port_waits_for_the_replacement_of_its_last_backend() {
     reporter::reaches(outside, to).await;
     old.server = None;
     let has_left = async || {
-        let rules = node.run("nft", &["list", "table", "ip", "weft-access"]);
+        let rules = node.nft("list table ip weft-access").stdout;
         (!rules.contains("chain port-")).then_some(())
     };
     eventually("the port has no backend", has_left).await;
