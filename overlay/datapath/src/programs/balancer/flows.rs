@@ -33,7 +33,8 @@ c_struct! {
         delivery: u8,
         is_reply: u8,
         state: u8,
-        padding: [u8; 3],
+        retries: u8,
+        slot: u16,
     }
 }
 
