@@ -15,6 +15,7 @@ use weft_api::plugin::network::{
 };
 use weft_ipam::{Purpose, Want};
 use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_node::policies::waiting;
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
 
 use super::leader_addresses::{Registration, address_write};
@@ -33,7 +34,7 @@ use crate::overlay_driver::options::VXLAN_IDS;
 /// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
 /// short because the leader allocates nothing else until its call returns.
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for reading a new network's name. Without it, the network is named after its id.
+/// Timeout for reading a new network's name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many characters of a Swarm id distinguish networks with the same name.
 const SUFFIX_LENGTH: usize = 5;
@@ -150,6 +151,9 @@ impl Plugin {
         if name.is_none() && self.engine.exists() {
             tokio::time::sleep(RETRY_DELAY).await;
             name = self.engine_name(id, ENGINE_TIMEOUT).await;
+            if name.is_none() {
+                self.check_no_policy_waits().await?;
+            }
         }
         let name = name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
@@ -170,6 +174,19 @@ impl Plugin {
             }
         }
         Ok(own_name(id))
+    }
+
+    /// Refuses a network whose name is unknown if a policy may be waiting for that network.
+    /// `retry_refused` makes the Swarm repeat the call.
+    async fn check_no_policy_waits(&self) -> Answer<()> {
+        let unbound = self.core.with_node(|node, _| waiting::unbound(node)).await?;
+        let Some(policy) = unbound.iter().find(|one| !one.is_lost) else { return Ok(()) };
+        Err(ControlError::unavailable(format!(
+            "cannot read the network's name from the Docker Engine, and policy `{}` is waiting for \
+             network `{}`",
+            policy.name, policy.network
+        ))
+        .with_hint("let the agent read the engine's networks, or set the driver option `network`"))
     }
 
     /// Looks up a Swarm network's name, which plugin calls do not include.

@@ -40,15 +40,23 @@ fn replay(socket: &Path, responses: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_swarm_network_keeps_its_name() {
+async fn a_swarm_network_keeps_its_name_and_cannot_evade_a_waiting_policy() {
     let (testbed, callers) = plugins(1, "global", "").await;
     let mut recorded: Value = serde_json::from_str(RECORDED).unwrap();
     std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
-    replay(&testbed.path("h1/docker/docker.sock"), recorded["default"].take());
+    let (host, socket) = (&testbed.hosts[0], testbed.path("h1/docker/docker.sock"));
+    host.apply_policy("network: shop_default", &["--before-network"]).done();
     let data = json!([{"AddressSpace": "", "Gateway": "10.0.1.1/24", "Pool": "10.0.1.0/24"}]);
     let body = json!({"NetworkID": recorded["network"], "Options": {}, "IPv4Data": data});
+
+    replay(&socket, json!({}));
+    let reply = callers[0].post("NetworkDriver.AllocateNetwork", &body);
+    assert!(reply.error().is_some_and(|error| error.contains("is waiting")), "{reply:?}");
+
+    std::fs::remove_file(&socket).unwrap();
+    replay(&socket, recorded["default"].take());
     callers[0].call("NetworkDriver.AllocateNetwork", body);
-    testbed.hosts[0].weft(&["network", "inspect", "shop_default"]).done();
+    host.weft(&["network", "inspect", "shop_default"]).done();
 }
 
 #[tokio::test]
