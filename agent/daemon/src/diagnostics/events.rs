@@ -189,14 +189,14 @@ fn gap(at_ms: u64, node: String, text: &str) -> Event {
 
 /// Sorts events by time, and removes duplicates.
 ///
-/// Several nodes report the same membership change or cluster-wide problem, so only the first
+/// Several nodes report the same membership change or cluster-wide warning, so only the first
 /// node's report is kept. If that same node reports it again, the report counts as a new event.
 fn in_order(mut events: Vec<Event>) -> Vec<Event> {
     events.sort();
     events.dedup();
     let mut noticed: BTreeMap<_, (u64, String)> = BTreeMap::new();
     events.retain(|event| {
-        let is_shared_problem = event.severity != Severity::Info
+        let is_shared_problem = event.severity == Severity::Warning
             && matches!(event.kind, Topic::Network | Topic::Policy | Topic::Pool | Topic::Service);
         if event.kind != Topic::Member && !is_shared_problem {
             return true;
@@ -241,8 +241,12 @@ mod tests {
         assert_eq!(response, [first.clone(), other, again]);
         let soon = event(9_000, "h2", Topic::Member, "h3");
         assert_eq!(in_order(vec![soon.clone(), first.clone()]), [first, soon]);
-        let count =
-            |kind| in_order(vec![event(1, "h1", kind, "x"), event(2, "h2", kind, "x")]).len();
-        assert_eq!([Topic::Policy, Topic::Repair].map(count), [1, 2]);
+        let count = |kind, severity| {
+            let of = |host| Event { severity, ..event(1, host, kind, "x") };
+            in_order(vec![of("h1"), of("h2")]).len()
+        };
+        assert_eq!(count(Topic::Policy, Severity::Warning), 1);
+        assert_eq!(count(Topic::Policy, Severity::Error), 2);
+        assert_eq!(count(Topic::Repair, Severity::Warning), 2);
     }
 }

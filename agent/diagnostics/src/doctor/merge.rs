@@ -18,14 +18,14 @@ pub fn missing(node: &str, reason: &str) -> Check {
 }
 
 /// Takes each node's name and `weft doctor` results, and merges the results that have the same
-/// summary into one entry. Problems are sorted first.
+/// summary and hint into one entry. Problems are sorted first.
 pub fn merge(all: Vec<(String, Vec<Check>)>) -> Findings {
     let mut merged: BTreeMap<_, (Check, Variants)> = BTreeMap::new();
     for (node, checks) in all {
         for check in checks {
             let (summary, specifics) = split(&check);
             let (summary, specifics) = (summary.to_owned(), specifics.to_owned());
-            let key = (Reverse(check.status), check.check.clone(), summary);
+            let key = (Reverse(check.status), check.check.clone(), summary, check.hint.clone());
             let (_, variants) = merged.entry(key).or_insert((check, Variants::new()));
             variants.entry(specifics).or_default().insert(node.clone());
         }
@@ -74,6 +74,12 @@ mod tests {
         let lines =
             merged.checks.iter().map(|one| format!("{} {}", one.check.check, one.nodes.concat()));
         assert_eq!(lines.collect::<Vec<_>>(), ["peer c ab", "agent c", "disk ab"]);
+    }
+
+    #[test]
+    fn warnings_that_need_different_fixes_stay_separate() {
+        let report = |node: &str| (node.to_owned(), vec![Check::warn("x", "in blue: db", node)]);
+        assert_eq!(merge(vec![report("a"), report("b")]).checks.len(), 2);
     }
 
     #[test]
