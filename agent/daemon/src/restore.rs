@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use weft_api::EndpointId;
+use weft_api::control::ControlError;
 use weft_networkdb::MemberState;
 use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
 use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::{Namespace, link, namespace};
+use weft_overlay::netlink::{Namespace, NetlinkError, link, namespace};
 
 use crate::attachments::Attachments;
 use crate::boot::is_of_earlier_boot;
@@ -25,6 +27,7 @@ use crate::third_party::ThirdParty;
 /// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
 /// After this delay, entries that belong to no known endpoint count as orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
+const SHORTAGES: [Errno; 3] = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM];
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -53,13 +56,15 @@ impl Restorer {
     /// Existing kernel state is adopted unchanged.
     ///
     /// # Errors
-    /// The state file cannot be decoded, or the agent is stopping.
+    /// The state file cannot be decoded, a sandbox cannot be checked, or the agent is stopping.
     pub(crate) async fn restore(&self) -> Answer<RestoreOutcome> {
         self.third_party.restore().await?;
         let endpoints: Vec<Endpoint> =
             self.core.with_endpoints(|all| all.all().cloned().collect()).await?;
         self.attachments.spool_earlier_boot(&endpoints).await;
-        let lost = self.lost_sandboxes(&endpoints).await;
+        let lost = self.lost_sandboxes(&endpoints).await.map_err(|error| {
+            ControlError::internal(format!("cannot check the containers' namespaces: {error}"))
+        })?;
         let resumed =
             requests::submit(&self.core, move |node, call, now| node.resume(&lost, call, now))
                 .await?;
@@ -78,31 +83,24 @@ impl Restorer {
     ///
     /// This runs before any endpoint rejoins its sandbox. A failed join would tear down the
     /// endpoint's network on this host, including the interfaces of other endpoints.
-    async fn lost_sandboxes(&self, endpoints: &[Endpoint]) -> BTreeSet<EndpointId> {
-        let surviving = self.surviving_networks();
+    async fn lost_sandboxes(
+        &self,
+        endpoints: &[Endpoint],
+    ) -> Result<BTreeSet<EndpointId>, NetlinkError> {
+        let surviving = namespace::list_pinned(self.settings.run_dir.join("netns"))?;
+        let surviving = BTreeSet::from_iter(surviving);
         let mut lost = BTreeSet::new();
         for endpoint in endpoints {
             // Skip the endpoints of third-party plugins. They are checked when they rejoin their
             // sandbox, because the plugin must be notified if the sandbox is gone.
             if let Some(sandbox) = &endpoint.sandbox
                 && !self.third_party.drives(endpoint.id)
-                && is_lost(endpoint, sandbox, &surviving).await
+                && is_lost(endpoint, sandbox, &surviving).await?
             {
                 lost.insert(endpoint.id);
             }
         }
-        lost
-    }
-
-    /// Returns the names of the networks' namespaces that survived the restart.
-    fn surviving_networks(&self) -> BTreeSet<String> {
-        match namespace::list_pinned(self.settings.run_dir.join("netns")) {
-            Ok(names) => names.into_iter().collect(),
-            Err(error) => {
-                tracing::warn!(%error, "cannot list the namespaces of Weft's networks");
-                BTreeSet::new()
-            }
-        }
+        Ok(lost)
     }
 
     /// Runs once the cluster-wide records are synced: publishes this host's routes, and schedules
@@ -165,25 +163,33 @@ impl Restorer {
 /// Namespace paths, especially those with a PID, and inode numbers are reused quickly, so neither
 /// identifies a sandbox. This function looks for the endpoint's interface instead. As long as
 /// Weft's namespace for the network exists, the interface disappears only together with the
-/// sandbox.
-async fn is_lost(endpoint: &Endpoint, sandbox: &Sandbox, surviving: &BTreeSet<String>) -> bool {
+/// sandbox. A shortage of descriptors or memory is an error, because it proves nothing.
+async fn is_lost(
+    endpoint: &Endpoint,
+    sandbox: &Sandbox,
+    surviving: &BTreeSet<String>,
+) -> Result<bool, NetlinkError> {
     if is_of_earlier_boot(sandbox) {
-        return true;
+        return Ok(true);
     }
     if sandbox.placed_by == PlacedBy::Engine {
         // The engine manages the sandbox's path, so do not open it. The later rejoin checks that
         // the endpoint's bridge port still exists in the network's namespace.
-        return !surviving.contains(&weft_overlay::names::namespace(endpoint.network));
+        return Ok(!surviving.contains(&weft_overlay::names::namespace(endpoint.network)));
     }
-    let Ok(namespace) = Namespace::open(&sandbox.key) else { return true };
+    let namespace = match Namespace::open(&sandbox.key) {
+        Ok(namespace) => namespace,
+        Err(error) if SHORTAGES.iter().any(|errno| error.is(*errno)) => return Err(error),
+        Err(_) => return Ok(true),
+    };
     if is_host(&namespace) {
-        return true;
+        return Ok(true);
     }
     if !surviving.contains(&weft_overlay::names::namespace(endpoint.network)) {
-        return false;
+        return Ok(false);
     }
     let links = async { link::list(&mut Connection::open(&namespace).await?).await };
-    links.await.is_ok_and(|links| !is_among(&links, endpoint, sandbox))
+    Ok(links.await.is_ok_and(|links| !is_among(&links, endpoint, sandbox)))
 }
 
 #[cfg(test)]
@@ -235,18 +241,18 @@ mod tests {
         let _pinned = namespace::make_pinned(&path).unwrap();
         let (endpoint, sandbox) = (endpoint(), sandbox(&path));
         let surviving = BTreeSet::from([weft_overlay::names::namespace(endpoint.network)]);
-        assert!(is_lost(&endpoint, &sandbox, &surviving).await);
+        assert!(is_lost(&endpoint, &sandbox, &surviving).await.unwrap());
         // If the network's namespace did not survive, the interface was deleted with it. The
         // sandbox then does not count as lost, and the interface is recreated.
-        assert!(!is_lost(&endpoint, &sandbox, &BTreeSet::new()).await);
+        assert!(!is_lost(&endpoint, &sandbox, &BTreeSet::new()).await.unwrap());
         let rebooted = Sandbox { boot: Some("another".to_owned()), ..sandbox };
-        assert!(is_lost(&endpoint, &rebooted, &BTreeSet::new()).await);
+        assert!(is_lost(&endpoint, &rebooted, &BTreeSet::new()).await.unwrap());
         namespace::unpin(&path).unwrap();
     }
 
     #[tokio::test]
     async fn host_namespace_is_not_a_sandbox() {
         let sandbox = sandbox(std::path::Path::new("/proc/self/ns/net"));
-        assert!(is_lost(&endpoint(), &sandbox, &BTreeSet::new()).await);
+        assert!(is_lost(&endpoint(), &sandbox, &BTreeSet::new()).await.unwrap());
     }
 }
