@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
+use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::nft::dns_redirect::MARK;
 use weft_tests::testbed::caller::{Caller, SERVER};
 use weft_tests::testbed::{
-    Container, Docker, Host, IMAGE, PATIENCE, Role, Sandbox, eventually, eventually_within, lookup,
+    Container, Docker, Host, IMAGE, PATIENCE, Release, Role, Sandbox, eventually,
+    eventually_within, lookup, weft_binary,
 };
 
 /// The packet marks that select the DNS server.
@@ -152,11 +154,33 @@ async fn answers_equal_the_engines(docker: &Docker, client: &Sandbox) {
     }
 }
 
+/// Rolls back the servers' node, and upgrades it again.
+async fn works_beside_the_last_release(docker: &mut Docker, client: &Sandbox) {
+    let switch = async |docker: &mut Docker, program: PathBuf| {
+        docker.testbed.hosts[2].stop();
+        docker.testbed.hosts[2].install(&program);
+        docker.start_packaged_agent(2).await;
+    };
+    let calls = Caller::inside(client.namespace()).goes_on(reaches(client, "www").await);
+    switch(docker, Release::Last.binary()).await;
+    manage(docker, "service update --detach --label-add=weft.publish=80:80 my_web");
+    docker.testbed.hosts[1].finds("label", "nodes that ignore `deploy.labels`").await;
+    for name in ["my_web", "www", "tasks.www", "db.blue"] {
+        reaches(client, name).await;
+    }
+    reaches(&task(docker, 2, "my_web").await.sandbox(), "client").await;
+    switch(docker, weft_binary()).await;
+    let [manager, worker] = [0, 1].map(|host| &docker.testbed.hosts[host]);
+    let call = async || Caller::inside(&manager.namespace).call(worker.address()).ok();
+    eventually("the label opens its port", call).await;
+    calls.all_succeeded();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_get_a_healthy_engines_answers_without_dockers_gossip() {
     let mut docker = swarm().await;
     let [_, forwarded] = [1, 2].map(|host| upstream(&docker.testbed.hosts[host]));
-    for network in ["overlay amber", "weft:latest blue", "overlay cyan"] {
+    for network in ["overlay amber", "weft:latest --label=weft.service=x blue", "overlay cyan"] {
         manage(&docker, &format!("network create --driver={network}"));
     }
     let all = "--endpoint-mode=dnsrr --network=amber --network=name=cyan,alias=late";
@@ -168,6 +192,10 @@ async fn tasks_get_a_healthy_engines_answers_without_dockers_gossip() {
     create(&docker, 2, "my_web", web);
     create(&docker, 2, "sick", "--network=blue --health-cmd=false --health-start-period=1h");
     let client = &task(&docker, 1, "client").await.sandbox();
+    answers_equal_the_engines(&docker, client).await;
+
+    docker.testbed.hosts[1].finds("label", "network `blue` has an unusable label").await;
+    works_beside_the_last_release(&mut docker, client).await;
     answers_equal_the_engines(&docker, client).await;
 
     // Policies select containers by the names that `weft ps` lists.

@@ -96,18 +96,19 @@ impl LabelPublisher {
 
     /// Runs one round. Returns whether labels are in use.
     async fn reconcile(&mut self) -> Answer<bool> {
-        let containers = self.access.dns.containers().labelled();
+        let mut containers = self.access.dns.containers().labelled();
         let mut subjects = network_labels(&containers);
         subjects.extend(self.access.dns.unattached_services.borrow().iter().filter_map(unattached));
+        subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
         let mut reader = std::mem::take(&mut self.reader);
         let round = self.access.core.with_node(move |node, now| {
             reader.read(node, containers, now);
             let read = reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
-            (reader, Plan::new(node, &read, now), reader::services_without_tasks(node))
+            (reader, Plan::new(node, &read, now), reader::unread_services(node))
         });
-        let (mut plan, taskless);
-        (self.reader, plan, taskless) = round.await?;
-        subjects.extend(taskless);
+        let (mut plan, unread);
+        (self.reader, plan, unread) = round.await?;
+        subjects.extend(unread);
         self.withdraw_unrequested(&plan).await?;
         self.pursue_goals(&mut plan).await;
         if plan.syncing.is_empty() {
@@ -222,6 +223,14 @@ fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
         labels,
         problems,
     })
+}
+
+/// Reports the labels of a container of `docker compose run`, which is no backend of its service.
+fn one_off((container, _): reader::Inspected) -> Subject {
+    let reason = "Weft ignores the labels of containers from `docker compose run`";
+    let (name, labels) = (container.name, container.labels);
+    let problems = labels.keys().map(|key| Problem::new(key, Cause::Inherited, reason)).collect();
+    Subject { noun: "container", name, network: None, labels, problems }
 }
 
 /// Reports the `weft.*` labels of the containers' networks.

@@ -26,6 +26,8 @@ pub(crate) struct Details {
     pub(crate) service_names: Vec<String>,
     /// The `weft.*` labels.
     pub(crate) labels: Labels,
+    /// Whether `docker compose run` created the container.
+    pub(crate) is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
     pub(crate) network_labels: BTreeMap<String, Labels>,
     /// The engine's timestamp, which identifies one run of the container.
@@ -51,7 +53,8 @@ impl Details {
             swarm_service_id: labels.get(SERVICE_ID).cloned(),
             compose_service: labels.get(COMPOSE_SERVICE).cloned(),
             name,
-            labels: if is_one_off { Labels::new() } else { weft_labels(labels) },
+            labels: weft_labels(labels),
+            is_one_off,
             network_labels: BTreeMap::new(),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),

@@ -141,6 +141,11 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
         .await;
         container.remove();
     }
+    let one_off = ["--network=shop", "-lcom.docker.compose.oneoff=True", "-lweft.publish=5050:80"];
+    docker.engines[0].run(&one_off);
+    let is_recorded = async || host.weft(&["events"]).stdout.contains("compose run").then_some(());
+    eventually("the ignored label has an event", is_recorded).await;
+    published(5050).is_refused().await;
     host.finds_well("label").await;
     inside(service(&docker, 80).await.addresses[0], 80).reaches(2).await;
     let events = host.weft(&["events"]).stdout;

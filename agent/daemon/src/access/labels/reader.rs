@@ -120,8 +120,10 @@ impl Reader {
     }
 }
 
-/// Reports the invalid `deploy.labels` of Swarm services without a task, on one node per network.
-pub(super) fn services_without_tasks(node: &Node) -> Vec<Subject> {
+/// Reports the `deploy.labels` of Swarm services that have no task on a node that reads them. One
+/// node per network does so.
+pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
+    let older: BTreeSet<_> = release::older_members(node).map(|one| one.id).collect();
     let live = || node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
     let mut subjects = Vec::new();
     for ((id, name), SwarmService { labels, .. }) in swarm_services::all(node) {
@@ -129,17 +131,27 @@ pub(super) fn services_without_tasks(node: &Node) -> Vec<Subject> {
         let mut completed = labels.clone();
         completed.entry(syntax::PUBLISH.to_owned()).or_insert_with(|| "1:1".to_owned());
         let (_, mut problems) = syntax::parse(&completed, Kind::Task);
-        if problems.is_empty() {
+        if labels.is_empty() || (problems.is_empty() && older.is_empty()) {
             continue;
         }
         let attached = node.db().attached(id);
-        let reporter = live().min_by_key(|member| (!attached.contains(member), *member));
+        let upgraded = live().filter(|member| !older.contains(member));
+        let reporter = upgraded.min_by_key(|member| (!attached.contains(member), *member));
         let known = node.catalog().network(id);
-        if reporter == Some(node.id()) && !known.records().any(|(_, it)| it.names.contains(&name)) {
-            problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
-            let network = Some(node.network_name(id));
-            subjects.push(Subject { noun: "service", name, network, labels, problems });
+        let tasks = known.records().filter(|(_, it)| it.names.contains(&name));
+        let hosts: BTreeSet<_> = tasks.map(|(_, it)| it.node).collect();
+        if reporter != Some(node.id()) || !hosts.is_subset(&older) {
+            continue;
         }
+        problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
+        if problems.is_empty() && !hosts.is_empty() {
+            let error = ControlError::invalid("its tasks run on nodes that ignore `deploy.labels`")
+                .with_hint("upgrade the nodes that run release 0.3.0 or earlier");
+            let ignored = |key: &String| Problem::of_error(key, Cause::Placement, error.clone());
+            problems.extend(labels.keys().map(ignored));
+        }
+        let network = Some(node.network_name(id));
+        subjects.push(Subject { noun: "service", name, network, labels, problems });
     }
     subjects
 }

@@ -23,13 +23,15 @@ pub(super) enum Cause {
     Conflict,
     /// Another container's label has precedence, or a node does not respond.
     Pending,
+    /// A one-off container has its service's labels. This is no mistake, so it causes no warning.
+    Inherited,
 }
 
 impl Cause {
     /// For how long the problem can occur in a correct deployment, and is therefore not reported.
     const fn delay(self) -> Duration {
         Duration::from_secs(match self {
-            Self::Syntax => 0,
+            Self::Syntax | Self::Inherited => 0,
             Self::Placement => 5,
             Self::Conflict => 10,
             Self::Pending => 30,
@@ -98,7 +100,14 @@ impl Reports {
                 if now < since + cause.delay() {
                     continue;
                 }
-                if self.recorded.insert(key.clone(), now).is_none() {
+                let is_new = self.recorded.insert(key.clone(), now).is_none();
+                if *cause == Cause::Inherited {
+                    if is_new {
+                        journal.record((Severity::Info, Topic::Service), None, name, &text);
+                    }
+                    continue;
+                }
+                if is_new {
                     tracing::warn!("{noun} `{name}` {text}");
                     let class = (Severity::Warning, Topic::Service);
                     journal.record(class, network.as_deref(), name, &text);
