@@ -128,6 +128,8 @@ async fn a_crashed_engine_comes_back_without_stale_endpoints() {
     let back = engine.run(&always);
     let gone = engine.run(&["--network", "blue"]);
     far.sandbox().reaches(&gone.addresses("blue")).await;
+    // A test host that starts now must not keep the containers' namespaces alive.
+    let _neighbour = Docker::hosts(1).await;
     docker.engines[0].kill();
     docker.engines[0].start(&[]);
     docker.engines[0].answers().await;
