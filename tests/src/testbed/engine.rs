@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
@@ -21,9 +22,9 @@ pub const IMAGE: &str = "weft-test:1";
 pub const COMPOSE_5: &str = "/var/cache/weft/runtimes/compose/bin/docker-compose";
 /// Lines of an engine's log that a failed test shows.
 const LOG_LINES: usize = 30;
-/// Timeout in seconds, after which a command is killed. An engine waits 30 seconds for each call to
+/// The time after which a command is killed. An engine waits 30 seconds for each call to
 /// an unresponsive plugin.
-const COMMAND_SECONDS: &str = "120";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The engine's settings. Each container gets an init process, so that it exits on SIGTERM.
 const SETTINGS: &str = r#"{"init": true}"#;
 /// The host's `/etc/docker/daemon.json`, relative to the engine's directory.
@@ -48,6 +49,7 @@ pub struct Engine {
 pub struct Cli {
     directory: PathBuf,
     entrance: Entrance,
+    timeout: Duration,
 }
 
 impl Engine {
@@ -57,7 +59,7 @@ impl Engine {
         let directory = host.join("docker");
         fs::write(directory.join(SETTINGS_FILE), SETTINGS).expect("a file");
         symlink("../host-run/docker.sock", directory.join("docker.sock")).expect("a link");
-        let cli = Cli { directory: directory.clone(), entrance };
+        let cli = Cli { directory: directory.clone(), entrance, timeout: COMMAND_TIMEOUT };
         let cgroup = world::cgroup(host);
         Self {
             name: name.to_owned(),
@@ -220,6 +222,12 @@ pub(super) fn client() -> &'static str {
 }
 
 impl Cli {
+    /// Returns a client whose commands are killed after `timeout`.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
     /// Builds a `docker` command for this engine.
     pub fn command(&self, arguments: &[&str]) -> Command {
         self.bounded(client(), arguments)
@@ -255,7 +263,9 @@ impl Cli {
 
     pub(super) fn bounded(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new("timeout");
-        command.args(["--kill-after=5", COMMAND_SECONDS, program]).args(arguments);
+        command
+            .args(["--kill-after=5", &self.timeout.as_secs().to_string(), program])
+            .args(arguments);
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy();
             if name.starts_with("DOCKER_") || name.starts_with("COMPOSE_") {

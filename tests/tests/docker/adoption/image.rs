@@ -1,15 +1,21 @@
 //! The global service that installs Weft from its image.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use weft_tests::testbed::{Docker, Ran, Role, eventually};
+use weft_tests::testbed::{Docker, Ran, Role, eventually, eventually_within};
 
 use super::stack::{self, Client, NETWORK};
+
+/// `weft swarm deploy` allows each node five minutes. An engine that creates a plugin compresses
+/// the unoptimised executable, which can take over a minute beside other tests.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(2 * 300 + 30);
 
 /// Runs `weft swarm` from the image on the manager, as the guide does.
 fn from_image(docker: &Docker, image: &str, arguments: &[&str]) -> Ran {
     let run = ["run", "--rm", "--security-opt", "label=disable"];
     let rest = ["-v", "/run/docker.sock:/run/docker.sock", image, "swarm"];
-    docker.engines[0].docker(&[&run, &rest, arguments].concat())
+    docker.engines[0].cli.with_timeout(ROLLOUT_TIMEOUT).run(&[&run, &rest, arguments].concat())
 }
 
 fn plugins(docker: &Docker, host: usize) -> String {
@@ -47,6 +53,8 @@ async fn one_command_installs_upgrades_and_removes_weft_on_all_nodes() {
     })
     .await;
     docker.join_swarm(1, Role::Worker);
+    let is_installed = async || plugins(&docker, 1).contains("weft:latest true").then_some(());
+    eventually_within(ROLLOUT_TIMEOUT, "the new node has the plugin", is_installed).await;
     stack::runs(&docker, NETWORK, 2).await;
     client.reaches(2).await;
 
