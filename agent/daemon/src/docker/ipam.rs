@@ -85,9 +85,16 @@ impl Plugin {
         }
         self.finish_deletions(network.as_deref(), asked.pool).await?;
         let wanted = PoolSpec { network: network.clone(), pool: asked.pool, v6, swarm };
-        let pool = {
+        let taken = {
             let _lock = self.state.pools.lock().await;
-            self.take_pool(&wanted).await?
+            self.take_pool(&wanted).await
+        };
+        let pool = match taken {
+            Ok(pool) => pool,
+            Err(error) => {
+                let wanted = (network.as_deref(), asked.pool);
+                return Err(self.await_lingering_network(wanted, error).await);
+            }
         };
         if asked.pool.is_none() && !swarm {
             let counted = self.pool_retries().count(network.as_deref(), v6, Instant::now());

@@ -289,7 +289,8 @@ impl Plugin {
                     if contradictions.is_empty() {
                         return Ok(definition);
                     }
-                    return Err(mismatch_error(&definition, &contradictions));
+                    let error = mismatch_error(&definition, &contradictions);
+                    return Err(self.await_lingering_network((Some(name), None), error).await);
                 }
             }
             match self.networks.get_or_create(spec.request(name, more.clone())).await {

@@ -3,9 +3,17 @@
 
 use std::time::Duration;
 
+use ipnetwork::IpNetwork;
+use tokio::time::{Instant, sleep};
+use weft_api::Definition;
 use weft_api::control::{ControlError, MemberState};
+use weft_node::Node;
+use weft_node::access::declarations;
+use weft_node::services::{self, Service};
+use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
+use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use crate::control::ErrorKind;
 
 /// No attempt starts later than this after the call arrived. An attempt can take ten seconds, and
@@ -13,6 +21,8 @@ use crate::control::ErrorKind;
 pub(super) const RETRY_DURATION: Duration = Duration::from_secs(18);
 /// The delay between two attempts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The time for a label's ports to close, and for all nodes to detach from the network.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The start of the hint of all errors that concurrent operations cause.
 const TRY_AGAIN: &str = "try again in a moment";
 
@@ -27,12 +37,47 @@ impl Plugin {
         read.await.unwrap_or_default()
     }
 
+    /// Replaces an error with a transient one if it is caused by a network that all engines have
+    /// removed. The ports that its labels published keep such a network for a few seconds.
+    pub(super) async fn await_lingering_network(
+        &self,
+        (name, pool): (Option<&str>, Option<IpNetwork>),
+        error: ControlError,
+    ) -> ControlError {
+        let lingering = self.core.with_node(|node, _| {
+            node.db().definitions().filter(|one| may_linger(node, one)).cloned().collect()
+        });
+        let lingering: Vec<Definition> = lingering.await.unwrap_or_default();
+        let Some(old) = lingering.iter().find(|one| has_name_or_subnet(one, name, pool)) else {
+            return error;
+        };
+        let deadline = Instant::now() + LINGER_TIMEOUT;
+        while Instant::now() < deadline {
+            if self.networks.delete_if_unused(old.id).await == Ok(true) {
+                return concurrent_change(&old.name);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        error
+    }
+
     /// Returns whether the cause of an error may pass within seconds.
     pub(super) async fn is_transient(&self, error: &ControlError) -> bool {
         error.kind == ErrorKind::Timeout
             || error.hint.as_ref().is_some_and(|hint| hint.starts_with(TRY_AGAIN))
             || (error.kind != ErrorKind::InvalidParameter && self.is_settling().await)
     }
+}
+
+/// Returns whether standalone engines created a network, labels have created a service in it, and
+/// this node's engine does not use it.
+fn may_linger(node: &Node, network: &Definition) -> bool {
+    let is_labelled =
+        |one: &Service| declarations::settings(node, network.id, &one.name.name).is_some();
+    is_created_by_docker(network)
+        && swarm_network_id(network).is_none()
+        && !node.endpoints().is_held(network.id)
+        && services::of_network(node, network).iter().any(is_labelled)
 }
 
 /// Builds the error for a network that another operation is creating or deleting.
