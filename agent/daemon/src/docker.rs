@@ -68,6 +68,7 @@ use records::Records;
 use refusals::Refusals;
 
 pub use server::PluginServer;
+pub(crate) use swarm_repair::has_unallocated;
 
 /// How long a call waits for a network that was just created on another node.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);

@@ -134,7 +134,7 @@ impl Plugin {
 }
 
 /// Returns whether the engine is a manager, and a network or task waits for its allocation.
-async fn has_unallocated(engine: &Engine) -> Result<bool, EngineError> {
+pub(crate) async fn has_unallocated(engine: &Engine) -> Result<bool, EngineError> {
     if !engine.host().await?.swarm.is_manager {
         return Ok(false);
     }

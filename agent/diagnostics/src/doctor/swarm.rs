@@ -55,9 +55,7 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
     for Refusal { refused, error } in refusals {
         waiting.retain(|network| *refused != Refused::Network((*network).to_owned()));
         let hint = error.hint.as_deref().unwrap_or(match refused {
-            Refused::Address => {
-                "scale down, or use a larger subnet; this warning expires in 6 minutes"
-            }
+            Refused::Address => "scale down, or use a larger subnet",
             Refused::Network(_) | Refused::Subnet => "remove the network, and create it again",
         });
         checks.push(Check::warn(name, format!("{refused} refused: {}", error.error), hint));

@@ -58,4 +58,13 @@ async fn doctor_and_metrics_count_the_swarms_addresses_before_tasks_get_stuck() 
     run("service scale --detach web=12");
     has_tasks([1, 10, 1]).await;
     reports("free", 0).await;
+
+    // A refusal by Weft's IPAM driver is reported only while a task waits for an address.
+    run("service rm web");
+    run("network create --driver=weft:latest --ipam-driver=weft:latest --subnet=10.78.0.0/29 tiny");
+    let create = create.replace("blue", "tiny");
+    run(&format!("{create} --name=full --replicas=6 --replicas-max-per-node=1 {IMAGE}"));
+    host.finds("swarm allocation", "address for the Swarm refused").await;
+    run("service scale --detach full=1");
+    host.finds_well("swarm allocation").await;
 }

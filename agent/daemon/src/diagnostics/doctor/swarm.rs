@@ -11,6 +11,7 @@ use weft_api::control::{Check, ServiceQuery};
 use super::engine::ENGINE_TIMEOUT;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
+use crate::docker::has_unallocated;
 
 impl Diagnostics {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
@@ -27,7 +28,14 @@ impl Diagnostics {
         let objects = timeout(ENGINE_TIMEOUT, objects(&docker.engine)).await;
         let objects = objects.ok().and_then(Result::ok).flatten();
         let networks = objects.as_ref().map(|(_, networks)| networks.as_slice());
-        checks.extend(swarm::allocations(&plugin.refusals(), networks));
+        let mut refusals = plugin.refusals();
+        if objects.is_some() && !refusals.is_empty() {
+            let read = async { has_unallocated(&Engine::connect(&docker.engine).await?).await };
+            if matches!(timeout(ENGINE_TIMEOUT, read).await, Ok(Ok(false))) {
+                refusals.clear();
+            }
+        }
+        checks.extend(swarm::allocations(&refusals, networks));
         if let Some((nodes, networks)) = &objects {
             checks.extend(swarm::plugins(nodes, networks));
             checks.extend(swarm::subnets(networks));
