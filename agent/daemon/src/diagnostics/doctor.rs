@@ -25,7 +25,7 @@ use super::directory::Directory;
 use super::monitor::pool_usage;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-use crate::discovery::monitored;
+use crate::discovery::{monitored, without_pending_tasks};
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
@@ -123,6 +123,7 @@ impl Diagnostics {
                 doctor::connection_tables::eviction(eviction, containers, Instant::now())
             });
             let services = local.services.iter().filter_map(|view| monitored(node, view));
+            let services = services.map(|view| without_pending_tasks(node, view));
             [
                 evictions.collect(),
                 doctor::service_health(&services.collect::<Vec<_>>()),

@@ -234,6 +234,19 @@ pub(crate) fn monitored(node: &Node, view: &ServiceView) -> Option<ServiceView> 
     (!is_idle || settings.is_none_or(|settings| !settings.follows_labels)).then_some(view)
 }
 
+/// Omits the Swarm tasks that are starting or stopping, if their service has a healthy backend.
+/// Every rolling update has such tasks, and the Swarm itself replaces those that fail.
+pub(crate) fn without_pending_tasks(node: &Node, mut view: ServiceView) -> ServiceView {
+    if let Some(unhealthy) = view.unhealthy.as_mut().filter(|_| !view.service.containers.is_empty())
+    {
+        unhealthy.retain(|one| {
+            let task = node.catalog().container(view.service.network_id, one.container.endpoint);
+            !one.reachable || task.is_none_or(|task| task.is_ready != Some(false))
+        });
+    }
+    view
+}
+
 /// Checks that Weft can allocate and balance virtual IPs in a network.
 pub(crate) fn check_service_support(network: &Definition) -> Answer<()> {
     if !Definition::is_built_in(&network.driver) || network.ipam != IPAM {
