@@ -156,7 +156,9 @@ impl Cluster {
         ensure(listed.is_empty(), || format!("{} is outdated", listed[0].1["Names"]))?;
         let replica = |(stack, service, host, one): (usize, usize, usize, Value)| {
             let network = &one["NetworkSettings"]["Networks"][self.model.stacks[stack].network()];
-            let address = text(&network["IPAddress"]).parse().ok()?;
+            let address = text(&network["IPAddress"]).parse();
+            let address =
+                address.inspect_err(|_| self.replace_if_broken(host, text(&one["Id"]))).ok()?;
             let id = text(&one["Id"])[..12].to_owned();
             let name = text(&one["Names"][0]).trim_start_matches('/').to_owned();
             let namespace = self.docker.engines[host].cli.namespace_of(&id)?;
@@ -164,6 +166,16 @@ impl Cluster {
         };
         let replicas: Option<_> = current.into_iter().map(replica).collect();
         Ok(replicas.ok_or("a container has no address or no process")?)
+    }
+
+    /// Engine 28 can attribute the exit of a failed start to the container's next start, and then
+    /// disconnects the running container, with any driver. The engine's log identifies that case.
+    fn replace_if_broken(&self, host: usize, id: &str) {
+        let engine = &self.docker.engines[host];
+        if engine.log().contains(&format!("cannot delete running task {id}")) {
+            eprintln!("{}: replacing {id}, which the engine has disconnected", self.progress);
+            engine.docker(&["rm", "--force", id]);
+        }
     }
 
     /// A service's name in a Swarm.
