@@ -46,7 +46,7 @@ impl Caller {
     /// # Errors
     /// No server responds in time.
     pub fn call(&self, to: IpAddr) -> io::Result<(String, String)> {
-        run_in(&self.0, || call(to)).map_err(io::Error::other)?
+        run_in(&self.0, || call(to, CONNECT_TIMEOUT)).map_err(io::Error::other)?
     }
 
     /// Connects `times` times.
@@ -54,19 +54,24 @@ impl Caller {
     /// # Errors
     /// No server responds in time.
     pub fn calls(&self, to: IpAddr, times: usize) -> io::Result<Seen> {
-        let calls = || (0..times).map(|_| call(to)).collect::<io::Result<Seen>>();
+        let calls = || (0..times).map(|_| call(to, CONNECT_TIMEOUT)).collect::<io::Result<Seen>>();
         run_in(&self.0, calls).map_err(io::Error::other)?
     }
 
     /// Connects repeatedly in the background until stopped.
     pub fn goes_on(self, to: IpAddr) -> Calls {
+        self.repeat_with_timeout(to, CONNECT_TIMEOUT)
+    }
+
+    /// Like [`Caller::goes_on`], with another connect timeout.
+    pub fn repeat_with_timeout(self, to: IpAddr, timeout: Duration) -> Calls {
         let ends = Arc::new(AtomicBool::new(false));
         let ended = ends.clone();
         let calls = move || {
             let (mut log, mut last_success) = (CallLog::default(), Instant::now());
             while log.made < CALLS_MIN || !ended.load(Ordering::Relaxed) {
                 log.made += 1;
-                match call(to) {
+                match call(to, timeout) {
                     Ok(_) => last_success = Instant::now(),
                     Err(error) => {
                         log.failed.push(error);
@@ -121,8 +126,8 @@ impl Calls {
     }
 }
 
-fn call(to: IpAddr) -> io::Result<(String, String)> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), CONNECT_TIMEOUT)?;
+fn call(to: IpAddr, timeout: Duration) -> io::Result<(String, String)> {
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), timeout)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(b"GET /cgi-bin/who HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();

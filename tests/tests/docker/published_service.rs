@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use weft_agent::control::Detail;
 use weft_tests::testbed::caller::Caller;
@@ -13,6 +14,9 @@ use weft_tests::testbed::{Docker, IMAGE, eventually};
 const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
 const NODES: usize = 3;
+/// A published port moves a refused connection to another backend with the client's next SYN
+/// (ADR 51). This timeout allows three retransmissions.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const NGINX: &str = "/usr/sbin/nginx";
 /// An nginx configuration that responds with the host name and the client's address, as [`Caller`]
 /// expects.
@@ -105,8 +109,19 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
     create_service(&docker);
     let before = assert_logs_the_client(&docker).await;
 
-    let calls: Vec<_> = nodes.iter().map(|node| caller().goes_on(node.address())).collect();
-    manager.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    let calls: Vec<_> = nodes
+        .iter()
+        .map(|node| caller().repeat_with_timeout(node.address(), CONNECT_TIMEOUT))
+        .collect();
+    std::thread::scope(|scope| {
+        let update = ["service", "update", "--quiet", "--force", SERVICE];
+        let update = scope.spawn(move || manager.docker(&update).done());
+        while !update.is_finished() {
+            let report = nodes[0].weft(&["doctor"]).stdout;
+            assert!(!report.contains("down: "), "{report}");
+            std::thread::sleep(ATTEMPT);
+        }
+    });
     for calls in calls {
         calls.all_succeeded();
     }
@@ -139,10 +154,25 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
     manager.docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE]).done();
     moves(81, 80).await;
 
+    // The port follows the service to another network before the old tasks are gone.
+    manager.docker(&["network", "create", "--driver", "weft:latest", "yellow"]).line();
+    let update = ["service", "update", "--update-parallelism=0", SERVICE];
+    manager.docker(&[&update[..], &["--quiet", "--network-add=yellow"]].concat()).done();
+    let slowly =
+        ["--detach", "--update-parallelism=1", "--update-delay=1h", "--network-rm", NETWORK];
+    manager.docker(&[&update[..], &slowly].concat()).done();
+    eventually("the port is published for the remaining network", async || {
+        let listed = nodes[0].weft(&["service", "ls", "--network=yellow"]).stdout;
+        listed.contains("80:80/tcp").then_some(())
+    })
+    .await;
+    moves(81, 80).await;
+
     let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
     manager.docker(&["service", "rm", SERVICE, "astray"]).done();
-    eventually("the network is removed", async || {
-        (manager.docker(&["network", "rm", NETWORK]).code == 0).then_some(())
+    eventually("the networks are removed", async || {
+        manager.docker(&["network", "rm", NETWORK, "yellow"]);
+        manager.docker(&["network", "ls", "-qfdriver=weft:latest"]).stdout.is_empty().then_some(())
     })
     .await;
     for node in nodes {

@@ -96,7 +96,10 @@ impl LabelPublisher {
 
     /// Runs one round. Returns whether labels are in use.
     async fn reconcile(&mut self) -> Answer<bool> {
-        let mut containers = self.access.dns.containers().labelled();
+        let (mut containers, inspected) = {
+            let known = self.access.dns.containers();
+            (known.labelled(), known.standalone_endpoints())
+        };
         let mut subjects = network_labels(&containers);
         subjects.extend(self.access.dns.unattached_services.borrow().iter().filter_map(unattached));
         subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
@@ -104,7 +107,9 @@ impl LabelPublisher {
         let round = self.access.core.with_node(move |node, now| {
             reader.read(node, containers, now);
             let read = reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
-            (reader, Plan::new(node, &read, now), reader::unread_services(node))
+            let mut plan = Plan::new(node, &read, now);
+            plan.end_health_checks(node, &inspected, now);
+            (reader, plan, reader::unread_services(node))
         });
         let (mut plan, unread);
         (self.reader, plan, unread) = round.await?;
@@ -139,8 +144,12 @@ impl LabelPublisher {
             let (endpoint, setting) = (*endpoint, setting.clone());
             let mut attempt =
                 known.unwrap_or(Attempt { endpoint, setting, due: planned_at, error: None });
-            if goal.is_met || attempt.due <= planned_at {
-                attempt.error = if goal.is_met { None } else { self.apply(goal).await.err() };
+            let was_seen =
+                |key: &&ServiceKey| self.sightings.get(*key).is_some_and(|it| it.was_requested);
+            let predecessor = plan.predecessor(service).filter(was_seen);
+            if goal.is_met || attempt.due <= planned_at || predecessor.is_some() {
+                attempt.error =
+                    if goal.is_met { None } else { self.apply(goal, predecessor).await.err() };
                 attempt.due = Instant::now() + RETRY_DELAY;
             }
             if let Some(error) = attempt.error.clone() {
@@ -151,7 +160,8 @@ impl LabelPublisher {
         }
     }
 
-    async fn apply(&self, Goal { service, endpoint, setting, .. }: &Goal) -> Answer<()> {
+    async fn apply(&self, goal: &Goal, predecessor: Option<&ServiceKey>) -> Answer<()> {
+        let Goal { service, endpoint, setting, .. } = goal;
         let (host, name) = (&self.access, &service.1);
         let Some(network) = host.definitions.get(service.0).await? else { return Ok(()) };
         let publication = match setting {
@@ -161,12 +171,18 @@ impl LabelPublisher {
             Setting::Ports(publication) => publication,
         };
         let _publishing = host.publishing.lock().await;
-        let key = service.clone();
-        let record = host.core.with_node(move |node, _| access::published(node).remove(&key));
-        let open = match record.await? {
+        let mut records = host.core.with_node(|node, _| access::published(node)).await?;
+        let mut open = match records.remove(service) {
             Some(record) if record.labels_of.is_none() => return Ok(()),
             record => record.map(|record| record.publication.ports).unwrap_or_default(),
         };
+        if let Some((key, old)) = predecessor.and_then(|key| records.remove_entry(key))
+            && old.labels_of.is_some()
+            && old.publication == *publication
+        {
+            host.services.set_published(key.0, &key.1, None).await?;
+            open.extend(old.publication.ports);
+        }
         // A node that does not respond must not delay a change to ports that are already open.
         let is_open = |new: &PortMapping| {
             let host_port = (new.address, new.port, new.is_udp);

@@ -143,6 +143,13 @@ impl Containers {
         all
     }
 
+    /// Lists the endpoint ids of the running containers that are not Swarm tasks.
+    pub(crate) fn standalone_endpoints(&self) -> BTreeSet<String> {
+        let all = self.details.iter();
+        let all = all.filter(|(_, one)| one.swarm_service.is_none() && !one.is_stopping());
+        all.flat_map(|(id, _)| self.places(id)).map(|place| place.endpoint.clone()).collect()
+    }
+
     /// Returns the attachments of Swarm tasks, each with its service name.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = (&str, &ContainerNetwork)> {
         self.all().filter_map(|place| Some((place.service.as_deref()?, place)))

@@ -126,8 +126,14 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     host.weft(&["service", "rm", "web", "--network=shop"]).done();
     published(9090).reaches(2).await;
     deploy(&docker, 0, 80, &json!({}), &[]);
-    deploy(&docker, 1, 80, &json!({}), &[]);
+    deploy(&docker, 1, 81, &json!({}), &[]);
     published(9090).is_refused().await;
+    // The health check ends with the last label, and the service stays.
+    eventually("both containers are backends", async || {
+        let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+        all.into_iter().find(|one| one.port.is_none() && one.containers.len() == 2)
+    })
+    .await;
     // A renamed service takes over the fixed address.
     for name in ["old", "new"] {
         let (alias, label) = (format!("--network-alias={name}"), format!("-lweft.service={name}"));
@@ -147,7 +153,23 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     eventually("the ignored label has an event", is_recorded).await;
     published(5050).is_refused().await;
     host.finds_well("label").await;
-    inside(service(&docker, 80).await.addresses[0], 80).reaches(2).await;
+    let all = host.client.services(&ServiceQuery::default()).await.unwrap();
+    assert!(all.iter().any(|one| one.name == "web" && one.containers.len() == 2), "{all:?}");
     let events = host.weft(&["events"]).stdout;
     assert_eq!(events.matches("unusable label `weft.publish=7070").count(), 1, "{events}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_network_with_a_published_port_can_be_recreated_at_once_with_other_settings() {
+    let docker = Docker::cluster(2).await;
+    let (engine, hosts) = (&docker.engines[0], &docker.testbed.hosts);
+    let [old, new] = ["--subnet=10.94.0.0/24", "--subnet=10.95.0.0/24"];
+    for settings in [&[old][..], &[new], &[new, "-ocom.docker.network.driver.mtu=1300"]] {
+        engine.create_network("shop", settings);
+        let flags = ["--network=shop", "--name=web", "-lweft.publish=8080:80"];
+        let web = engine.run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
+        Client(&hosts[0].namespace, (hosts[1].address(), 8080).into()).reaches(1).await;
+        web.remove();
+        engine.remove_network("shop");
+    }
 }

@@ -10,6 +10,7 @@ use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::{self, Published};
+use weft_node::services::Service;
 use weft_node::{Node, release};
 
 use super::reports::{Cause, Problem};
@@ -44,6 +45,8 @@ pub(super) struct Plan {
     /// The networks that the plan omits, because their declarations are still arriving.
     pub(super) syncing: BTreeSet<NetworkId>,
     pub(super) misses_peers: bool,
+    /// The services that have a declaration.
+    declared: BTreeSet<ServiceKey>,
 }
 
 /// One service's declarations, in their order of precedence.
@@ -63,7 +66,9 @@ impl Plan {
             published.keys().map(|key| (key.clone(), Vec::new())).collect();
         for network in node.db().own_attachments() {
             for one in declarations::of_network(node, network) {
-                groups.entry((network, one.declaration.service.clone())).or_default().push(one);
+                let key = (network, one.declaration.service.clone());
+                plan.declared.insert(key.clone());
+                groups.entry(key).or_default().push(one);
             }
         }
         groups.retain(|key, _| node.db().definition(key.0).is_some());
@@ -83,6 +88,54 @@ impl Plan {
             }
         }
         plan
+    }
+
+    /// Adds a goal that removes the health check port of each service that no label declares any
+    /// more, and that still has a local container. `inspected` has the engine's ids of the
+    /// endpoints whose labels are known.
+    pub(super) fn end_health_checks(
+        &mut self,
+        node: &Node,
+        inspected: &BTreeSet<String>,
+        now: Instant,
+    ) {
+        let is_checked = |one: &&Service| {
+            let settings = declarations::settings(node, one.network, &one.name.name);
+            settings.is_some_and(|settings| settings.follows_labels && settings.port.is_some())
+        };
+        let checked = node.catalog().services().filter(is_checked);
+        let mut checked: BTreeSet<_> =
+            checked.map(|it| (it.network, it.name.name.clone())).collect();
+        // Release 0.3.0 writes no declarations.
+        if checked.is_empty() || release::older_members(node).next().is_some() {
+            return;
+        }
+        for endpoint in node.endpoints().all() {
+            if endpoint.engine.as_ref().is_none_or(|it| !inspected.contains(&it.engine_endpoint)) {
+                continue;
+            }
+            for name in endpoint.hostnames().iter() {
+                let key = (endpoint.network, name.to_ascii_lowercase());
+                let Some(service) = checked.take(&key) else { continue };
+                let is_met = self.declared.contains(&service)
+                    || !declarations::are_current(node, service.0, now);
+                let setting = Setting::Service { port: None, addresses: Vec::new() };
+                self.goals.push(Goal {
+                    service,
+                    endpoint: endpoint.id,
+                    label: SERVICE,
+                    setting,
+                    is_met,
+                });
+            }
+        }
+    }
+
+    /// Returns the same service in another network, if no container requests its ports any more.
+    /// A service's ports move like this when an update changes its networks.
+    pub(super) fn predecessor(&self, (network, name): &ServiceKey) -> Option<&ServiceKey> {
+        let unrequested = self.requested.iter().filter(|(_, (_, is_requested))| !is_requested);
+        unrequested.map(|(key, _)| key).find(|key| key.0 != *network && key.1 == *name)
     }
 }
 
