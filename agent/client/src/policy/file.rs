@@ -184,6 +184,12 @@ fn isolation(node: &Node) -> Parsed<Isolation> {
         return Ok(Isolation::default());
     }
     let fields = Fields::of(node, &ISOLATE_KEYS)?;
+    if let Some((key, blank)) =
+        fields.values.iter().find(|(_, it)| matches!(*it.value, Value::Null))
+    {
+        let hint = format!("write `{key}: all` to isolate all containers, or `{key}: []` for none");
+        return Err(FileError::at(blank.line, format!("`{key}` has no value")).with_hint(hint));
+    }
     Ok(Isolation {
         ingress: fields.list("ingress", isolated)?,
         egress: fields.list("egress", isolated)?,

@@ -54,6 +54,8 @@ fn a_mistake_is_reported_with_its_line_and_a_correction() {
         ("192.0.2.0/24", "192.0.2.1/24", 8, "write `192.0.2.0/24`"),
         ("label:env=test", "label:env in (a,b)", 9, "b)"),
         ("ingress: all", "in: all", 2, "did you mean `ingress`?"),
+        ("ingress: all", "ingress: ", 2, "`ingress` has no value"),
+        (" {ingress: all, egress: [name:db]}", "\n  egress:", 3, "`egress: []` for none"),
         ("ingress: all", "ingress: outside", 2, "only containers"),
         ("isolate: {ingress: all, egress: [name:db]}\n", "", 3, "no effect without `isolate`"),
         ("network: blue", "network: blue\nmode: audti", 2, "did you mean `audit`?"),
