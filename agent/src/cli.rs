@@ -61,8 +61,8 @@ pub use pod::{
     PodValueArgs, SearchPath,
 };
 pub(crate) use policy::{
-    FlowsArgs, PolicyApplyArgs, PolicyArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
-    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
+    FlowsArgs, PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
+    PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 pub(crate) use service::{ServiceInspectArgs, ServiceOptions};

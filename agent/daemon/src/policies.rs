@@ -185,7 +185,7 @@ impl PolicyApi for Policies {
         let Some(current) = self.current(network.id).await.filter(|_| !items.is_empty()) else {
             let error = format!("no flows of network `{}` have been recorded", network.name);
             return Err(ControlError::not_found(error).with_hint(
-                "apply a policy with `mode: audit`, and use the application for a while",
+                "run `weft policy audit NETWORK`, and use the application for a while",
             ));
         };
         let all = || vec![Selector::All];

@@ -13,7 +13,7 @@ use crate::cli::{Connection, Output};
 #[command(subcommand_required = true, arg_required_else_help = true)]
 #[command(after_help = "\
 Examples:
-  weft policy apply audit.yml                    # `network: blue` and `mode: audit`
+  weft policy audit blue
   weft policy learn blue > shop.yml              # after the application has run
   weft policy apply shop.yml")]
 pub(crate) struct PolicyArgs {
@@ -28,6 +28,7 @@ pub(crate) enum PolicyCommand {
     Inspect(PolicyInspectArgs),
     Rm(PolicyRmArgs),
     Check(PolicyCheckArgs),
+    Audit(PolicyAuditArgs),
     Learn(PolicyLearnArgs),
 }
 
@@ -138,9 +139,23 @@ pub(crate) struct PolicyCheckArgs {
     pub(crate) port: Port,
 }
 
+/// Starts to record a network's connections, and blocks none.
+///
+/// The command applies an empty policy in audit mode, which has the network's name. It changes
+/// nothing if the network has a policy, because its connections are then recorded already.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft policy audit blue")]
+pub(crate) struct PolicyAuditArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    /// The network whose connections are recorded
+    #[arg(value_parser = name)]
+    pub(crate) network: String,
+}
+
 /// Prints a policy that allows the flows that a network has had, and denies all others.
 ///
-/// Flows are recorded while the network has a policy, so apply one with `mode: audit` first. Review
+/// Flows are recorded while the network has a policy, so run `weft policy audit` first. Review
 /// the result before you apply it: it also allows any unwanted traffic that occurred.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft policy learn blue > shop.yml")]

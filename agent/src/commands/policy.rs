@@ -12,8 +12,8 @@ use weft_agent_client::text;
 use weft_policy::{Checked, Mode, Policy, Verdict};
 
 use crate::cli::{
-    PolicyApplyArgs, PolicyArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
-    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
+    PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
+    PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 use crate::commands::flows;
 use crate::commands::output::{self, printable};
@@ -27,6 +27,7 @@ pub(crate) async fn exec(args: PolicyArgs) -> Result<(), Failure> {
         PolicyCommand::Inspect(args) => inspect(args).await,
         PolicyCommand::Rm(args) => remove(args).await,
         PolicyCommand::Check(args) => check(args).await,
+        PolicyCommand::Audit(args) => audit(args).await,
         PolicyCommand::Learn(args) => learn(args).await,
     }
 }
@@ -174,6 +175,27 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
         let CheckRequest { from, to, port } = request;
         return Err(Failure::failed(format!("{port} from `{from}` to `{to}` is denied")));
     }
+    Ok(())
+}
+
+async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let network = client.network(&args.network, Detail::Plain).await?.name;
+    // A learned policy inherits the audit's name, so a second audit must not replace it.
+    if let Some(policy) = Policies(&client).list().await?.iter().find(|it| it.network == network) {
+        let (name, mode) = (&policy.name, policy.mode.name());
+        output::say(&format!("policy `{name}` stays in {mode} mode"));
+    } else {
+        let (name, network) = (network.clone(), network.clone());
+        let mut policy = Policy { name, network, mode: Mode::Audit, ..Policy::default() };
+        // A network's name can be longer than a policy's.
+        if policy.check().is_err() {
+            "default".clone_into(&mut policy.name);
+        }
+        let request = ApplyRequest { policy, dry_run: false, before_network: false };
+        report(&with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?);
+    }
+    output::say(&format!("the connections of `{network}` are recorded; `weft flows` lists them"));
     Ok(())
 }
 

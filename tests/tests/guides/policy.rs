@@ -40,7 +40,7 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let [shown] = blocks(GUIDE, "Enforce", "text");
     assert_eq!(sh(&verify).stdout, shown);
     let trace = sh("weft trace $(docker ps --format '{{.Names}}' -f name=shop_traefik) redis:6379");
-    assert!(trace.stdout.contains("policy `shop` isolates"), "{trace:?}");
+    assert!(trace.stdout.contains("policy `shop_weft` isolates"), "{trace:?}");
 
     // A replacement task is covered by the same rules.
     sh("docker service update --quiet --force shop_redis").done();

@@ -116,3 +116,19 @@ async fn a_bad_file_changes_nothing_and_gaps_are_reported() {
     }
     fixture.testbed.hosts[1].finds("policy", "eth1 of `db`").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_audit_needs_no_file_and_does_not_replace_the_learned_policy() {
+    let fixture = Fixture::new().await;
+    let (host, Fixture { web, intruder, db, .. }) = (fixture.host(), &fixture);
+    let _server = Reporter::start(db.namespace(), "db", PORT);
+    weft(host, "policy audit bleu").refuses(&["bleu"]);
+    weft(host, "policy audit blue").done();
+    reporter::tcp(web.namespace(), db.at(PORT), PATIENCE).expect("an audit blocks nothing");
+    host.enforce(&weft(host, "policy learn blue").stdout);
+
+    let repeated = weft(host, "policy audit blue");
+    assert!(repeated.stderr.contains("policy `blue` stays in enforce mode"), "{repeated:?}");
+    reporter::tcp(web.namespace(), db.at(PORT), PATIENCE).expect("the learned connection");
+    assert!(reporter::tcp(intruder.namespace(), db.at(PORT), ATTEMPT).is_err());
+}
