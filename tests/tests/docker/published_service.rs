@@ -118,7 +118,7 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
         let update = scope.spawn(move || manager.docker(&update).done());
         while !update.is_finished() {
             let report = nodes[0].weft(&["doctor"]).stdout;
-            assert!(!report.contains("down: "), "{report}");
+            assert!(!report.is_empty() && !report.contains("down: "), "{report}");
             std::thread::sleep(ATTEMPT);
         }
     });
@@ -156,12 +156,9 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
 
     // The port follows the service to another network before the old tasks are gone.
     manager.docker(&["network", "create", "--driver", "weft:latest", "yellow"]).line();
-    let update = ["service", "update", "--update-parallelism=0", SERVICE];
-    manager.docker(&[&update[..], &["--quiet", "--network-add=yellow"]].concat()).done();
-    let slowly =
-        ["--detach", "--update-parallelism=1", "--update-delay=1h", "--network-rm", NETWORK];
-    manager.docker(&[&update[..], &slowly].concat()).done();
-    eventually("the port is published for the remaining network", async || {
+    let update = ["service", "update", "--detach", "--update-delay=1h", "--network-add=yellow"];
+    manager.docker(&[&update[..], &["--network-rm", NETWORK, SERVICE]].concat()).done();
+    eventually("the port is published for the new network", async || {
         let listed = nodes[0].weft(&["service", "ls", "--network=yellow"]).stdout;
         listed.contains("80:80/tcp").then_some(())
     })

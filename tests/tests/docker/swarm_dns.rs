@@ -161,8 +161,10 @@ async fn works_beside_the_last_release(docker: &mut Docker, client: &Sandbox) {
         docker.testbed.hosts[2].install(&program);
         docker.start_packaged_agent(2).await;
     };
-    let calls = Caller::inside(client.namespace()).goes_on(reaches(client, "www").await);
-    switch(docker, Release::Last.binary()).await;
+    let (released, vip) = (Release::Last.binary(), reaches(client, "www").await);
+    // Publishing a network's first port drops its packets for a moment.
+    let calls = Caller::inside(client.namespace()).repeat_with_timeout(vip, PATIENCE / 10);
+    switch(docker, released).await;
     manage(docker, "service update --detach --label-add=weft.publish=80:80 my_web");
     docker.testbed.hosts[1].finds("label", "nodes that ignore `deploy.labels`").await;
     for name in ["my_web", "www", "tasks.www", "db.blue"] {

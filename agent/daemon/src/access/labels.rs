@@ -96,9 +96,9 @@ impl LabelPublisher {
 
     /// Runs one round. Returns whether labels are in use.
     async fn reconcile(&mut self) -> Answer<bool> {
-        let (mut containers, inspected) = {
+        let (mut containers, unlabelled) = {
             let known = self.access.dns.containers();
-            (known.labelled(), known.standalone_endpoints())
+            (known.labelled(), known.endpoints_without([syntax::SERVICE, syntax::PUBLISH]))
         };
         let mut subjects = network_labels(&containers);
         subjects.extend(self.access.dns.unattached_services.borrow().iter().filter_map(unattached));
@@ -108,7 +108,7 @@ impl LabelPublisher {
             reader.read(node, containers, now);
             let read = reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
             let mut plan = Plan::new(node, &read, now);
-            plan.end_health_checks(node, &inspected, now);
+            plan.remove_health_checks(node, &unlabelled, now);
             (reader, plan, reader::unread_services(node))
         });
         let (mut plan, unread);
@@ -144,12 +144,8 @@ impl LabelPublisher {
             let (endpoint, setting) = (*endpoint, setting.clone());
             let mut attempt =
                 known.unwrap_or(Attempt { endpoint, setting, due: planned_at, error: None });
-            let was_seen =
-                |key: &&ServiceKey| self.sightings.get(*key).is_some_and(|it| it.was_requested);
-            let predecessor = plan.predecessor(service).filter(was_seen);
-            if goal.is_met || attempt.due <= planned_at || predecessor.is_some() {
-                attempt.error =
-                    if goal.is_met { None } else { self.apply(goal, predecessor).await.err() };
+            if goal.is_met || attempt.due <= planned_at || goal.moves_from.is_some() {
+                attempt.error = if goal.is_met { None } else { self.apply(goal).await.err() };
                 attempt.due = Instant::now() + RETRY_DELAY;
             }
             if let Some(error) = attempt.error.clone() {
@@ -160,7 +156,7 @@ impl LabelPublisher {
         }
     }
 
-    async fn apply(&self, goal: &Goal, predecessor: Option<&ServiceKey>) -> Answer<()> {
+    async fn apply(&self, goal: &Goal) -> Answer<()> {
         let Goal { service, endpoint, setting, .. } = goal;
         let (host, name) = (&self.access, &service.1);
         let Some(network) = host.definitions.get(service.0).await? else { return Ok(()) };
@@ -176,11 +172,12 @@ impl LabelPublisher {
             Some(record) if record.labels_of.is_none() => return Ok(()),
             record => record.map(|record| record.publication.ports).unwrap_or_default(),
         };
-        if let Some((key, old)) = predecessor.and_then(|key| records.remove_entry(key))
+        if let Some(from) = goal.moves_from
+            && let Some(old) = records.remove(&(from, name.clone()))
             && old.labels_of.is_some()
             && old.publication == *publication
         {
-            host.services.set_published(key.0, &key.1, None).await?;
+            host.services.set_published(from, name, None).await?;
             open.extend(old.publication.ports);
         }
         // A node that does not respond must not delay a change to ports that are already open.
@@ -231,6 +228,7 @@ fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
             placement::no_network(),
         ));
     }
+    syntax::report_unused_options(labels, &mut problems);
     let (name, labels) = (name.clone(), labels.clone());
     (!problems.is_empty()).then_some(Subject {
         noun: "service",
@@ -243,9 +241,11 @@ fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
 
 /// Reports the labels of a container of `docker compose run`, which is no backend of its service.
 fn one_off((container, _): reader::Inspected) -> Subject {
-    let reason = "Weft ignores the labels of containers from `docker compose run`";
-    let (name, labels) = (container.name, container.labels);
+    let reason = "containers of `docker compose run` are not backends";
+    let (name, labels) = (container.compose_service.unwrap_or(container.name), container.labels);
     let problems = labels.keys().map(|key| Problem::new(key, Cause::Inherited, reason)).collect();
+    // Each run has a new container name, which would cause a new event.
+    let name = format!("a one-off container of {name}");
     Subject { noun: "container", name, network: None, labels, problems }
 }
 

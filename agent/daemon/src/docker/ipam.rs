@@ -91,6 +91,7 @@ impl Plugin {
         };
         let pool = match taken {
             Ok(pool) => pool,
+            Err(error) if swarm => return Err(error),
             Err(error) => {
                 let wanted = (network.as_deref(), asked.pool);
                 return Err(self.await_lingering_network(wanted, error).await);

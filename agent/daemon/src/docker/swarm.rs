@@ -15,7 +15,8 @@ use weft_api::plugin::network::{
 };
 use weft_ipam::{Purpose, Want};
 use weft_networkdb::SWARM_NETWORK_OPTION;
-use weft_node::policies::waiting;
+use weft_node::Node;
+use weft_node::policies::{self, waiting};
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
 
 use super::leader_addresses::{Registration, address_write};
@@ -179,12 +180,22 @@ impl Plugin {
     /// Refuses a network whose name is unknown if a policy may be waiting for that network.
     /// `retry_refused` makes the Swarm repeat the call.
     async fn check_no_policy_waits(&self) -> Answer<()> {
-        let unbound = self.core.with_node(|node, _| waiting::unbound(node)).await?;
-        let Some(policy) = unbound.iter().find(|one| !one.is_lost) else { return Ok(()) };
+        let read = |node: &mut Node, _| (waiting::unbound(node), policies::versions(node));
+        let (unbound, versions) = self.core.with_node(read).await?;
+        let waiting = unbound.into_iter().filter(|one| !one.is_lost).map(|one| one.network);
+        // A removed network keeps its policies until its last task has stopped.
+        let mut removed = self.definitions.all().await?;
+        removed.retain(|one| {
+            let mut own = versions.get(&one.id).into_iter().flatten();
+            self.is_retired(one)
+                && swarm_network_id(one) != Some(&one.name)
+                && own.any(|(_, version)| version.digest.is_some())
+        });
+        let mut names = waiting.chain(removed.into_iter().map(|one| one.name));
+        let Some(name) = names.next() else { return Ok(()) };
         Err(ControlError::unavailable(format!(
-            "cannot read the network's name from the Docker Engine, and policy `{}` is waiting for \
-             network `{}`",
-            policy.name, policy.network
+            "cannot read the network's name from the Docker Engine, and a policy is waiting for \
+             network `{name}`"
         ))
         .with_hint("let the agent read the engine's networks, or set the driver option `network`"))
     }

@@ -22,7 +22,7 @@ pub(super) const RETRY_DURATION: Duration = Duration::from_secs(18);
 /// The delay between two attempts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The time for a label's ports to close, and for all nodes to detach from the network.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(6);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The start of the hint of all errors that concurrent operations cause.
 const TRY_AGAIN: &str = "try again in a moment";
 
@@ -44,6 +44,9 @@ impl Plugin {
         (name, pool): (Option<&str>, Option<IpNetwork>),
         error: ControlError,
     ) -> ControlError {
+        if !matches!(error.kind, ErrorKind::Conflict | ErrorKind::Forbidden) {
+            return error;
+        }
         let lingering = self.core.with_node(|node, _| {
             node.db().definitions().filter(|one| may_linger(node, one)).cloned().collect()
         });

@@ -143,10 +143,13 @@ impl Containers {
         all
     }
 
-    /// Lists the endpoint ids of the running containers that are not Swarm tasks.
-    pub(crate) fn standalone_endpoints(&self) -> BTreeSet<String> {
-        let all = self.details.iter();
-        let all = all.filter(|(_, one)| one.swarm_service.is_none() && !one.is_stopping());
+    /// Lists the endpoint ids of the running containers that have none of these labels. Omits
+    /// Swarm tasks and one-off containers.
+    pub(crate) fn endpoints_without(&self, labels: [&str; 2]) -> BTreeSet<String> {
+        let all = self.details.iter().filter(|(_, one)| {
+            let is_labelled = labels.iter().any(|key| one.labels.contains_key(*key));
+            !(is_labelled || one.swarm_service.is_some() || one.is_one_off || one.is_stopping())
+        });
         all.flat_map(|(id, _)| self.places(id)).map(|place| place.endpoint.clone()).collect()
     }
 

@@ -174,6 +174,15 @@ async fn a_policy_protects_the_old_and_the_new_tasks_of_a_redeployed_stack() {
     old.is_reached_from(&testbed.hosts[2]).await;
     remove();
     lists(&testbed.hosts[0], "expose", &["waiting"]).await;
+    // While the engine does not respond, a new network's name is unknown, and may be `blue`.
+    let socket = testbed.path("h1/docker/docker.sock");
+    std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
+    drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
+    let data = json!([{"AddressSpace": "", "Gateway": "10.0.2.1/24", "Pool": "10.0.2.0/24"}]);
+    let body = json!({"NetworkID": "l90db1umq2kdmpkbhk7z0gkz9", "Options": {}, "IPv4Data": data});
+    let reply = callers[0].post("NetworkDriver.AllocateNetwork", &body);
+    assert!(reply.error().is_some_and(|error| error.contains("is waiting")), "{reply:?}");
+    std::fs::remove_file(socket).unwrap();
     let _remove = deploy(&callers[0], 3);
     let mut new = Stack::start(&testbed, "new", (0, 1));
     new.is_reached_from(&testbed.hosts[2]).await;

@@ -172,7 +172,9 @@ impl Cluster {
     /// disconnects the running container, with any driver. The engine's log identifies that case.
     fn replace_if_broken(&self, host: usize, id: &str) {
         let engine = &self.docker.engines[host];
-        if engine.log().contains(&format!("cannot delete running task {id}")) {
+        if self.model.mode != Mode::Compose
+            && engine.log().contains(&format!("cannot delete running task {id}"))
+        {
             eprintln!("{}: replacing {id}, which the engine has disconnected", self.progress);
             engine.docker(&["rm", "--force", id]);
         }

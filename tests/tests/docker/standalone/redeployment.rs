@@ -129,7 +129,7 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     deploy(&docker, 1, 81, &json!({}), &[]);
     published(9090).is_refused().await;
     // The health check ends with the last label, and the service stays.
-    eventually("both containers are backends", async || {
+    let unlabelled = eventually("both containers are backends", async || {
         let all = host.client.services(&ServiceQuery::default()).await.ok()?;
         all.into_iter().find(|one| one.port.is_none() && one.containers.len() == 2)
     })
@@ -153,8 +153,8 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
     eventually("the ignored label has an event", is_recorded).await;
     published(5050).is_refused().await;
     host.finds_well("label").await;
-    let all = host.client.services(&ServiceQuery::default()).await.unwrap();
-    assert!(all.iter().any(|one| one.name == "web" && one.containers.len() == 2), "{all:?}");
+    // Only one container listens on port 80, so the other's refusals are retried.
+    inside(unlabelled.addresses[0], 80).reaches(1).await;
     let events = host.weft(&["events"]).stdout;
     assert_eq!(events.matches("unusable label `weft.publish=7070").count(), 1, "{events}");
 }

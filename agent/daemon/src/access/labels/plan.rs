@@ -1,5 +1,6 @@
 //! Compares the cluster's services and published ports with the containers' declarations.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
-use weft_node::access::{self, Published};
+use weft_node::access::{self, Published, swarm_services};
 use weft_node::services::Service;
 use weft_node::{Node, release};
 
@@ -33,6 +34,8 @@ pub(super) struct Goal {
     pub(super) label: &'static str,
     pub(super) setting: Setting,
     pub(super) is_met: bool,
+    /// The network from which a Swarm service's ports move, after an update of its networks.
+    pub(super) moves_from: Option<NetworkId>,
 }
 
 #[derive(Debug, Default)]
@@ -45,8 +48,8 @@ pub(super) struct Plan {
     /// The networks that the plan omits, because their declarations are still arriving.
     pub(super) syncing: BTreeSet<NetworkId>,
     pub(super) misses_peers: bool,
-    /// The services that have a declaration.
-    declared: BTreeSet<ServiceKey>,
+    /// The services that have a declaration, each with whether it is a Swarm's.
+    declared: BTreeMap<ServiceKey, bool>,
 }
 
 /// One service's declarations, in their order of precedence.
@@ -67,7 +70,7 @@ impl Plan {
         for network in node.db().own_attachments() {
             for one in declarations::of_network(node, network) {
                 let key = (network, one.declaration.service.clone());
-                plan.declared.insert(key.clone());
+                plan.declared.insert(key.clone(), one.declaration.is_task);
                 groups.entry(key).or_default().push(one);
             }
         }
@@ -87,16 +90,40 @@ impl Plan {
                 plan.requested.insert(key.clone(), (*holder, is_requested));
             }
         }
+        plan.move_ports(node);
         plan
     }
 
+    /// Moves a Swarm service's ports to the network of a ready task, if the service has left their
+    /// current network or no task requests them there. The old tasks do not claim the ports back.
+    fn move_ports(&mut self, node: &Node) {
+        let services = LazyCell::new(|| swarm_services::all(node));
+        self.goals.retain_mut(|goal| {
+            let (network, name) = &goal.service;
+            let task = node.catalog().container(*network, goal.endpoint);
+            let Some(is_ready) = task.and_then(|task| task.is_ready) else { return true };
+            let old = self.requested.iter().find(|(key, _)| key.0 != *network && key.1 == *name);
+            let Some((old, (_, is_requested))) = old else { return true };
+            if !services.contains_key(&goal.service) {
+                return !services.contains_key(old);
+            }
+            let (is_task, is_left) = (self.declared.get(old), !services.contains_key(old));
+            if is_task == Some(&false) || (is_task.is_none() && is_left) {
+                // The ports may belong to standalone containers.
+                return true;
+            }
+            goal.moves_from = (is_ready && (is_left || !is_requested)).then_some(old.0);
+            true
+        });
+    }
+
     /// Adds a goal that removes the health check port of each service that no label declares any
-    /// more, and that still has a local container. `inspected` has the engine's ids of the
-    /// endpoints whose labels are known.
-    pub(super) fn end_health_checks(
+    /// more, and that still has a local container. `unlabelled` has the engine's endpoint ids of
+    /// the containers whose labels request no service.
+    pub(super) fn remove_health_checks(
         &mut self,
         node: &Node,
-        inspected: &BTreeSet<String>,
+        unlabelled: &BTreeSet<String>,
         now: Instant,
     ) {
         let is_checked = |one: &&Service| {
@@ -111,13 +138,13 @@ impl Plan {
             return;
         }
         for endpoint in node.endpoints().all() {
-            if endpoint.engine.as_ref().is_none_or(|it| !inspected.contains(&it.engine_endpoint)) {
+            if endpoint.engine.as_ref().is_none_or(|it| !unlabelled.contains(&it.engine_endpoint)) {
                 continue;
             }
             for name in endpoint.hostnames().iter() {
                 let key = (endpoint.network, name.to_ascii_lowercase());
                 let Some(service) = checked.take(&key) else { continue };
-                let is_met = self.declared.contains(&service)
+                let is_met = self.declared.contains_key(&service)
                     || !declarations::are_current(node, service.0, now);
                 let setting = Setting::Service { port: None, addresses: Vec::new() };
                 self.goals.push(Goal {
@@ -126,16 +153,10 @@ impl Plan {
                     label: SERVICE,
                     setting,
                     is_met,
+                    moves_from: None,
                 });
             }
         }
-    }
-
-    /// Returns the same service in another network, if no container requests its ports any more.
-    /// A service's ports move like this when an update changes its networks.
-    pub(super) fn predecessor(&self, (network, name): &ServiceKey) -> Option<&ServiceKey> {
-        let unrequested = self.requested.iter().filter(|(_, (_, is_requested))| !is_requested);
-        unrequested.map(|(key, _)| key).find(|key| key.0 != *network && key.1 == *name)
     }
 }
 
@@ -182,6 +203,7 @@ impl Group<'_> {
                 endpoint: fixed.endpoint,
                 label: if addresses.is_empty() { label } else { ADDRESS },
                 is_met: has_port(port) && has_all(&addresses),
+                moves_from: None,
                 setting: Setting::Service { port, addresses },
             });
         }
@@ -209,6 +231,7 @@ impl Group<'_> {
                 label: PUBLISH,
                 setting: Setting::Ports(wanted.clone()),
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
+                moves_from: None,
             });
         }
     }

@@ -62,14 +62,12 @@ impl Reader {
                 self.readings.insert(container.name, last);
                 continue;
             }
-            let Some(mut places) = places else { continue };
-            let record_in = |(_, network): &Place<'_>| {
-                let record = services.get(&(network.id, container.swarm_service.clone()?));
-                record.filter(|it| Some(&it.id) == container.swarm_service_id.as_ref())
-            };
-            // A network that an update removes from the service will soon have no backend.
-            places.sort_by_key(|place| record_in(place).is_none());
-            let swarm_service = places.first().and_then(record_in).cloned().or(last_record);
+            let Some(places) = places else { continue };
+            let record = places.iter().find_map(|(_, network)| {
+                services.get(&(network.id, container.swarm_service.clone()?))
+            });
+            let record = record.filter(|it| Some(&it.id) == container.swarm_service_id.as_ref());
+            let swarm_service = record.cloned().or(last_record);
             let (mut subject, mut declared) = evaluate(swarm_service.as_ref(), &container, &places);
             // Unknown `deploy.labels` may restrict the ports. Older managers never publish them.
             let opens_ports = |one: &Declaration| {
@@ -202,11 +200,7 @@ fn evaluate(
         problems.push(Problem::new(key, Cause::Pending, reason));
     }
     let declared = place(container, &request, places, &mut problems);
-    if problems.iter().any(|one| one.key == syntax::PUBLISH && one.cause == Cause::Placement) {
-        let options = labels.keys().filter(|key| key.starts_with("weft.publish."));
-        problems
-            .extend(options.map(|key| Problem::new(key, Cause::Placement, "no port is published")));
-    }
+    syntax::report_unused_options(&labels, &mut problems);
     let network = places.first().map(|(_, network)| network.name.clone());
     (Subject { noun, name, network, labels, problems }, declared)
 }

@@ -103,6 +103,7 @@ impl Reports {
                 let is_new = self.recorded.insert(key.clone(), now).is_none();
                 if *cause == Cause::Inherited {
                     if is_new {
+                        let text = format!("has an ignored label `{}`: {reason}", key.1);
                         journal.record((Severity::Info, Topic::Service), None, name, &text);
                     }
                     continue;

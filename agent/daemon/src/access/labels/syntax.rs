@@ -77,6 +77,16 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
     (request, problems)
 }
 
+/// If `weft.publish` has no suitable network, adds the same problem for each of its options.
+pub(super) fn report_unused_options(labels: &Labels, problems: &mut Vec<Problem>) {
+    let cause = problems.iter().find(|one| one.key == PUBLISH && one.cause == Cause::Placement);
+    let Some(mut problem) = cause.cloned() else { return };
+    for key in [FROM, STICKY, PREFER_LOCAL].into_iter().filter(|key| labels.contains_key(*key)) {
+        key.clone_into(&mut problem.key);
+        problems.push(problem.clone());
+    }
+}
+
 fn is_not(item: &str, expected: &str) -> String {
     format!("`{item}` is not {expected}")
 }
