@@ -79,6 +79,7 @@ impl Cluster {
             from.docker(&["node", "promote", &to.name]).done();
             self.until(async || self.leader_seen_by(next)).await;
             self.command(&["node", "demote", &from.name]).await;
+            self.until(async || self.has_worker_certificate(old)).await;
         } else {
             self.docker.engines[old].stop();
         }
@@ -89,6 +90,17 @@ impl Cluster {
         } else {
             self.start_engine(old).await;
         }
+    }
+
+    /// A demoted engine that restarts with a manager's certificate can rejoin the managers, and
+    /// then leaves them without a quorum.
+    fn has_worker_certificate(&self, host: usize) -> Outcome {
+        let directory = self.docker.testbed.path(&self.docker.engines[host].name);
+        let file = directory.join("var-lib/docker/swarm/certificates/swarm-node.crt");
+        let shown =
+            Command::new("openssl").args(["x509", "-noout", "-subject", "-in"]).arg(file).output();
+        let subject = String::from_utf8_lossy(&shown.expect("openssl starts").stdout).into_owned();
+        ensure(subject.contains("swarm-worker"), || format!("the demoted node has {subject}"))
     }
 
     fn leader_seen_by(&self, host: usize) -> Outcome<usize> {
