@@ -159,7 +159,7 @@ async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_r
     let update = ["service", "update", "--detach", "--update-delay=1h", "--network-add=yellow"];
     manager.docker(&[&update[..], &["--network-rm", NETWORK, SERVICE]].concat()).done();
     eventually("the port is published for the new network", async || {
-        let listed = nodes[0].weft(&["service", "ls", "--network=yellow"]).stdout;
+        let listed = nodes[0].weft(&["service", "ls", "yellow"]).stdout;
         listed.contains("80:80/tcp").then_some(())
     })
     .await;

@@ -206,7 +206,7 @@ impl LabelPublisher {
             *was_requested |= is_requested || self.attempts.contains_key(key);
             missing.take_if(|(earlier, _)| is_requested || *earlier != holder);
             // After a reboot, this node does not know the containers of unreachable peers.
-            if is_requested || (!*was_requested && plan.misses_peers) {
+            if is_requested || (!*was_requested && plan.uncertain.contains(key)) {
                 continue;
             }
             let grace = if *was_requested { GRACE_PERIOD } else { UNCERTAIN_GRACE_PERIOD };

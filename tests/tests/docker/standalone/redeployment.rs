@@ -160,6 +160,22 @@ async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_hosts_container_does_not_keep_a_port_from_another_service() {
+    let mut docker = Docker::cluster(2).await;
+    docker.testbed.add_host().await;
+    docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
+    let serve = async |docker: &Docker, host: usize, name| {
+        let flags = ["--network=shop", "--name", name, "-lweft.publish=8080:80"];
+        docker.engines[host].run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
+        let hosts = &docker.testbed.hosts;
+        Client(&hosts[2].namespace, (hosts[0].address(), 8080).into()).reaches(1).await;
+    };
+    serve(&docker, 1, "old").await;
+    docker.power_off(1);
+    serve(&docker, 0, "new").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_network_with_a_published_port_can_be_recreated_at_once_with_other_settings() {
     let docker = Docker::cluster(2).await;
     let (engine, hosts) = (&docker.engines[0], &docker.testbed.hosts);

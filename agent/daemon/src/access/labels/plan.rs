@@ -47,7 +47,9 @@ pub(super) struct Plan {
     pub(super) requested: BTreeMap<ServiceKey, (EndpointId, bool)>,
     /// The networks that the plan omits, because their declarations are still arriving.
     pub(super) syncing: BTreeSet<NetworkId>,
-    pub(super) misses_peers: bool,
+    /// The services whose ports an unknown container on a failed node may request, and no other
+    /// service needs.
+    pub(super) uncertain: BTreeSet<ServiceKey>,
     /// The services that have a declaration, each with whether it is a Swarm's.
     declared: BTreeMap<ServiceKey, bool>,
 }
@@ -63,7 +65,7 @@ impl Plan {
     /// `read` has the local endpoints whose labels this agent has read.
     pub(super) fn new(node: &Node, read: &BTreeSet<EndpointId>, now: Instant) -> Self {
         let misses_peers = node.db().members().any(|one| one.state == MemberState::Failed);
-        let mut plan = Self { misses_peers, ..Self::default() };
+        let mut plan = Self::default();
         let published = access::published(node);
         let mut groups: BTreeMap<_, _> =
             published.keys().map(|key| (key.clone(), Vec::new())).collect();
@@ -86,7 +88,12 @@ impl Plan {
                 group.plan_ports(record, &mut plan);
             }
             if let Some(Published { publication, labels_of: Some(holder) }) = record {
-                let is_requested = group.requests(publication, *holder, read);
+                let is_contended = misses_peers && is_contended(&groups, key, publication);
+                let is_requested = group.requests(publication, *holder, read)
+                    || (group.is_unreachable() && !is_contended);
+                if misses_peers && !is_contended {
+                    plan.uncertain.insert(key.clone());
+                }
                 plan.requested.insert(key.clone(), (*holder, is_requested));
             }
         }
@@ -158,6 +165,17 @@ impl Plan {
             }
         }
     }
+}
+
+/// Returns whether a local container of another service requests one of a service's ports.
+fn is_contended(
+    groups: &BTreeMap<ServiceKey, Vec<Declarer>>,
+    key: &ServiceKey,
+    published: &Publication,
+) -> bool {
+    let others = groups.iter().filter(|(other, _)| *other != key).flat_map(|(_, all)| all);
+    let wanted = others.filter(|one| one.is_local).flat_map(|one| &one.declaration.publication);
+    wanted.flat_map(|one| &one.ports).any(|port| published.ports.iter().any(|it| it.overlaps(port)))
 }
 
 impl Group<'_> {
@@ -254,9 +272,11 @@ impl Group<'_> {
         // That release also does not take over from an unreachable holder.
         let is_mixed = || release::older_members(self.node).next().is_some();
         let container = self.node.catalog().container(self.key.0, holder);
-        if container.is_some_and(|one| one.is_reachable || is_mixed()) {
-            return !read.contains(&holder);
-        }
+        container.is_some_and(|one| one.is_reachable || is_mixed()) && !read.contains(&holder)
+    }
+
+    /// Whether the service has containers, and all of them are on unreachable nodes.
+    fn is_unreachable(&self) -> bool {
         let network = self.node.catalog().network(self.key.0);
         let has_name = |name: &String| name.eq_ignore_ascii_case(&self.key.1);
         let mut others = network.records().filter(|(_, one)| one.names.iter().any(has_name));
