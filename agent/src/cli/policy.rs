@@ -148,6 +148,8 @@ pub(crate) struct PolicyCheckArgs {
 pub(crate) struct PolicyAuditArgs {
     #[command(flatten)]
     pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
     /// The network whose connections are recorded
     #[arg(value_parser = name)]
     pub(crate) network: String,

@@ -181,6 +181,7 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
 async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let network = client.network(&args.network, Detail::Plain).await?.name;
+    let mut applied = Applied::default();
     // A learned policy inherits the audit's name, so a second audit must not replace it.
     if let Some(policy) = Policies(&client).list().await?.iter().find(|it| it.network == network) {
         let (name, mode) = (&policy.name, policy.mode.name());
@@ -193,8 +194,12 @@ async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
             "default".clone_into(&mut policy.name);
         }
         let request = ApplyRequest { policy, dry_run: false, before_network: false };
-        report(&with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?);
+        applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
     }
+    if args.output.json {
+        return output::json(&applied);
+    }
+    report(&applied);
     output::say(&format!("the connections of `{network}` are recorded; `weft flows` lists them"));
     Ok(())
 }

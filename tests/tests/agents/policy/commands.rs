@@ -123,7 +123,7 @@ async fn an_audit_needs_no_file_and_does_not_replace_the_learned_policy() {
     let (host, Fixture { web, intruder, db, .. }) = (fixture.host(), &fixture);
     let _server = Reporter::start(db.namespace(), "db", PORT);
     weft(host, "policy audit bleu").refuses(&["bleu"]);
-    weft(host, "policy audit blue").done();
+    assert!(weft(host, "policy audit blue --json").json::<Applied>().changed);
     reporter::tcp(web.namespace(), db.at(PORT), PATIENCE).expect("an audit blocks nothing");
     host.enforce(&weft(host, "policy learn blue").stdout);
 
