@@ -40,8 +40,15 @@ impl Nodes {
         let outage_after = self.rng.random_range(0..=steps.len());
         let mut stopped = BTreeMap::new();
         for (step, host) in steps.into_iter().enumerate() {
-            if let Some(before) = stopped.remove(&host) {
+            let before = stopped.remove(&host);
+            if before.is_some() {
                 self.restart(host);
+            }
+            // The host has completed a `weft leave` that was in its last stage.
+            if self.hosts[host].identity.is_none() {
+                continue;
+            }
+            if let Some(before) = before {
                 let after = self.selected_backends(host);
                 self.hold(ensure(after == before, Invariant::RestartsLoseNothing, || {
                     format!("host {host} selects {after:?} after its restart, not {before:?}")
