@@ -22,10 +22,13 @@ impl NetworkDb {
     /// Attaches this node to a network, so that it replicates the network's tables.
     ///
     /// # Errors
-    /// [`TableError`] if a limit is reached, or the network is deleted or being deleted. Nothing
-    /// changes.
+    /// [`TableError`] if a limit is reached, if the network is deleted, or if it is being deleted
+    /// and this node is not attached yet. Nothing changes.
     pub fn attach(&mut self, network: NetworkId, now: Instant) -> Result<(), TableError> {
-        if self.definitions.is_deleted(network) || self.claims.is_barred(network) {
+        // A restarted node repeats its attachments. A peer may have sent it a pending deletion that
+        // it has already refused, which must not keep it from restoring its containers.
+        let is_barred = self.claims.is_barred(network) && !self.is_attached(network);
+        if self.definitions.is_deleted(network) || is_barred {
             return Err(TableError::Deleted(network));
         }
         self.with_sync(now, |sync| sync.attach(network, now))

@@ -116,3 +116,25 @@ fn withdrawing_lost_containers_does_not_hide_a_rolled_back_disk() {
         assert_eq!(nodes.tally().rolled_back, 1, "split after {connected_ms} ms");
     }
 }
+
+#[test]
+fn a_restart_keeps_the_containers_of_a_network_whose_refused_deletion_is_still_pending() {
+    let mut nodes = Nodes::formed(1, 4);
+    nodes.create(0, "blue", "10.9.0.0/24".parse().ok());
+    nodes.quiet(SETTLE);
+    let network = nodes.network_named(0, "blue").expect("the network");
+    [0, 1].into_iter().for_each(|host| nodes.attach(host, network));
+    nodes.quiet(SETTLE);
+    // Host 3 accepts the proposal, never receives its outcome, and passes it to restarted hosts.
+    nodes.delete(2, network);
+    nodes.crash(2, Crash::Now);
+    let mut affected_restarts = 0;
+    for _ in 0..10 {
+        nodes.crash(0, Crash::Now);
+        nodes.restart(0);
+        affected_restarts += usize::from(nodes.node(0).db().is_barred(network));
+        nodes.run(OUTAGE);
+        assert_eq!(nodes.peers_programmed(0, network), 1);
+    }
+    assert_ne!(affected_restarts, 0);
+}
