@@ -135,6 +135,15 @@ impl Endpoints {
         self.is_from_before
     }
 
+    /// Whether the failed restore of a running container's endpoint is being retried. The driver
+    /// does not know that endpoint yet, so a repair would delete its devices.
+    #[doc(hidden)]
+    pub fn is_retrying_restore(&self) -> bool {
+        let mut transitions = self.by_id.values().filter_map(|life| life.transition.as_ref());
+        self.due.iter().any(|(_, due)| matches!(due, Due::RetryRestore(_)))
+            || transitions.any(|transition| matches!(transition.taken, SetupMode::Again))
+    }
+
     /// Whether no endpoint exists or is being created.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()

@@ -121,6 +121,11 @@ impl OverlayDriver {
         self.submit(OverlayTask::end_restoring).await;
     }
 
+    /// Pauses or resumes the repair of kernel state.
+    pub(crate) async fn set_repair_paused(&self, is_paused: bool) {
+        self.submit(move |task| task.is_repair_paused = is_paused).await;
+    }
+
     /// Sets whether this node has the records of all remote endpoints. Only then may the repair of
     /// kernel state delete entries that match no record.
     pub async fn set_synced(&self, complete: bool) {

@@ -27,6 +27,8 @@ use crate::third_party::ThirdParty;
 /// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
 /// After this delay, entries that belong to no known endpoint count as orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
+/// Allows two retries of a restore. A lasting failure must not stop the repair of other networks.
+const REPAIR_PAUSE_S_MAX: u32 = 25;
 const SHORTAGES: [Errno; 3] = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM];
 
 /// The result of a restore.
@@ -74,9 +76,29 @@ impl Restorer {
                 (endpoint.map(|id| id.short()), requests::explain(&self.core, refusal).await);
             tracing::warn!(%network, endpoint, %error, "restore failed");
         }
+        self.pause_repair_for_retries().await?;
         let stale =
             self.core.with_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
+    }
+
+    /// Keeps the repair from deleting the devices of endpoints whose restore is being retried.
+    async fn pause_repair_for_retries(&self) -> Answer<()> {
+        let (core, overlay) = (self.core.clone(), self.overlay.clone());
+        if !core.with_endpoints(|all| all.is_retrying_restore()).await? {
+            return Ok(());
+        }
+        overlay.set_repair_paused(true).await;
+        self.tasks.spawn(async move {
+            for _ in 0..REPAIR_PAUSE_S_MAX {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                if core.with_endpoints(|all| all.is_retrying_restore()).await != Ok(true) {
+                    break;
+                }
+            }
+            overlay.set_repair_paused(false).await;
+        });
+        Ok(())
     }
 
     /// Finds the endpoints whose sandbox is gone or was replaced.

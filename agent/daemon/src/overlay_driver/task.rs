@@ -79,6 +79,7 @@ pub struct OverlayTask {
     pub(super) executor: Executor,
     requests: mpsc::Receiver<Request>,
     reconcile_every: Duration,
+    pub(super) is_repair_paused: bool,
     vanished: mpsc::Sender<Vanished>,
     pub(super) sync_state: SyncState,
     pub(super) unreachable: unreachable::UnreachableHosts,
@@ -172,6 +173,7 @@ impl OverlayTask {
             executor,
             requests,
             reconcile_every,
+            is_repair_paused: false,
             vanished,
             sync_state: SyncState::Partial,
             unreachable: unreachable::UnreachableHosts::default(),
@@ -213,13 +215,14 @@ impl OverlayTask {
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
+            let repairs = restored && !self.is_repair_paused;
             tokio::select! {
                 () = stop.cancelled() => return self.shut_down().await,
                 request = self.requests.recv() => {
                     let Some(first) = request else { return self.shut_down().await };
                     self.round(first).await;
                 }
-                () = tokio::time::sleep_until(schedule.due().into()), if restored => {
+                () = tokio::time::sleep_until(schedule.due().into()), if repairs => {
                     self.stop_idle_counting().await;
                     let scan = self.reconcile().await;
                     schedule.scanned(scan, Instant::now());

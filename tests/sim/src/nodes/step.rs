@@ -127,7 +127,9 @@ impl Nodes {
             }
             Event::Reconcile { host, generation } => {
                 if self.hosts[host].process.is_some() && self.hosts[host].generation == generation {
-                    self.reconcile(host);
+                    if !self.node(host).endpoints().is_retrying_restore() {
+                        self.reconcile(host);
+                    }
                     self.schedule(at + RECONCILE, Event::Reconcile { host, generation });
                 }
             }
