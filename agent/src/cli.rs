@@ -10,6 +10,7 @@ mod event;
 mod evict;
 mod expose;
 mod groups;
+mod invite;
 mod key;
 mod lab;
 mod network;
@@ -48,6 +49,7 @@ pub use endpoint::{
 pub use event::EventsArgs;
 pub(crate) use evict::EvictArgs;
 pub(crate) use expose::{ExposeArgs, UnexposeArgs};
+pub(crate) use invite::{InviteArgs, InviteCommand};
 pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
 pub use network::{
@@ -86,8 +88,7 @@ Examples:
     weft attach blue --netns /run/netns/web
 
   Add a second host:
-    weft token -o token                          # on the first host; then copy the file
-    weft join --token-file token 192.0.2.1       # on the second host
+    weft invite | ssh second-host weft join
 
   Inspect the cluster:
     weft members; weft network ls; weft ps; weft doctor
@@ -119,6 +120,7 @@ pub fn definition() -> clap::Command {
     let inspect = ServiceInspectArgs::augment_args(clap::Command::new("inspect"));
     let command = Cli::command()
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
+        .subcommand(InviteArgs::augment_args(clap::Command::new("invite")))
         .subcommand(BugreportArgs::augment_args(clap::Command::new("bugreport")))
         .subcommand(ExposeArgs::augment_args(clap::Command::new("expose")))
         .subcommand(UnexposeArgs::augment_args(clap::Command::new("unexpose")))
@@ -157,6 +159,7 @@ pub(crate) enum Invocation {
     Evict(EvictArgs),
     Expose(ExposeArgs),
     Flows(FlowsArgs),
+    Invite(InviteArgs),
     KubernetesInstall(CniInstallArgs, KubernetesArgs),
     NomadInstall(CniInstallArgs),
     Policy(PolicyArgs),
@@ -183,6 +186,7 @@ impl Invocation {
                 event::parse(args).map(|args| Self::Released(Box::new(Command::Events(args))))
             }
             Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
+            Some(("invite", args, _)) => InviteArgs::from_arg_matches(args).map(Self::Invite),
             Some(("expose", args, _)) => ExposeArgs::from_arg_matches(args).map(Self::Expose),
             Some(("unexpose", args, _)) => UnexposeArgs::from_arg_matches(args).map(Self::Unexpose),
             Some(("service", _, Some(("create", args)))) => Ok(Self::ServiceCreate(

@@ -17,6 +17,7 @@ mod expose;
 mod flows;
 mod forget;
 mod init;
+mod invite;
 mod ipam;
 mod join;
 mod key;
@@ -74,9 +75,10 @@ where
         Ok(invocation) => invocation,
         Err(error) if error.use_stderr() && arguments.iter().any(|word| may_be_token(word)) => {
             // Replace clap's error message, because it would print the join token.
-            let failure =
-                Failure::usage("a join token is a secret and must not be passed as an argument")
-                    .with_hint("use `weft join --token-file FILE ADDR`, or standard input");
+            let failure = Failure::usage(
+                "an invitation or a join token is a secret, and must not be an argument",
+            )
+            .with_hint("use `weft join --token-file FILE`, or standard input");
             output::print_failure(&failure);
             return ExitCode::from(failure.code());
         }
@@ -110,6 +112,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         | Invocation::Evict(_)
         | Invocation::Expose(_)
         | Invocation::Flows(_)
+        | Invocation::Invite(_)
         | Invocation::Policy(_)
         | Invocation::KubernetesInstall(..)
         | Invocation::NomadInstall(_)
@@ -137,6 +140,7 @@ where
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::Expose(args) => return expose::exec(args).await,
         Invocation::Flows(args) => return flows::exec(args).await,
+        Invocation::Invite(args) => return invite::exec(args).await,
         Invocation::Policy(args) => return policy::exec(args).await,
         Invocation::Unexpose(args) => return expose::undo(args).await,
         Invocation::KubernetesInstall(args, pods) => {

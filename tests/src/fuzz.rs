@@ -2,12 +2,14 @@
 //! runs the targets under libFuzzer, and a test replays their corpora.
 
 mod formats;
+mod invitation;
 mod lookup;
 mod member;
 mod messages;
 mod operations;
 
 pub use formats::{cni, config, facts, plugin, policy, record, token};
+pub use invitation::invitation;
 pub use lookup::lookup;
 pub use member::member;
 pub use messages::{datagram, frame, state};
@@ -17,12 +19,13 @@ pub use operations::{nodes, tables};
 pub type Target = fn(&[u8]);
 
 /// All targets by name. A target's corpus has the same name.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, Target); 15] = [
     ("cni", cni),
     ("config", config),
     ("datagram", datagram),
     ("facts", facts),
     ("frame", frame),
+    ("invitation", invitation),
     ("lookup", lookup),
     ("member", member),
     ("nodes", nodes),

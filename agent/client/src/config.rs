@@ -64,7 +64,7 @@ pub enum StartUp {
     /// Join a cluster.
     Join {
         /// Addresses of cluster members to contact; one is enough. Empty if the addresses come from
-        /// the local Docker Engine's Swarm instead.
+        /// an invitation or the local Docker Engine's Swarm instead.
         seeds: Vec<Seed>,
         /// The file that holds the token.
         token_file: PathBuf,
@@ -265,9 +265,7 @@ fn start_up(layer: &Layer) -> Result<StartUp, ConfigError> {
     match (layer.init.unwrap_or(false), joins.is_empty()) {
         (true, false) => Err(ConfigError::InitAndJoin),
         (true, true) => Ok(StartUp::Init),
-        (false, true) if layer.docker_socket.is_none() => Ok(StartUp::Wait),
-        // Without `join` addresses, the agent can get the addresses of other nodes from the Docker
-        // Engine's Swarm. A token file is then enough to join.
+        // Without `join`, the address comes from an invitation or from the Docker Engine's Swarm.
         (false, true) => Ok(match layer.token_file.clone() {
             Some(token_file) => StartUp::Join { seeds: Vec::new(), token_file },
             None => StartUp::Wait,

@@ -10,6 +10,7 @@ pub mod docker_names;
 pub mod engine;
 pub mod exit_reason;
 pub mod failure;
+pub mod invitations;
 pub mod logging;
 pub mod network_options;
 pub mod policy;

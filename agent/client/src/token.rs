@@ -4,6 +4,7 @@
 //! version (1 byte, 1), the cluster id (16), the cluster key (32), and a checksum. The checksum is
 //! the first four bytes of the XXH3 digest of the other fields, and detects truncation and typos.
 
+mod invitation;
 mod source;
 
 use std::ffi::OsStr;
@@ -15,7 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::text;
 
-pub use source::{TokenSource, read_token, write_token};
+pub use invitation::{Credential, Invitation, InvitationId};
+pub use source::{TokenSource, read_credential, read_token, write_token};
 
 const PREFIX: &str = "weft";
 const VERSION: u8 = 1;
@@ -66,7 +68,7 @@ impl TokenError {
         match self {
             Self::Version(_) => "upgrade this node to the version that the cluster runs",
             Self::Empty | Self::NotAToken | Self::Length(_) | Self::Digit(_) | Self::Checksum => {
-                "get the token again: run `weft token -o FILE` on a member of the cluster"
+                "run `weft invite -o FILE` on a member of the cluster"
             }
         }
     }
@@ -97,10 +99,7 @@ impl FromStr for Token {
     /// Parses a token. Whitespace, quotes and invisible characters are ignored anywhere, because
     /// terminals and mail programs wrap long lines, and editors and shells add quotes.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let answer = token_from_json(text);
-        let text = answer.as_deref().unwrap_or(text);
-        let text: String =
-            text.chars().filter(|character| !is_paste_artefact(*character)).collect();
+        let text = normalise(text);
         if text.is_empty() {
             return Err(TokenError::Empty);
         }
@@ -144,10 +143,18 @@ impl FromStr for Token {
 pub fn may_be_token(word: &OsStr) -> bool {
     let word = word.to_string_lossy();
     let word = text::bare(&word);
-    word.len() > HOST_NAME_MAX && word.starts_with(&format!("{PREFIX}{VERSION}-"))
+    word.len() > HOST_NAME_MAX
+        && (word.starts_with(&format!("{PREFIX}{VERSION}-"))
+            || word.starts_with(invitation::PREFIX))
 }
 
-/// Extracts the token from the output of `weft token --json`.
+fn normalise(text: &str) -> String {
+    let answer = token_from_json(text);
+    let text = answer.as_deref().unwrap_or(text);
+    text.chars().filter(|character| !is_paste_artefact(*character)).collect()
+}
+
+/// Extracts the token from the output of `weft token --json` or `weft invite --json`.
 fn token_from_json(text: &str) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct Answer {
@@ -194,7 +201,7 @@ fn digit(value: u32) -> char {
     char::from(ALPHABET[(value & 31) as usize])
 }
 
-/// Decodes a token's [`DIGITS`] base32 digits, in upper or lower case, into [`BYTES`] bytes.
+/// Decodes base32 digits in upper or lower case.
 fn decode(digits: &str) -> Result<Vec<u8>, TokenError> {
     let mut bytes = Vec::with_capacity(BYTES);
     let (mut pool, mut bits) = (0_u32, 0_u32);

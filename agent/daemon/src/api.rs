@@ -25,7 +25,7 @@ use crate::cluster::Cluster;
 use crate::containers::list_containers;
 use crate::control::{
     AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
-    NetworkRef, PolicyApi,
+    InvitationApi, NetworkRef, PolicyApi,
 };
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
@@ -93,6 +93,10 @@ impl<S: HandlerSource> ControlApi for S {
 
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
         Some(self.handlers().access.clone()?)
+    }
+
+    fn invitations(&self) -> Option<Arc<dyn InvitationApi>> {
+        Some(self.handlers().cluster.clone())
     }
 
     fn policies(&self) -> Option<Arc<dyn PolicyApi>> {

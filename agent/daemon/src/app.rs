@@ -219,7 +219,9 @@ impl App {
         tasks
             .background
             .spawn_on(&controller.operations, |this, stop| this.run(self.operations, stop));
-        tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
+        tasks.background.spawn_on(&controller.cluster, |issuer, _| {
+            streams::listen_with(self.listener, self.secrets, self.incoming, Some(issuer))
+        });
         let (started, starting) = watch::channel(false);
         let sync = Arc::new(AccessSync::new(
             controller.core.clone(),

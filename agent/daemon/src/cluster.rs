@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::token::Token;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
     ClusterResource, ClusterState, ControlError, InitRequest, IpamPool, IpamShare, JoinRequest,
     LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
@@ -28,6 +29,8 @@ use crate::settings::Settings;
 pub(crate) mod bootstrap;
 mod evict;
 mod forget;
+mod invitee;
+mod issuer;
 mod keys;
 
 pub(crate) use forget::only_named;
@@ -49,6 +52,8 @@ pub(crate) struct Cluster {
     started: Instant,
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
+    /// Held while this node joins with an invitation.
+    redeeming: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
@@ -66,6 +71,7 @@ impl Cluster {
             definitions,
             started,
             evicting: tokio::sync::Mutex::default(),
+            redeeming: tokio::sync::Mutex::default(),
         }
     }
 
@@ -82,26 +88,29 @@ impl Cluster {
     }
 
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        let token: Token = request.token.reveal().parse().map_err(
-            |error: weft_agent_client::token::TokenError| {
-                ControlError::invalid(error.to_string()).with_hint(error.hint())
-            },
-        )?;
-        if request.seeds.is_empty() {
+        match request.token.reveal().parse().map_err(invalid_credential)? {
+            Credential::Token(token) => self.join_with_token(token, request.seeds).await?,
+            Credential::Invitation(invitation) => {
+                self.join_invited(&invitation, request.seeds).await?
+            }
+        }
+        // Wait for the sync, so that `weft attach blue` works right after `weft join`.
+        self.definitions.wait_for_sync().await?;
+        self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)
+    }
+
+    async fn join_with_token(&self, token: Token, seeds: Vec<SocketAddr>) -> Answer<()> {
+        if seeds.is_empty() {
             return Err(ControlError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
-        let seeds = request.seeds;
         self.core
             .call_later(move |core, answer, now| {
                 core.join((token.cluster, FIRST_KEY, token.key), &seeds, answer, now);
             })
             .await
             .map_err(|_| stopping())?
-            .map_err(membership_error)?;
-        // Wait for the sync, so that `weft attach blue` works right after `weft join`.
-        self.definitions.wait_for_sync().await?;
-        self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)
+            .map_err(membership_error)
     }
 
     pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
@@ -393,6 +402,10 @@ fn merge_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<Clust
     Ok(pools)
 }
 
+fn invalid_credential(failure: Failure) -> ControlError {
+    ControlError::invalid(failure.to_string()).with_hint(failure.hint().unwrap_or_default())
+}
+
 fn membership_error(error: MembershipError) -> ControlError {
     use weft_networkdb::JoinRefusal;
     let text = error.to_string();
@@ -418,7 +431,7 @@ fn membership_error(error: MembershipError) -> ControlError {
                 ),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
-                    "get a new token: run `weft token -o FILE` on a node that `weft members` on \
+                    "run `weft invite -o FILE` on a node that `weft members` on \
                      the other nodes lists as alive",
                 ),
                 JoinRefusal::ForeignCluster => (

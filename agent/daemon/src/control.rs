@@ -7,6 +7,7 @@
 mod access;
 mod access_api;
 mod extract;
+mod invitation_api;
 mod listening;
 mod policy_api;
 mod respond;
@@ -34,6 +35,7 @@ use weft_api::control::{
 pub use access::BindError;
 pub(crate) use access::{Owner, Peer, is_authorized};
 pub use access_api::AccessApi;
+pub use invitation_api::InvitationApi;
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use policy_api::PolicyApi;
 pub use respond::{Refusal, Reply};
@@ -63,6 +65,12 @@ pub trait ControlApi: Send + Sync + 'static {
     /// implementations return `None`.
     #[doc(hidden)]
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
+        None
+    }
+
+    /// Returns the operations on invitations. Only Weft's own agent has them.
+    #[doc(hidden)]
+    fn invitations(&self) -> Option<Arc<dyn InvitationApi>> {
         None
     }
 

@@ -22,6 +22,7 @@ use weft_node::{Effect, Node};
 use crate::catalog::{CatalogHandle, Publisher};
 use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
 use crate::identity::Identity;
+use crate::invitations::Ledger;
 use crate::store::{Store, StoreError};
 use crate::tunnel_keys::TunnelKeys;
 use calls::Decision;
@@ -111,6 +112,7 @@ pub struct Core {
     identity: Option<Identity>,
     tunnel_keys: Option<TunnelKeys>,
     node: Option<Node>,
+    pub(crate) invitations: Ledger,
     writes: Vec<Write>,
     /// The number of transactions that stored `writes`.
     commits: u64,
@@ -203,6 +205,7 @@ impl Core {
             identity: None,
             tunnel_keys: None,
             node: None,
+            invitations: Ledger::default(),
             writes: Vec::new(),
             commits: 0,
             deferred: Vec::new(),
@@ -225,6 +228,7 @@ impl Core {
             alarms: BTreeMap::new(),
         };
         core.resume(now)?;
+        core.invitations = Ledger::restore(core.store.load(Space::Node)?);
         let channels = Channels { handle: CoreHandle::new(call_sender), events, operations };
         Ok((core, Inputs { calls, streams, incoming }, channels))
     }
@@ -359,6 +363,7 @@ impl Core {
                 effects.push(output);
             }
         }
+        self.writes.extend(self.invitations.take_writes());
         self.mark_joined(&effects);
         self.keep_keys(&effects);
         self.commit()?;

@@ -2,4 +2,5 @@
 
 mod handshakes;
 pub mod noise;
+pub mod redemption;
 pub mod streams;

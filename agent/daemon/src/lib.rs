@@ -33,6 +33,7 @@ pub mod gossip;
 mod host;
 pub mod host_routes;
 pub mod identity;
+pub mod invitations;
 pub mod ipam_driver;
 pub mod journal;
 mod locks;

@@ -80,7 +80,7 @@ pub struct AgentArgs {
     /// Join a cluster through this node at startup, unless already in a cluster; can be repeated
     #[arg(long, value_name = "ADDR[:PORT]")]
     pub join: Vec<String>,
-    /// File that contains the join token
+    /// File that contains an invitation or the join token
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Check and print the effective configuration without starting the agent

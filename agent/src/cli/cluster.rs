@@ -51,7 +51,8 @@ pub struct InitArgs {
 /// Prints the join token.
 ///
 /// Keep the token secret: anyone who has it can join the cluster and read all of its data. `-o`
-/// writes the token to a file that only its owner can read.
+/// writes the token to a file that only its owner can read. The token never expires, so prefer
+/// `weft invite`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -69,15 +70,18 @@ pub struct TokenArgs {
     pub file: Option<PathBuf>,
 }
 
-/// Joins a cluster through one or more of its nodes.
+/// Joins a cluster with an invitation or the join token.
 ///
-/// The nodes are tried in turn, and one of them must respond. The join token is read from a file or
-/// from standard input. It is never an argument, because other users of this host can read the
-/// command line.
+/// The secret is read from a file or from standard input. It is never an argument, because other
+/// users of this host can read the command line. If a join is interrupted, repeat the command.
+///
+/// An invitation includes the address of the node that created it. The join token needs the
+/// addresses of one or more nodes, which are tried in turn.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft join --token-file token 192.0.2.1
+  ssh node-a weft invite | weft join
+  weft join --token-file invitation
   weft join 192.0.2.1:7950 [2001:db8::2]:7950 < token
   WEFT_TOKEN_FILE=/run/secrets/weft weft join node-a")]
 pub struct JoinArgs {
@@ -87,11 +91,11 @@ pub struct JoinArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// File that contains the join token; if omitted or `-`, read standard input
+    /// File that contains the invitation or join token; if omitted or `-`, read standard input
     #[arg(long, env = "WEFT_TOKEN_FILE", value_parser = path(), value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// IP addresses or hostnames of nodes in the cluster
-    #[arg(required = true, value_name = "ADDR[:PORT]")]
+    /// IP addresses or hostnames of nodes in the cluster; optional with an invitation
+    #[arg(value_name = "ADDR[:PORT]")]
     pub seeds: Vec<Seed>,
 }
 

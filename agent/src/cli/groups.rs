@@ -8,7 +8,10 @@ use clap::Command;
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
     ("Access control", &["policy", "flows", "expose", "unexpose"]),
-    ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key", "swarm"]),
+    (
+        "Cluster",
+        &["init", "invite", "join", "members", "leave", "forget", "evict", "key", "token", "swarm"],
+    ),
     ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui", "bugreport"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),
     ("Advanced", &["agent", "ipam", "table", "lab"]),

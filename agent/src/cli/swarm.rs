@@ -16,7 +16,7 @@ use crate::cli::{Connection, Output};
 #[command(after_help = "\
 Examples:
   weft swarm setup --init                          # on the first manager
-  ssh manager weft token | weft swarm setup --token-file -     # on each other node")]
+  ssh manager weft invite | weft swarm setup --token-file -    # on each other node")]
 pub(crate) struct SwarmArgs {
     #[command(subcommand)]
     pub(crate) command: SwarmCommand,
@@ -53,7 +53,7 @@ pub(crate) struct SwarmNodeArgs {
 #[command(after_help = "\
 Examples:
   weft swarm setup --init                 # on the first manager
-  weft swarm setup --token-file token     # on each other node
+  weft swarm setup --token-file FILE      # on each other node
   weft swarm setup                        # on a node that is already in the Weft cluster")]
 pub(crate) struct SwarmSetupArgs {
     #[command(flatten)]
@@ -61,7 +61,7 @@ pub(crate) struct SwarmSetupArgs {
     /// Create the Weft cluster, unless this node is in one
     #[arg(long, conflicts_with = "token_file")]
     pub(crate) init: bool,
-    /// Join with the token in this file; `-` for standard input
+    /// Join with the invitation or join token in this file; `-` for standard input
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// The agent's configuration file

@@ -103,7 +103,7 @@ fn valid_command_lines_parse_and_invalid_ones_are_usage_errors() {
         ("weft token -o f --json", false),
         ("weft join 192.0.2.1", true),
         ("weft join --token-file - 192.0.2.1:1 [2001:db8::1]:2 node-c", true),
-        ("weft join", false),
+        ("weft join", true),
         ("weft join 192.0.2.1:0", false),
         ("weft join --token weft1-abc 192.0.2.1", false),
         ("weft leave --force", true),

@@ -19,7 +19,7 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
         let result = match node.state {
             MemberState::Left | MemberState::Forgotten => "evicted",
             MemberState::Alive | MemberState::Suspect | MemberState::Failed => {
-                "locked out: run `weft join` on that node with a new token"
+                "locked out: run `weft join` on that node with a new invitation"
             }
         };
         output::say(&format!(
@@ -39,6 +39,6 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
             ));
         }
     }
-    output::say("existing join tokens no longer work; `weft token -o FILE` writes a new one");
+    output::say("existing invitations and join tokens no longer work; run `weft invite`");
     Ok(())
 }

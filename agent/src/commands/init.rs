@@ -26,9 +26,8 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
     output::line(&cluster.id.to_string())?;
     output::say(&format!(
         "`{}` is the first member of a new cluster. To add a node:\n  \
-         weft token -o token  # on this node; copy the secret file to the new node\n  \
-         weft join --token-file token {}  # on the new node",
-        cluster.name, cluster.advertise
+         weft invite | ssh NEW-HOST weft join",
+        cluster.name
     ));
     advertised::print_if_ambiguous(cluster.advertise.ip());
     Ok(())

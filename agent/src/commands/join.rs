@@ -5,7 +5,7 @@ use std::path::Path;
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::token::{TokenSource, read_token};
+use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{
     ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
 };
@@ -14,13 +14,24 @@ use crate::cli::JoinArgs;
 use crate::commands::progress::with_progress;
 use crate::commands::{advertised, output};
 
+const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the output of \
+                     `weft token` to `weft join ADDR`";
+
 /// Joins a cluster.
 pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let source = TokenSource::given(args.token_file);
     if source == TokenSource::Stdin && io::stdin().is_terminal() {
-        output::say("paste the token, then press Enter and Ctrl-D:");
+        output::say("paste the invitation or token, then press Enter and Ctrl-D:");
     }
-    let (token, warning) = read_token(&source)?;
+    let (token, warning) = match read_credential(&source) {
+        Ok((token, _)) if args.seeds.is_empty() && token.needs_seed() => {
+            return Err(Failure::usage("a join token contains no address").with_hint(USAGE));
+        }
+        Err(failure) if args.seeds.is_empty() => {
+            return Err(Failure::usage(failure.to_string()).with_hint(USAGE));
+        }
+        read => read?,
+    };
     if let Some(warning) = warning {
         output::say(&format!("warning: {warning}"));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::token::{TokenSource, read_token};
+use weft_agent_client::token::{TokenSource, read_credential};
 use weft_agent_swarm::setup::Entry;
 use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup};
 
@@ -19,7 +19,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             let entry = entry(&args)?;
             let next = if args.init {
                 "ready; on each other node, run `weft swarm setup --token-file FILE` with the \
-                 output of `weft token`"
+                 output of `weft invite`"
             } else {
                 READY
             };
@@ -57,7 +57,7 @@ fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {
     if args.token_file.is_none() {
         return Ok(if args.init { Entry::Init } else { Entry::Member });
     }
-    let (token, warning) = read_token(&TokenSource::given(args.token_file.clone()))?;
+    let (token, warning) = read_credential(&TokenSource::given(args.token_file.clone()))?;
     if let Some(warning) = warning {
         output::say(&format!("warning: {warning}"));
     }

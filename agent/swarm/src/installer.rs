@@ -14,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use weft_agent_client::client::DEFAULT_SOCKET;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::token::{Token, TokenSource, read_token};
+use weft_agent_client::token::{Credential, Token, TokenSource, read_token};
 use weft_api::control::{ClusterState, LeaveRequest};
 
 use crate::node::LocalNode;
@@ -147,7 +147,9 @@ async fn enter_cluster(
             .with_hint("run `weft leave` on this node"));
         }
         (Some(_), _) => {}
-        (None, Some(token)) => node.join(token, status.advertise.port()).await?,
+        (None, Some(token)) => {
+            node.join(&Credential::Token(token.clone()), status.advertise.port()).await?
+        }
         (None, None) if is_first => node.create_cluster().await?,
         (None, None) => return Ok(false),
     }

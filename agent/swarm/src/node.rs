@@ -9,7 +9,7 @@ use weft_agent_client::client::Client;
 use weft_agent_client::engine::Engine;
 use weft_agent_client::engine::swarm::EngineHost;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::token::Token;
+use weft_agent_client::token::Credential;
 use weft_api::control::{InitRequest, JoinRequest, Secret, StatusResource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -97,9 +97,9 @@ impl LocalNode {
 
     /// Joins the cluster through the Swarm's other managers. Assumes that their agents use the same
     /// gossip port, `port`, as this node.
-    pub(crate) async fn join(&self, token: &Token, port: u16) -> Result<(), Failure> {
+    pub(crate) async fn join(&self, token: &Credential, port: u16) -> Result<(), Failure> {
         let managers = self.engine.host().await?.swarm.other_managers();
-        if managers.is_empty() {
+        if managers.is_empty() && token.needs_seed() {
             return Err(Failure::failed("the Swarm has no other manager to join through")
                 .with_hint(
                     "run `weft join ADDR` with a member's address, then repeat this command",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_agent_client::config::{Host, Layer, SystemHost, defaults};
 use weft_agent_client::docker_names::{PLUGIN_SOCKET, relay_socket};
 use weft_agent_client::failure::Failure;
-use weft_agent_client::token::Token;
+use weft_agent_client::token::Credential;
 use weft_api::control::StatusResource;
 
 use crate::node::LocalNode;
@@ -20,8 +20,8 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Entry {
     /// The node creates the cluster.
     Init,
-    /// The node joins the cluster through the Swarm's managers.
-    Join(Token),
+    /// The node joins the cluster through an invitation's issuer or the Swarm's managers.
+    Join(Credential),
     /// The node must already be a member of a cluster.
     Member,
 }
@@ -54,7 +54,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
             node.step("joining the cluster");
             node.join(&token, status.advertise.port()).await?;
         }
-        (Entry::Join(token), Some(cluster)) if cluster != token.cluster => {
+        (Entry::Join(token), Some(cluster)) if cluster != token.cluster() => {
             return Err(Failure::failed(
                 "this node is in another cluster than the one that the join token is for",
             )
@@ -112,6 +112,6 @@ pub(crate) fn configure(
 fn no_cluster() -> Failure {
     Failure::usage("this node is not in a Weft cluster yet").with_hint(
         "add --init on the first manager; on every other node, add --token-file with the output \
-         of `weft token`",
+         of `weft invite`",
     )
 }

@@ -8,8 +8,8 @@ use cni::version::{ALL, PluginInfo};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_agent::config::Layer;
-use weft_agent::token::Token;
 use weft_agent_client::policy::file;
+use weft_agent_client::token::Credential;
 use weft_api::control;
 use weft_api::plugin::{ipam, network};
 use weft_ipam::{Space, join_allocations, join_ranges};
@@ -24,11 +24,12 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// Parses the input as a join token that a user typed.
+/// Parses the input as an invitation or join token that a user typed.
 pub fn token(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Ok(token) = text.parse::<Token>() {
-        let round_trip = token.to_text().parse::<Token>().map(|round_trip| round_trip.to_text());
+    if let Ok(token) = text.parse::<Credential>() {
+        let round_trip =
+            token.to_text().parse::<Credential>().map(|round_trip| round_trip.to_text());
         assert_eq!(round_trip.ok(), Some(token.to_text()));
     }
 }

@@ -69,3 +69,15 @@ fn mutated_selectors_and_policy_files_are_parsed_or_refused() {
         assert!(outcome.is_ok(), "{:?}", String::from_utf8_lossy(&input));
     }
 }
+
+#[test]
+fn random_invitation_exchanges_agree_with_the_model() {
+    use rand::{RngExt, SeedableRng};
+
+    for seed in 0..200 {
+        let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
+        let input: Vec<u8> = (0..40).map(|_| random.random()).collect();
+        let outcome = std::panic::catch_unwind(|| weft_tests::fuzz::invitation(&input));
+        assert!(outcome.is_ok(), "seed {seed}");
+    }
+}

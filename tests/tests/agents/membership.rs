@@ -4,4 +4,5 @@ mod addresses;
 mod disks;
 mod eviction;
 mod fixture;
+mod invitations;
 mod panics;

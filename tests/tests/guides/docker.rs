@@ -11,8 +11,7 @@ async fn two_docker_hosts_are_connected_as_the_readme_and_the_guides_say() {
     let [_, first, second] = blocks("README.md", "Connect two Docker hosts", "sh");
     (0..2).for_each(|machine| install(&machines, machine));
     machines.sh(0, &first).done();
-    machines.copy("token", 0, 1);
-    let second = second.replace("192.0.2.1", &machines.testbed.hosts[0].address().to_string());
+    machines.copy("invitation", 0, 1);
     let printed = machines.sh(1, &second);
     assert!(printed.stdout.ends_with(&hostname("hello").stdout), "{printed:?}");
 

@@ -155,7 +155,7 @@ fn create_cluster(machines: &Machines, vpn: &Vpn) {
         };
         machines.sh(machine, &adapt(&advertise)).done();
         if machine != PUBLIC {
-            machines.copy("token", PUBLIC, machine);
+            machines.copy("invitation", PUBLIC, machine);
         }
         let ran = machines.sh(machine, if machine == PUBLIC { &init } else { &join });
         ran.done();

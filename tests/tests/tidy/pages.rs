@@ -125,10 +125,10 @@ fn every_relative_link_leads_somewhere() {
     none("links that lead nowhere", &found);
 }
 
-/// Collects the commands that have no subcommands.
+/// Collects the commands that run without a subcommand.
 fn leaves(command: &clap::Command, name: &str, found: &mut BTreeSet<String>) {
     let below: Vec<_> = command.get_subcommands().filter(|c| c.get_name() != "help").collect();
-    if below.is_empty() {
+    if below.is_empty() || command.is_args_conflicts_with_subcommands_set() {
         found.insert(name.to_owned());
     }
     for command in below {

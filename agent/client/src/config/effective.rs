@@ -160,13 +160,13 @@ fn startup_meanings(config: &Config) -> Vec<(&'static str, String)> {
         ),
         StartUp::Join { seeds, .. } if seeds.is_empty() => (
             "no cluster is created at startup",
-            "joins through the nodes of the engine's Swarm, unless already in a cluster",
-            "contains the join token",
+            "joins through the invitation's issuer or the Swarm, unless already in a cluster",
+            "contains an invitation or the join token",
         ),
         StartUp::Join { .. } => (
             "no cluster is created at startup",
             "joins through these nodes, unless already in a cluster",
-            "contains the join token",
+            "contains an invitation or the join token",
         ),
         StartUp::Wait => (
             "waits for `weft init` or `weft join`, unless already in a cluster",

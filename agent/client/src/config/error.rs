@@ -139,7 +139,7 @@ impl ConfigError {
             Self::Env { .. } => "change it, or unset it to use the file's value or the default",
             Self::InitAndJoin => "set `init` on the first node, and `join` on all other nodes",
             Self::JoinWithoutToken => {
-                "write the token with `weft token -o FILE` on a member, and set `token_file`"
+                "write an invitation with `weft invite -o FILE` on a member, and set `token_file`"
             }
             Self::Seed(_) => "use the addresses of running nodes",
             Self::ZeroPort(_) | Self::SamePorts(..) => {

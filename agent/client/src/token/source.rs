@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
 use crate::text;
-use crate::token::Token;
+use crate::token::{Credential, Token, TokenError};
 
 /// Maximum number of bytes read from a token source.
 const SOURCE_BYTES_MAX: u64 = 4096;
@@ -38,12 +38,27 @@ impl TokenSource {
 /// # Errors
 /// The source cannot be read or holds no valid token. The message never includes its content.
 pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failure> {
+    read(source, |text| {
+        text.parse()
+            .map_err(|error: TokenError| Failure::failed(error.to_string()).with_hint(error.hint()))
+    })
+}
+
+/// Like [`read_token`], but also accepts an invitation.
+pub fn read_credential(source: &TokenSource) -> Result<(Credential, Option<String>), Failure> {
+    read(source, str::parse)
+}
+
+fn read<T>(
+    source: &TokenSource,
+    parse: impl FnOnce(&str) -> Result<T, Failure>,
+) -> Result<(T, Option<String>), Failure> {
     let (bytes, name, warning) = match source {
         TokenSource::File(path) => {
             let name = format!("`{}`", path.display());
             let failed = |error: io::Error| {
                 Failure::failed(format!("cannot read token file {name}: {error}"))
-                    .with_hint("write it with `weft token -o FILE` on a member of the cluster")
+                    .with_hint("write it with `weft invite -o FILE` on a member of the cluster")
             };
             let file = File::open(path).map_err(failed)?;
             let mode = file.metadata().map_err(failed)?.mode();
@@ -61,10 +76,11 @@ pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failu
             "no valid token in {name}: line {} is not UTF-8 or UTF-16 text",
             error.line()
         ))
-        .with_hint("write it with `weft token -o FILE` on a member of the cluster")
+        .with_hint("write it with `weft invite -o FILE` on a member of the cluster")
     })?;
-    let token = text.text.parse::<Token>().map_err(|error| {
-        Failure::failed(format!("no valid token in {name}: {error}")).with_hint(error.hint())
+    let token = parse(&text.text).map_err(|error| {
+        Failure::failed(format!("no valid token in {name}: {error}"))
+            .with_hint(error.hint().unwrap_or_default())
     })?;
     Ok((token, warning))
 }

@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::StartUp;
+use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{ControlError, InitRequest, JoinRequest, Secret};
 
-use super::Cluster;
+use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
 
 /// Initial delay between join attempts at start-up. It doubles up to one minute.
@@ -121,18 +122,15 @@ async fn join_at_start(
     for error in errors {
         tracing::warn!(%error, "cannot resolve seed");
     }
-    if addresses.is_empty() && seeds.is_empty() {
+    let credential = read_credential(&TokenSource::File(token_file.to_owned()));
+    let needs_seed = credential.as_ref().is_ok_and(|(credential, _)| credential.needs_seed());
+    if needs_seed && addresses.is_empty() && seeds.is_empty() {
         return Err(ControlError::unavailable("cannot join a cluster: no other node is known yet")
             .with_hint(
                 "name a member with --join, or wait for the Docker Engine to report its Swarm's \
                  nodes",
             ));
     }
-    let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
-    let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {
-        let hint = failure.hint().unwrap_or_default().to_owned();
-        ControlError::invalid(failure.to_string()).with_hint(hint)
-    })?;
-    let token = Secret::new(token.to_text());
+    let token = Secret::new(credential.map_err(invalid_credential)?.0.to_text());
     cluster.join(JoinRequest { token, seeds: addresses }).await
 }

@@ -5,6 +5,7 @@ mod attachment;
 mod cluster;
 mod endpoint;
 mod event;
+mod invitation;
 mod network;
 mod policy;
 mod service;
@@ -38,6 +39,8 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/keys", get(cluster::keys).post(cluster::rotate_key))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
         .route("/cluster/token", get(cluster::token))
+        .route("/cluster/invitations", get(invitation::list).post(invitation::create))
+        .route("/cluster/invitations/{id}", delete(invitation::revoke))
         .route("/cluster/containers", get(view::containers))
         .route("/cluster/services", get(view::services))
         .route("/cluster/doctor", get(view::doctor))

@@ -15,6 +15,7 @@ use weft_node::{Effect, Node, NodeConfig};
 use super::{Core, CoreEvent, Settings};
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
+use crate::invitations::Ledger;
 use crate::store::Store;
 use crate::tunnel_keys::TunnelKeys;
 
@@ -194,7 +195,7 @@ impl Core {
     /// Returns whether `weft join` should reconnect this node to the cluster that it is already in.
     /// That is useful if some peer is unreachable, or if none of the join addresses (`seeds`)
     /// belongs to a known member.
-    fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
+    pub(crate) fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
         let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
         let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
         let idle = self.joining.is_none() && self.leaving.is_none();
@@ -241,7 +242,7 @@ impl Core {
         }
     }
 
-    fn no_membership(&self) -> Result<(), MembershipError> {
+    pub(crate) fn no_membership(&self) -> Result<(), MembershipError> {
         match &self.identity {
             Some(_) if self.joining.is_some() || self.leaving.is_some() => {
                 Err(MembershipError::Busy)
@@ -399,6 +400,7 @@ impl Core {
     fn end_membership(&mut self) {
         self.node = None;
         self.identity = None;
+        self.invitations = Ledger::default();
         self.secrets.set(None);
         self.streams.begin_life();
         self.tickets.clear();

@@ -34,15 +34,16 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const MAGIC: &[u8; 4] = b"WEFT";
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
-const PREAMBLE_BYTES: usize = 4 + 1 + 16 + 1;
-const HANDSHAKE_BYTES: usize = 48;
+pub(crate) const PREAMBLE_BYTES: usize = 4 + 1 + 16 + 1;
+pub(crate) const HANDSHAKE_BYTES: usize = 48;
+pub(crate) const HELLO_BYTES: usize = PREAMBLE_BYTES + HANDSHAKE_BYTES;
 const MESSAGE_BYTES_MAX: usize = 65_535;
-const TAG_BYTES: usize = 16;
+pub(crate) const TAG_BYTES: usize = 16;
 
-const OK: u8 = 0;
+pub(crate) const OK: u8 = 0;
 const FOREIGN_CLUSTER: u8 = 1;
 const OTHER_VERSION: u8 = 2;
-const UNKNOWN_KEY: u8 = 3;
+pub(crate) const UNKNOWN_KEY: u8 = 3;
 
 /// A handshake or stream error. Neither node's state was changed.
 #[derive(Debug, thiserror::Error)]
@@ -122,20 +123,15 @@ pub async fn connect(
 ///
 /// # Errors
 /// See [`NoiseError`]. A rejected client receives at most one byte.
-pub async fn accept(tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
-    accept_reporting(tcp, secrets, |_| {}).await
+pub async fn accept(mut tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
+    within(HANDSHAKE_TIMEOUT, async {
+        let hello = read_hello(&mut tcp).await?;
+        respond(tcp, &hello, secrets, |_| {}).await
+    })
+    .await
 }
 
-/// Like [`accept`], and passes the caller's cluster id to `on_foreign` if it is not ours.
-pub(super) async fn accept_reporting(
-    tcp: TcpStream,
-    secrets: &Secrets,
-    on_foreign: impl FnOnce(ClusterId),
-) -> Result<(Reader, Writer), NoiseError> {
-    within(HANDSHAKE_TIMEOUT, respond(tcp, secrets, on_foreign)).await
-}
-
-async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, NoiseError>>,
 ) -> Result<T, NoiseError> {
@@ -150,10 +146,17 @@ async fn initiate(
     tcp.set_nodelay(true)?;
     let preamble = secrets.preamble(key_id);
     let mut noise = handshake(&preamble, key, Builder::build_initiator)?;
-    let mut hello = [0; PREAMBLE_BYTES + HANDSHAKE_BYTES];
+    let mut hello = [0; HELLO_BYTES];
     hello[..PREAMBLE_BYTES].copy_from_slice(&preamble);
     noise.write_message(&[], &mut hello[PREAMBLE_BYTES..]).map_err(|_| NoiseError::Damaged)?;
     tcp.write_all(&hello).await?;
+    let reply = read_reply(&mut tcp).await?;
+    noise.read_message(&reply, &mut []).map_err(|_| NoiseError::WrongKey)?;
+    channel(tcp, noise, key)
+}
+
+/// Reads the responder's handshake message, or its rejection.
+pub(crate) async fn read_reply(tcp: &mut TcpStream) -> Result<[u8; HANDSHAKE_BYTES], NoiseError> {
     match tcp.read_u8().await? {
         OK => {}
         FOREIGN_CLUSTER => return Err(NoiseError::ForeignCluster),
@@ -163,18 +166,23 @@ async fn initiate(
     }
     let mut reply = [0; HANDSHAKE_BYTES];
     tcp.read_exact(&mut reply).await?;
-    noise.read_message(&reply, &mut []).map_err(|_| NoiseError::WrongKey)?;
-    channel(tcp, noise, key)
+    Ok(reply)
 }
 
-async fn respond(
+pub(super) async fn read_hello(tcp: &mut TcpStream) -> io::Result<[u8; HELLO_BYTES]> {
+    tcp.set_nodelay(true)?;
+    let mut hello = [0; HELLO_BYTES];
+    tcp.read_exact(&mut hello).await?;
+    Ok(hello)
+}
+
+/// Answers a hello, and passes the caller's cluster id to `on_foreign` if it is not ours.
+pub(super) async fn respond(
     mut tcp: TcpStream,
+    hello: &[u8; HELLO_BYTES],
     secrets: &Secrets,
     on_foreign: impl FnOnce(ClusterId),
 ) -> Result<(Reader, Writer), NoiseError> {
-    tcp.set_nodelay(true)?;
-    let mut hello = [0; PREAMBLE_BYTES + HANDSHAKE_BYTES];
-    tcp.read_exact(&mut hello).await?;
     let (preamble, message) = hello.split_at(PREAMBLE_BYTES);
     let (refusal, error) = if &preamble[..4] != MAGIC {
         return Err(NoiseError::NotWeft);
@@ -208,7 +216,7 @@ fn find_key<'k>(
     })
 }
 
-fn handshake<'k>(
+pub(super) fn handshake<'k>(
     preamble: &'k [u8],
     key: &'k Key,
     build: impl FnOnce(Builder<'k>) -> Result<HandshakeState, snow::Error>,

@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use weft_agent_client::token::InvitationId;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
 use super::handshakes::Handshakes;
 use super::noise::{self, NoiseError, Reader, Secrets, Writer};
+use super::redemption::{Hello, invitation_id};
 
 /// Maximum number of frames queued for a slow peer before its stream is closed.
 ///
@@ -198,11 +201,28 @@ pub async fn listen(
     secrets: SharedSecrets,
     accepted: mpsc::Sender<Incoming>,
 ) {
+    listen_with(listener, secrets, accepted, None).await;
+}
+
+/// Serves the connections of hosts that have an invitation instead of the cluster key.
+#[async_trait]
+pub(crate) trait Issuer: Send + Sync {
+    async fn serve(&self, tcp: TcpStream, id: InvitationId, hello: Hello)
+    -> Result<(), NoiseError>;
+}
+
+/// Like [`listen`]. The whole exchange with an invited host counts as one handshake for the limits.
+pub(crate) async fn listen_with(
+    listener: TcpListener,
+    secrets: SharedSecrets,
+    accepted: mpsc::Sender<Incoming>,
+    issuer: Option<Arc<dyn Issuer>>,
+) {
     let limiter = Handshakes::new();
     let mut handshakes = JoinSet::new();
     loop {
         let slot = limiter.slot().await;
-        let (tcp, from) = tokio::select! {
+        let (mut tcp, from) = tokio::select! {
             caller = listener.accept() => match caller {
                 Ok(caller) => caller,
                 Err(error) => {
@@ -224,12 +244,21 @@ pub async fn listen(
             continue;
         };
         let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
+        let issuer = issuer.clone();
+        let handshake = async move {
+            let hello = noise::read_hello(&mut tcp).await?;
+            if let Some((issuer, id)) = issuer.zip(invitation_id(&hello)) {
+                return issuer.serve(tcp, id, hello).await.map(|()| None);
+            }
+            let Some(secrets) = secrets else { return Ok(None) };
+            let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
+            noise::respond(tcp, &hello, &secrets, on_foreign).await.map(Some)
+        };
         handshakes.spawn(async move {
             let _permit = permit;
-            let Some(secrets) = secrets else { return };
-            let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
-            match noise::accept_reporting(tcp, &secrets, on_foreign).await {
-                Ok((reader, writer)) => {
+            match noise::within(noise::HANDSHAKE_TIMEOUT, handshake).await {
+                Ok(None) => {}
+                Ok(Some((reader, writer))) => {
                     // The receiver is gone only if the agent is stopping.
                     let _ = accepted.send(Incoming { from, reader, writer }).await;
                 }

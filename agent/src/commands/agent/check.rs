@@ -8,7 +8,7 @@ use serde_json::Value;
 use weft_agent_client::config::{Setting, Sources, StartUp, SystemHost, explain};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
-use weft_agent_client::token::{TokenSource, read_token};
+use weft_agent_client::token::{TokenSource, read_credential};
 
 use crate::cli::AgentArgs;
 use crate::commands::output;
@@ -45,7 +45,7 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
         // the agent starts. A readable file with an invalid token is an error.
         let is_readable =
             File::open(&token_file).and_then(|file| file.metadata()).is_ok_and(|it| it.is_file());
-        match read_token(&TokenSource::File(token_file)) {
+        match read_credential(&TokenSource::File(token_file)) {
             Ok((_, warning)) => warnings.extend(warning),
             Err(failure) if is_readable => {
                 let hint = failure.hint().unwrap_or_default();

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use weft_tests::testbed::{Host, Testbed, eventually};
 
-use super::fixture::{Pair, ip, join, node_id, sees_failed, start, token_file};
+use super::fixture::{Pair, accept, invite, ip, join, node_id, sees_failed, start, token_file};
 
 async fn keys(host: &Host) -> Vec<String> {
     host.client.keys().await.expect("keys").into_iter().map(|key| key.id).collect()
@@ -18,6 +18,7 @@ async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
     let evicted = node_id(&testbed.hosts[2]).await;
     let newcomer = testbed.add_host().await;
     start(&mut testbed.hosts[newcomer], &[]).await;
+    let invitation = invite(&testbed, "invitation", &[]);
     let pings = pair.client.stream_to(pair.server);
 
     let mut command = testbed.hosts[0].command(&["evict", "h3"]);
@@ -37,6 +38,8 @@ async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
         sees_failed(host, evicted).await;
     }
     testbed.hosts[1].finds("cluster", "an eviction is not finished").await;
+    accept(&testbed.hosts[newcomer], &invitation).fails(1, "an eviction is in progress");
+    testbed.hosts[0].weft(&["invite"]).fails(1, "an eviction is in progress");
 
     // Run the remaining steps of `weft evict` one by one, so that the test can try to join while
     // both the old and the new cluster key are valid.
@@ -52,6 +55,7 @@ async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
     for seed in &testbed.hosts[..2] {
         join(&testbed.hosts[2], &old_token, seed).refuses(&["does not accept this key"]);
     }
+    accept(&testbed.hosts[2], &invitation).fails(1, "the cluster key was rotated");
     assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
     join(&testbed.hosts[newcomer], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
     pings.lost_nothing().await;
@@ -77,7 +81,7 @@ async fn an_eviction_that_locks_out_an_absent_node_needs_force() {
     // host.
     start(&mut testbed.hosts[1], &[]).await;
     testbed.hosts[1].is_one_of(2).await;
-    join(&testbed.hosts[1], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
+    accept(&testbed.hosts[1], &invite(&testbed, "new", &[])).done();
     testbed.hosts[0].is_one_of(2).await;
     sees_failed(&testbed.hosts[2], absent).await;
     assert_eq!(keys(&testbed.hosts[2]).await, old_keys);

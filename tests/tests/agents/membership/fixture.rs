@@ -53,6 +53,17 @@ pub(super) fn token_file(testbed: &Testbed, name: &str) -> String {
     path
 }
 
+/// Writes a new invitation of the first host to a file, and returns the path.
+pub(super) fn invite(testbed: &Testbed, name: &str, flags: &[&str]) -> String {
+    let path = testbed.path(name).display().to_string();
+    testbed.hosts[0].weft(&[&["invite", "-o", &path], flags].concat()).done();
+    path
+}
+
+pub(super) fn accept(host: &Host, invitation_file: &str) -> Ran {
+    host.weft(&["join", "--token-file", invitation_file])
+}
+
 pub(super) fn join(host: &Host, token_file: &str, seed: &Host) -> Ran {
     host.weft(&["join", "--token-file", token_file, &seed.address().to_string()])
 }

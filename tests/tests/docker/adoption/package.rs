@@ -9,10 +9,10 @@ use weft_tests::testbed::{Docker, Release, Role, eventually, eventually_within, 
 
 use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
 
-/// Writes the cluster's token to a file, and returns the path.
-fn token_file(docker: &Docker) -> String {
+/// Writes the output of `weft invite` or `weft token` to a file, and returns the path.
+fn token_file(docker: &Docker, command: &str) -> String {
     let file = docker.testbed.path("token").display().to_string();
-    docker.testbed.hosts[0].weft(&["token", "-o", &file]).done();
+    docker.testbed.hosts[0].weft(&[command, "-o", &file]).done();
     file
 }
 
@@ -33,7 +33,11 @@ pub(super) async fn set_up(docker: &mut Docker) {
     // not create another one.
     docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
     for host in 1..docker.engines.len() {
-        docker.weft_swarm(host, &["setup", "--token-file", &token_file(docker)]).done();
+        let file = token_file(docker, if host == 1 { "invite" } else { "token" });
+        // The command can be repeated, although the invitation has only one use.
+        for _ in 0..2 {
+            docker.weft_swarm(host, &["setup", "--token-file", &file]).done();
+        }
     }
     docker.agents_know(docker.engines.len()).await;
     let repeated = docker.weft_swarm(0, &["setup", "--init", "--json"]).json::<Value>();
