@@ -5,6 +5,7 @@ pub mod frames;
 pub mod fuzz;
 pub mod junk;
 pub mod policy_model;
+pub mod policy_suite;
 pub mod testbed;
 pub mod third_party;
 pub mod transcript;

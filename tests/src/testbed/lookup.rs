@@ -61,11 +61,21 @@ impl Client {
     /// # Errors
     /// The query cannot be sent.
     pub fn ask(&self, name: &str, timeout: Duration) -> io::Result<Option<Answer>> {
+        self.ask_for(name, TYPE::A, timeout)
+    }
+
+    /// Like [`Client::ask`], for A or AAAA records.
+    pub(crate) fn ask_for(
+        &self,
+        name: &str,
+        kind: TYPE,
+        timeout: Duration,
+    ) -> io::Result<Option<Answer>> {
         self.asked.set(self.asked.get().wrapping_add(1));
         let mut query = Packet::new_query(self.asked.get());
         query.set_flags(PacketFlag::RECURSION_DESIRED);
         let name = Name::new(name).map_err(io::Error::other)?;
-        query.questions.push(Question::new(name, TYPE::A.into(), CLASS::IN.into(), false));
+        query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
         let query = query.build_bytes_vec().map_err(io::Error::other)?;
         self.socket.set_read_timeout(Some(timeout))?;
         let begin = Instant::now();
@@ -76,6 +86,9 @@ impl Client {
             if answer[..2] == query[..2] {
                 let answer = Packet::parse(&answer[..length]).map_err(io::Error::other)?;
                 let addresses = answer.answers.iter().filter_map(|record| {
+                    if let RData::AAAA(aaaa) = &record.rdata {
+                        return Some(IpAddr::V6(aaaa.address.into()));
+                    }
                     let RData::A(a) = &record.rdata else { return None };
                     Some(IpAddr::from(Ipv4Addr::from(a.address)))
                 });

@@ -9,6 +9,7 @@ mod host_changes;
 mod managed;
 mod parity;
 mod podman;
+mod policies;
 mod port_upgrade;
 mod published_service;
 mod seeds;

@@ -9,7 +9,7 @@ use serde::Serialize;
 /// Seeds that run at the same time. A seed spends most of its time waiting.
 const WORKERS: usize = 3;
 
-fn selected(default: Range<u64>) -> Range<u64> {
+pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("WEFT_SEEDS") else { return default };
     let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
     range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")

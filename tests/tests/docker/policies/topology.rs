@@ -1,0 +1,227 @@
+//! Two nodes with engines, one node without containers, an outside machine, and a drawn network.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use cni::libcni::{NetworkConfigList, RuntimeConf};
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use serde_json::json;
+use weft_api::control::ServiceResource;
+use weft_overlay::netlink::sysctl;
+use weft_tests::policy_suite::{Kind, PORTS, Party, Role, Scene, Service};
+use weft_tests::testbed::policy::Labelled;
+use weft_tests::testbed::{Docker, Runtime, Sandbox, eventually, knows, pod};
+
+const ENGINES: usize = 2;
+pub(super) const NODES: usize = 3;
+const OUTSIDE: usize = NODES;
+/// The container on the first engine's default bridge.
+const BRIDGED: &str = "bridged";
+const SERVICES: [(&str, u16); 2] = [("web", 9000), ("db", 9001)];
+const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
+
+fn words(text: &str) -> Vec<&str> {
+    text.split_whitespace().collect()
+}
+
+pub(super) async fn cluster() -> Docker {
+    let mut docker = Docker::cluster(ENGINES).await;
+    let testbed = &mut docker.testbed;
+    while testbed.add_host().await < OUTSIDE {}
+    testbed.hosts[ENGINES].start(&[]);
+    testbed.hosts[ENGINES].answers().await;
+    testbed.join(ENGINES).await;
+    testbed.settled().await;
+    for (index, host) in testbed.hosts.iter().enumerate() {
+        let ip = |command: String| host.run("ip", &words(&command));
+        ip(format!("address add 198.18.8.{}/24 dev eth0", index + 1));
+        ip(format!("address add fd00:198:18:8::{}/64 dev eth0 nodad", index + 1));
+        // The outside machine sends packets for containers' addresses to the first node.
+        for router in testbed.hosts[if index == OUTSIDE { 0 } else { OUTSIDE }].addresses() {
+            ip(format!("route add default via {router}"));
+        }
+        // Each seed waits for the next retransmission of the connections of Docker's proxies.
+        let mut settings = vec![("ipv4/tcp_syn_linear_timeouts".to_owned(), "30")];
+        settings.extend((index == OUTSIDE).then(|| ("ipv4/ip_forward".to_owned(), "0")));
+        sysctl::write_all(&host.namespace, &settings).expect("settings");
+    }
+    docker.engines[0].run(&["--name", BRIDGED]);
+    docker
+}
+
+struct Container {
+    name: String,
+    kind: Kind,
+    host: usize,
+    service: Option<&'static str>,
+    env: Option<&'static str>,
+    mapped_port: Option<u16>,
+}
+
+pub(super) struct Topology<'a> {
+    docker: &'a Docker,
+    network: String,
+    subnet: u64,
+    /// The kind of each engine's containers.
+    gateways: [Kind; ENGINES],
+    exposed: Vec<usize>,
+    containers: Vec<Container>,
+}
+
+impl<'a> Topology<'a> {
+    pub(super) fn draw(docker: &'a Docker, number: u64) -> Self {
+        let rng = &mut ChaCha8Rng::seed_from_u64(number);
+        let gateways = match number % 4 {
+            0 => [Kind::DockerGateway, Kind::WeftGateway],
+            2 => [Kind::WeftGateway; 2],
+            _ => [Kind::DockerGateway; 2],
+        };
+        let mut places = [0, 1, 0, 1].map(|host| (gateways[host], host)).to_vec();
+        places.extend([Kind::Cni, Kind::Attach].map(|kind| (kind, rng.random_range(0..ENGINES))));
+        // The container of `weft attach` is last, because it cannot have an alias.
+        let mut services = [Some("web"), Some("web"), Some("db"), None, None];
+        services.shuffle(rng);
+        let container = |(index, (kind, host)): (u16, (Kind, usize))| {
+            let env = [Some("prod"), Some("prod"), Some("test"), None][rng.random_range(0..4)];
+            Container {
+                name: format!("c{index}"),
+                kind,
+                host,
+                service: services.get(usize::from(index)).copied().flatten(),
+                env: env.filter(|_| kind != Kind::Cni),
+                // Two hosts can use one port for different containers.
+                mapped_port: (index < 2 || kind == Kind::Cni)
+                    .then(|| 8000 + index + rng.random_range(0..2)),
+            }
+        };
+        let containers = (0..).zip(places).map(container).collect();
+        let first = rng.random_range(0..NODES);
+        let exposed = (0..NODES).filter(|node| *node == first || rng.random_bool(0.3)).collect();
+        let (network, subnet) = (format!("net{number}"), number % 256);
+        Self { docker, network, subnet, gateways, exposed, containers }
+    }
+
+    pub(super) fn kinds(&self) -> BTreeSet<Kind> {
+        self.containers.iter().map(|container| container.kind).collect()
+    }
+
+    pub(super) async fn create(&self) -> Scene {
+        let (Self { docker, network, subnet, .. }, hosts) = (self, &self.docker.testbed.hosts);
+        for (engine, kind) in docker.engines.iter().zip(self.gateways) {
+            let gateway = if kind == Kind::WeftGateway { "-o gateway=weft" } else { "" };
+            let subnets = format!("--subnet=10.97.{subnet}.0/24 --subnet=fd97:{subnet}::/64");
+            engine.create_network(network, &words(&format!("--ipv6 {subnets} {gateway}")));
+            for host in &hosts[..NODES] {
+                knows(&host.client, network).await;
+            }
+        }
+        for node in &self.exposed {
+            hosts[*node].weft(&["expose", network]).done();
+        }
+        let containers: Vec<_> = self.containers.iter().map(|it| self.start(it)).collect();
+        let services = SERVICES.map(|(name, port)| {
+            let publish =
+                PROTOCOLS.map(|it| format!("--publish={port}:{}/{it}", PORTS[1])).join(" ");
+            let create = format!("service create {name} --network={network} --json {publish}");
+            let service: ServiceResource = hosts[0].weft(&words(&create)).json();
+            Service { name, addresses: service.addresses, published_port: port }
+        });
+        let gateways = [format!("10.97.{subnet}.1"), format!("fd97:{subnet}::1")];
+        let gateways =
+            gateways.map(|it| (it.parse::<IpAddr>().expect("an address"), Role::Gateway));
+        let machines = hosts.iter().enumerate().map(|(index, host)| {
+            let place = if index == OUTSIDE { (Kind::Outside, 0) } else { (Kind::Host, index) };
+            let mut party = Party::new(&host.name, place, &host.namespace, &host.addresses());
+            party.addresses.extend(gateways.into_iter().filter(|_| index != OUTSIDE));
+            party
+        });
+        let bridged = docker.engines[0].container(BRIDGED).sandbox();
+        let bridged = Party::new(BRIDGED, (Kind::Bridge, 0), bridged.namespace(), &[]);
+        let parties = machines.chain([bridged]).chain(containers).collect();
+        Scene { network: network.clone(), parties, services: services.into() }
+    }
+
+    /// Opens a namespace under the host's `/run`, which the host shares with the test.
+    fn sandbox(&self, container: &Container) -> Sandbox {
+        let name = format!("{}-{}", self.network, container.name);
+        Sandbox::make(self.docker.testbed.hosts[container.host].run_dir().with_file_name(name))
+    }
+
+    fn cni(&self, container: &Container) -> (Runtime, NetworkConfigList, RuntimeConf) {
+        let runtime = Runtime::on(&self.docker.testbed, container.host);
+        let capabilities = json!({"portMappings": true, "aliases": true});
+        let own = json!({"publishPorts": true, "capabilities": capabilities});
+        let list = runtime.list(&self.network, "1.0.0", own, &[]);
+        let mut pod = pod(&container.name, &self.sandbox(container));
+        pod.args.push(("K8S_POD_NAME".to_owned(), container.name.clone()));
+        let port = container.mapped_port;
+        let mapping =
+            |it: &str| json!({"hostPort": port, "containerPort": PORTS[0], "protocol": it});
+        let aliases = json!(container.service.as_slice());
+        pod.capability_args.insert("portMappings".to_owned(), json!(PROTOCOLS.map(mapping)));
+        pod.capability_args.insert("aliases".to_owned(), aliases);
+        (runtime, list, pod)
+    }
+
+    fn start(&self, container: &Container) -> Party {
+        let Container { ref name, kind, host, service, env, mapped_port } = *container;
+        let mut options = vec![format!("--name={name}")];
+        let (sandbox, addresses): (_, Vec<IpAddr>) = if kind == Kind::Cni {
+            let (runtime, list, pod) = self.cni(container);
+            let ips = runtime.added(&list, &pod).ips;
+            (self.sandbox(container), ips.iter().map(|config| config.address.ip()).collect())
+        } else if kind == Kind::Attach {
+            options.push(self.network.clone());
+            options.extend(env.map(|env| format!("-o weft.label.env={env}")));
+            let host = &self.docker.testbed.hosts[host];
+            let attached = Labelled::attach(host, self.sandbox(container), &options.join(" "));
+            (attached.sandbox, attached.addresses)
+        } else {
+            options.push(format!("--network={}", self.network));
+            options.extend(env.map(|env| format!("--label=env={env}")));
+            options.extend(service.map(|service| format!("--network-alias={service}")));
+            for protocol in PROTOCOLS {
+                options.extend(mapped_port.map(|it| format!("-p {it}:{}/{protocol}", PORTS[0])));
+            }
+            let started = self.docker.engines[host].run(&words(&options.join(" ")));
+            (started.sandbox(), started.addresses(&self.network))
+        };
+        let mut party = Party::new(name, (kind, host), sandbox.namespace(), &addresses);
+        (party.service, party.env, party.mapped_port) = (service, env, mapped_port);
+        party
+    }
+
+    pub(super) async fn remove(self) {
+        let (Self { docker, network, .. }, hosts) = (&self, &self.docker.testbed.hosts);
+        for (name, _) in SERVICES {
+            hosts[0].weft(&["service", "rm", name, "--network", network]).done();
+        }
+        for node in &self.exposed {
+            hosts[*node].weft(&["unexpose", network]).done();
+        }
+        for container in &self.containers {
+            if container.kind == Kind::Cni {
+                let (runtime, list, pod) = self.cni(container);
+                runtime.del(&list, &pod);
+            } else if container.kind == Kind::Attach {
+                hosts[container.host].detach(&container.name).await;
+            } else {
+                docker.engines[container.host].container(&container.name).remove();
+            }
+        }
+        for (engine, kind) in docker.engines.iter().zip(self.gateways) {
+            engine.remove_network(network);
+            // The next topology must be the same as when it runs alone.
+            if kind == Kind::DockerGateway {
+                engine.remove_network("docker_gwbridge");
+            }
+        }
+        eventually("the network is removed", async || {
+            hosts[0].weft(&["network", "rm", network]);
+            hosts[0].client.networks(&Default::default()).await.ok().filter(Vec::is_empty)
+        })
+        .await;
+    }
+}
