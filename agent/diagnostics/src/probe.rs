@@ -3,6 +3,8 @@
 
 pub mod capture;
 pub mod connection;
+pub mod counters;
+pub mod expected;
 pub mod observer;
 pub mod processes;
 pub mod resolver;

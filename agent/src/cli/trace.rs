@@ -17,6 +17,7 @@ Examples:
   weft trace web db:5432
   weft trace web dns:53/udp
   weft trace h1 h2:8080                # a published port
+  weft trace 203.0.113.7 h2:8080       # the same port, for an outside client
   weft trace web example.org:443
   weft trace 10.64.0.2 10.64.16.3      # pings only
   weft trace web db:5432 --json | jq .fault")]
@@ -27,7 +28,7 @@ pub struct TraceArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Source: the name, IP address or endpoint ID of a container on any host, or a node
+    /// Source: a container's name, address or endpoint ID, a service, a node or an outside address
     #[arg(value_name = "FROM", value_parser = NonEmptyStringValueParser::new())]
     pub from: String,
     /// Destination: a container, service, node or outside host, then optionally :PORT or :PORT/udp

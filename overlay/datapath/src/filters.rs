@@ -33,6 +33,7 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::tc::{self, Qdisc};
 use crate::kernel::{fdb, link, neigh};
 use crate::programs::ALL;
+pub use crate::programs::policy::FlowReader;
 
 /// Marks the refusal of a link that a scan sets up later. Failing its operation would undo the
 /// restoration of a running container.

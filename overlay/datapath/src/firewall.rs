@@ -41,6 +41,8 @@ mod balancing;
 pub(crate) mod claims;
 mod connections;
 pub mod dns_redirect;
+#[doc(hidden)]
+pub mod drop_rules;
 mod effect;
 mod expression;
 pub mod firewalld;

@@ -269,3 +269,37 @@ async fn hosts_and_other_networks_are_traced_too() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_firewall_is_blamed_only_with_evidence() {
+    let (testbed, app, db) = fixture("").await;
+    let host = &testbed.hosts[0];
+    let _servers =
+        [Server::tcp(db.namespace(), "[::]:80"), Server::udp(db.namespace(), "[::]:7", true)];
+    let sh = |sandbox: &Sandbox, line: &str| {
+        host.run("nsenter", &[&format!("--net={}", sandbox.text()), "sh", "-ec", line]);
+    };
+    let v4 = host.trace("app", "db:80").backends[0].address;
+    let trace = |port: &str| host.trace("app", &format!("{v4}{port}"));
+
+    sh(&db, "tc qdisc add dev eth0 clsact");
+    sh(&db, "tc filter add dev eth0 ingress protocol ip bpf da bytecode '1,6 0 0 2'");
+    assert_fault(&trace(":80"), Outcome::Dropped, ("h2", "connection"), "the cause is unknown");
+    assert_eq!(trace("").report.fault.unwrap().hop, "packets");
+    sh(&db, "tc qdisc del dev eth0 clsact");
+
+    // Without offloading, a UDP checksum is complete before this rule overwrites it.
+    sh(&app, "ethtool -K eth0 tx off");
+    let rule = "type filter hook postrouting priority 0; udp dport 7 @th,48,16 set 1";
+    nft(&testbed, &app, &format!("table ip damage {{ chain c {{ {rule}; }}; }}"));
+    assert_fault(&trace(":7/udp"), Outcome::Dropped, ("h2", "checksum"), "UdpInCsumErrors");
+    nft(&testbed, &app, "add rule ip damage c tcp dport 80 @th,128,16 set 1");
+    assert_fault(&trace(":80"), Outcome::Dropped, ("h2", "checksum"), "TcpInCsumErrors");
+
+    // The reply leaves the server correctly, and arrives from another port.
+    let _echo = Server::udp(&testbed.hosts[1].namespace, "0.0.0.0:9", true);
+    let rule = "type filter hook forward priority 0; udp sport 9 udp sport set 10";
+    host.run("nft", &[&format!("table ip rewrite {{ chain c {{ {rule}; }}; }}")]);
+    let trace = host.trace("app", &format!("{}:9/udp", testbed.hosts[1].address()));
+    assert_fault(&trace, Outcome::Dropped, ("h2", "route"), ":10 instead of");
+}

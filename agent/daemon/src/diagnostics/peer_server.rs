@@ -158,6 +158,7 @@ impl Diagnostics {
                 Call::Connect(from, to) => json(self.trace_connection(from, to).await),
                 Call::Watch(request) => json(self.start_watch(request).await),
                 Call::Collect(id) => json(self.finish_watch(id).await),
+                Call::HostPath(request) => json(self.host_path_part(request).await),
                 Call::Survey(network, depth) => json(self.survey(network, depth).await),
                 Call::AwaitPolicy(network, name, stamp) => {
                     json(self.enforcer.await_edit((network, &name), stamp).await)

@@ -7,24 +7,28 @@
 mod access;
 mod agent_state;
 mod backends;
+mod client;
 mod connection;
 mod container;
 mod dns;
 mod ends;
+mod host_path;
 pub(super) mod offline;
+mod outside;
 mod path;
 mod policy;
+mod published;
+mod record;
+mod source;
 mod targets;
 mod walk;
 pub(super) mod watches;
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{ControlError, HopState, TraceHop, TraceReport, TraceRequest};
-use weft_api::{EndpointId, NodeId};
 
 use self::ends::{Resolved, matching, single};
 use super::Diagnostics;
@@ -45,11 +49,30 @@ impl Diagnostics {
 
     /// Traces a connection, or a packet's path.
     pub(super) async fn trace_any(&self, request: TraceRequest) -> Answer<Trace> {
-        let mut destination = Destination::parse(&request.to)?;
+        let destination = Destination::parse(&request.to)?;
         let request = TraceRequest { to: destination.host.clone(), ..request };
         let has_port = destination.port.is_some();
         let directory = self.directory_for(&request, has_port).await?;
-        let from = self.find_end(&directory, &request.from).await;
+        let mut from = self.find_end(&directory, &request.from).await;
+        let mut choice = None;
+        if let Ok(Resolved::Containers(all)) = &mut from {
+            let own = self.core.with_node(|node, _| node.id()).await?;
+            choice = source::select(&directory, own, all, &request.to);
+        }
+        let mut trace = self.trace_from(directory, request, from, destination).await?;
+        trace.report.verdict.extend(choice.map(|choice| format!(". {choice}")));
+        Ok(trace)
+    }
+
+    /// `from` is an error if the source is a node's name.
+    async fn trace_from(
+        &self,
+        directory: Directory,
+        request: TraceRequest,
+        from: Answer<Resolved>,
+        mut destination: Destination,
+    ) -> Answer<Trace> {
+        let has_port = destination.port.is_some();
         if let (None, Ok(Resolved::Containers(from))) = (destination.port, &from) {
             let services = targets::services(&directory, from, &request.to);
             let health_port = services.iter().find_map(|one| one.service.port);
@@ -57,11 +80,31 @@ impl Diagnostics {
             let port = health_port.filter(|_| has_backends);
             destination.port = port.map(|number| Port { number, protocol: Protocol::Tcp });
         }
-        if destination.port.is_none() {
+        let Some(port) = destination.port else {
+            if from.is_err() && self.find_member(&request.from).await.is_ok() {
+                let error = format!("a trace from node `{}` needs a port", request.from);
+                return Err(
+                    ControlError::invalid(error).with_hint("add `:PORT` to the destination")
+                );
+            }
             let trace = self.trace_paths(&directory, &request, from?).await?;
             return Ok(self.explain_lost_pings(trace).await);
-        }
-        let (node, endpoint) = self.find_source(&directory, &request, &from).await?;
+        };
+        let (node, endpoint) = match &from {
+            Ok(Resolved::Containers(all)) => {
+                single(&request.from, all).map(|one| (one.node, Some(one.endpoint)))?
+            }
+            Ok(Resolved::Outside(ip)) => {
+                let hosts = self.trace_hosts().await?;
+                let Some(host) = hosts.iter().find(|host| host.has(*ip) || ip.is_loopback()) else {
+                    return self.trace_from_outside(&directory, *ip, (&request.to, port)).await;
+                };
+                (host.id, None)
+            }
+            Err(error) => {
+                (self.find_member(&request.from).await.map_err(|_| error.clone())?.id, None)
+            }
+        };
         let call = Call::Connect(endpoint, destination);
         let error = match self.call(node, CONNECT_TIMEOUTS, call).await {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
@@ -110,43 +153,6 @@ impl Diagnostics {
             return self.directory(None).await;
         }
         tokio::time::timeout(DIRECTORY_TIMEOUT, self.directory(None)).await.unwrap_or(Ok(local))
-    }
-
-    /// Returns the source's node, which makes the connections, and the source's endpoint. The
-    /// endpoint is `None` if the source is the host itself.
-    async fn find_source(
-        &self,
-        directory: &Directory,
-        request: &TraceRequest,
-        found: &Answer<Resolved>,
-    ) -> Answer<(NodeId, Option<EndpointId>)> {
-        let TraceRequest { from: text, to } = request;
-        match found {
-            Ok(Resolved::Containers(all)) => {
-                // Containers in different networks may have the same name. Prefer a source that
-                // shares a network with the destination.
-                let mut near = all.clone();
-                near.retain(|one| {
-                    let own = std::slice::from_ref(one);
-                    !targets::services(directory, own, to).is_empty()
-                        || !matching(targets::neighbours(directory, own), to).is_empty()
-                });
-                let source = single(text, if near.is_empty() { all } else { &near })?;
-                Ok((source.node, Some(source.endpoint)))
-            }
-            Ok(Resolved::Outside(ip)) => self.member_at(*ip).await.map(|id| (id, None)),
-            Err(error) => {
-                self.find_member(text).await.map(|one| (one.id, None)).map_err(|_| error.clone())
-            }
-        }
-    }
-
-    async fn member_at(&self, ip: IpAddr) -> Answer<NodeId> {
-        let hosts = self.core.with_node(|node, _| targets::hosts(node)).await?;
-        hosts.into_iter().find(|host| host.address == ip).map(|host| host.id).ok_or_else(|| {
-            ControlError::invalid(format!("cannot connect from {ip}: it is outside the cluster"))
-                .with_hint("the source must be a container or a node")
-        })
     }
 }
 

@@ -14,7 +14,7 @@ use weft_overlay::access::Access;
 use weft_overlay::netlink::executor::{
     AccessStatus, BalancerStatus, DesiredServices, Eviction, FlowRecord, PolicyStatus, TableKind,
 };
-use weft_overlay::netlink::filters::ProgramStatus;
+use weft_overlay::netlink::filters::{FlowReader, ProgramStatus};
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::publish::Protocol;
 use weft_policy::Table;
@@ -99,6 +99,15 @@ impl OverlayDriver {
             return Vec::new();
         };
         tokio::task::spawn_blocking(take).await.unwrap_or_default()
+    }
+
+    /// Runs `work` on a blocking thread, unless no network on this host has a policy.
+    pub(crate) async fn with_flow_reader<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(FlowReader) -> T + Send + 'static,
+    ) -> Option<T> {
+        let reader = self.read(|executor| executor.filters().flow_reader()).await??;
+        tokio::task::spawn_blocking(move || work(reader)).await.ok()
     }
 
     /// Sets the backends of all services, and returns once the kernel has them.

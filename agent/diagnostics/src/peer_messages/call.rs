@@ -1,13 +1,17 @@
 //! The remote calls that an agent serves when a command such as `weft doctor` or `weft trace` runs
 //! on a peer.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use weft_agent_client::policy::FlowQuery;
 use weft_agent_client::views::Destination;
-use weft_api::{EndpointId, NetworkId, Stamp};
+use weft_api::control::TraceHop;
+use weft_api::{EndpointId, NetworkId, NodeId, Stamp};
 
-use super::SurveyDepth;
+use super::{FarEnd, SurveyDepth};
 use crate::probe::capture::Flows;
+use crate::probe::expected::ExpectedProbes;
 use crate::probe::observer::{Observation, Role};
 use crate::trace::name::Expected;
 
@@ -38,6 +42,9 @@ pub enum Call {
     /// Ends the capture that `Watch` started with this id. The response is the capture's
     /// [`Observations`].
     Collect(u64),
+    /// Inspects the receiver's part of the path from a host to a container. The response is a
+    /// [`HostPath`].
+    HostPath(HostPathRequest),
     /// Checks that the receiver can publish these ports for a service: it can open the ports, and
     /// supports the eBPF programs that route replies back through the host that forwarded a
     /// request. The response is empty.
@@ -73,6 +80,31 @@ pub struct WatchRequest {
     pub host: Role,
     /// The containers to observe, each identified by one of its endpoints, with its role.
     pub endpoints: Vec<(EndpointId, Role)>,
+    /// The flows that the receiver must not count as real traffic.
+    #[serde(default)]
+    pub probes: ExpectedProbes,
+}
+
+/// The path on which a host sends or forwards packets to a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPathRequest {
+    /// The container's network.
+    pub network: NetworkId,
+    /// The sending host's node.
+    pub from: NodeId,
+    /// The container.
+    pub to: FarEnd,
+    /// The container's address.
+    pub address: IpAddr,
+}
+
+/// The checks of the path from a host to a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPath {
+    /// The result of each check.
+    pub hops: Vec<TraceHop>,
+    /// The tunnel carries small packets, but not full-size ones.
+    pub is_narrow: bool,
 }
 
 /// What one host observed of a trace's connections. Namespaces that could not be observed are
@@ -83,4 +115,7 @@ pub struct Observations {
     pub host: Option<Observation>,
     /// The packets and sockets observed in each container, which is identified by its endpoint.
     pub endpoints: Vec<(EndpointId, Observation)>,
+    /// The connections that the host's policy filter denied or would deny, by source port.
+    #[serde(default)]
+    pub denials: Vec<(u16, TraceHop)>,
 }

@@ -54,6 +54,9 @@ pub struct Sighting {
     pub request_out: Option<SocketAddr>,
     /// A packet addressed to the client entered the namespace.
     pub reply_in: bool,
+    /// The source of the last packet that set `reply_in`, other than a TCP reset or ICMP error.
+    #[serde(default)]
+    pub reply_in_from: Option<SocketAddr>,
     /// A packet addressed to the client left the namespace, other than a TCP reset or ICMP error.
     pub reply_out: bool,
     /// The source of the last packet that set `reply_out`.
@@ -119,7 +122,10 @@ impl Capture {
                     sighting.request_out.get_or_insert(to);
                     sighting.request_from.get_or_insert(from);
                 }
-                (Packet::Reply(_) | Packet::Rejection, false) => sighting.reply_in = true,
+                (Packet::Reply(from), false) => {
+                    (sighting.reply_in, sighting.reply_in_from) = (true, Some(from));
+                }
+                (Packet::Rejection, false) => sighting.reply_in = true,
                 (Packet::Reply(from), true) => {
                     (sighting.reply_out, sighting.reply_from) = (true, Some(from))
                 }

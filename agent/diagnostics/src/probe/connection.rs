@@ -1,7 +1,7 @@
 //! Makes one real connection from a namespace, without sending application data.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -87,6 +87,10 @@ impl Connector {
             Protocol::Tcp => connect(socket, to, &mut time).await,
             Protocol::Udp => send_datagrams(socket, to, &mut time).await,
         };
+        if let (Protocol::Tcp, None, Some(socket)) = (protocol, time, &kept) {
+            // Stop retransmitting the SYN, which would count as real traffic after the trace.
+            drop(socket.shutdown(Shutdown::Both));
+        }
         Attempt { result: result.unwrap_or_else(|error| failure(&error)), time, _socket: kept }
     }
 }

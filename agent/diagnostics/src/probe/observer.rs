@@ -10,6 +10,7 @@ use weft_overlay::netlink::Namespace;
 
 use super::capture::{Capture, Flows, Sighting};
 use super::connection::DATAGRAMS;
+use super::counters::{self, Counters};
 use super::processes;
 use super::resolver::WEFT_SERVER;
 use super::sockets::{self, CLOSE_WAIT, ESTABLISHED, Entry, SYN_RECEIVED};
@@ -64,6 +65,18 @@ pub struct Observation {
     pub progress: BTreeMap<u16, Progress>,
     /// The namespace's listening sockets for the traced protocol, TCP or UDP.
     pub listeners: Vec<Listener>,
+    /// Why the namespace may have dropped packets. Release 0.3.0 does not report this.
+    #[serde(default)]
+    pub drops: Option<Drops>,
+}
+
+/// The evidence for the cause of a drop inside a namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Drops {
+    /// The increase of the kernel's error counters during the trace.
+    pub counters: Counters,
+    /// A firewall chain that can drop packets.
+    pub chain: Option<String>,
 }
 
 /// Whether a namespace only carries a traced connection's packets, or contains the server.
@@ -85,6 +98,7 @@ pub struct Observer {
     role: Role,
     capture: Capture,
     datagrams_read: u64,
+    errors: Counters,
 }
 
 impl Observer {
@@ -100,15 +114,23 @@ impl Observer {
     ) -> io::Result<Self> {
         let capture = Capture::start(&namespace, &flows, vxlan_port)?;
         let datagrams_read = sockets::datagrams_read(&namespace);
-        Ok(Self { namespace, flows, role, capture, datagrams_read })
+        let errors = counters::since(&namespace, flows.port.protocol, &Counters::new());
+        Ok(Self { namespace, flows, role, capture, datagrams_read, errors })
     }
 
-    /// Returns the observations.
-    pub fn finish(self) -> Observation {
-        let Self { namespace, flows, role, capture, datagrams_read } = self;
+    /// The observed namespace.
+    pub const fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
+    /// Returns the observations. `chain` is the namespace's firewall chain that can drop packets.
+    pub fn finish(self, chain: Option<String>) -> Observation {
+        let Self { namespace, flows, role, capture, datagrams_read, errors } = self;
+        let counters = counters::since(&namespace, flows.port.protocol, &errors);
+        let drops = Some(Drops { counters, chain });
         let sightings = capture.finish(&flows);
         if role == Role::Transit {
-            return Observation { sightings, ..Observation::default() };
+            return Observation { sightings, drops, ..Observation::default() };
         }
         let all = sockets::list(&namespace, flows.port.protocol);
         let progress = match flows.port.protocol {
@@ -131,7 +153,7 @@ impl Observer {
                 flows.source_ports.iter().filter_map(|port| Some((*port, progress?))).collect()
             }
         };
-        Observation { sightings, progress, listeners: listeners(&namespace, all, &flows) }
+        Observation { sightings, progress, listeners: listeners(&namespace, all, &flows), drops }
     }
 }
 

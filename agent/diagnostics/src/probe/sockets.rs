@@ -35,10 +35,11 @@ impl Entry {
     }
 }
 
-fn read(namespace: &Namespace, files: [&str; 2]) -> [String; 2] {
+pub(super) fn read<const N: usize>(namespace: &Namespace, files: [&str; N]) -> [String; N] {
     let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
     // Treat a missing file as empty, because a kernel without IPv6 lacks the IPv6 file.
-    run_in(namespace, || files.map(|file| read(file).unwrap_or_default())).unwrap_or_default()
+    run_in(namespace, || files.map(|file| read(file).unwrap_or_default()))
+        .unwrap_or([const { String::new() }; N])
 }
 
 /// Lists the sockets of one protocol.

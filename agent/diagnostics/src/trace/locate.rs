@@ -3,6 +3,8 @@
 //! If the separate trace of the network path found a fault at that place, that fault is reported as
 //! the cause. Otherwise the cause is reported as unknown.
 
+mod inside;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use weft_api::control::{HopState, TraceHop};
 use super::{Hops, listed};
 use crate::probe::capture::Sighting;
 use crate::probe::connection::{RETRANSMITTED_AFTER, SocketResult};
-use crate::probe::observer::{Listener, Progress};
+use crate::probe::observer::{Drops, Listener, Progress};
 
 pub(super) const CONNECTION: &str = "connection";
 pub(super) const SERVICE: &str = "service";
@@ -41,6 +43,8 @@ pub struct Party {
     pub seen: Option<Sighting>,
     /// For a container, the packets seen on its host. `None` if they could not be observed.
     pub on_host: Option<Sighting>,
+    /// Why the client's or server's own namespace may have dropped packets.
+    pub drops: Option<Drops>,
 }
 
 /// Everything that is known about one connection attempt of a trace.
@@ -51,6 +55,10 @@ pub struct Evidence {
     /// The server's address. For a service, this is the address of the chosen backend, or the
     /// virtual address if no backend was chosen.
     pub to: SocketAddr,
+    /// The address that the client connected to.
+    pub dialled: SocketAddr,
+    /// The node that forwarded the connection from a service's published port to the server.
+    pub forwarder: Option<String>,
     /// Whether the client connected to a service's virtual address.
     pub is_virtual: bool,
     /// What the client's socket reported.
@@ -135,11 +143,10 @@ impl Evidence {
     /// Returns a fault if a NAT rule inside the client's container sent the request to another
     /// address.
     fn redirected(&self) -> Option<TraceHop> {
-        let sent_to = self
-            .client
-            .seen?
-            .request_out
-            .filter(|sent_to| *sent_to != self.to && !self.is_from_host)?;
+        let sent_to =
+            self.client.seen?.request_out.filter(|sent_to| {
+                ![self.to, self.dialled].contains(sent_to) && !self.is_from_host
+            })?;
         let Party { name, .. } = &self.client;
         let detail = format!("a rule inside `{name}` redirects {} to {sent_to}", self.to);
         let hop = if self.is_virtual { SERVICE } else { FIREWALL };
@@ -198,10 +205,7 @@ impl Evidence {
                 let detail = format!(
                     "packets after the TCP SYN reach `{server}`, and are dropped inside it"
                 );
-                return (
-                    Outcome::Dropped,
-                    self.at_server().fault(FIREWALL, detail, inspect_rules(server)),
-                );
+                return (Outcome::Dropped, self.server.explain_drop(&detail));
             }
             Some(Progress::Incomplete) => {
                 let what = format!("the TCP handshake began, but `{server}` got no further packet");
@@ -239,7 +243,8 @@ impl Evidence {
             return self.cause_on_path().unwrap_or(hops.fault(CONNECTION, detail, "trace again"));
         }
         let by_server = forwarded.filter(|to| *to != self.to).map(|to| (&self.server.name, to));
-        match by_server.or(self.translated().map(|to| (&self.client.host, to))) {
+        let by_forwarder = self.forwarder.as_ref().map(|host| (host, self.to));
+        match by_forwarder.or(by_server).or(self.translated().map(|to| (&self.client.host, to))) {
             Some((host, to)) => hops
                 .ok(CONNECTION, format!("`{host}` forwarded the connection, and {to} accepted it")),
             None if process == Some(DOCKER_PROXY) => hops.unknown(
@@ -311,7 +316,8 @@ impl Evidence {
     /// and the server container did not reply.
     fn wrong_source(&self) -> Option<TraceHop> {
         let Party { name, addresses, seen, .. } = &self.client;
-        let is_container = !self.is_host && !self.is_from_host && !self.server.host.is_empty();
+        let is_direct = !self.is_host && self.forwarder.is_none();
+        let is_container = is_direct && !self.is_from_host && !self.server.host.is_empty();
         let from =
             (*seen)?.request_from.filter(|from| is_container && !addresses.contains(from))?;
         let has_replied = self.server.seen.is_some_and(|seen| seen.reply_out);
@@ -346,7 +352,7 @@ impl Evidence {
             Some(error) => format!("the request does not leave `{name}`: {error}"),
             None => format!("the request is dropped inside `{name}`, before it reaches a link"),
         };
-        hops.fault(FIREWALL, detail, inspect_rules(name))
+        self.client.explain_unsent(&detail)
     }
 
     fn not_translated(&self) -> TraceHop {
@@ -370,7 +376,15 @@ impl Evidence {
             server.on_host.or(server.seen.filter(|_| self.is_host)).map(|seen| seen.request_in);
         let (from, name) = (&client.name, &server.name);
         let is_remote = client.host != server.host;
-        let hop = if has_left_host == Some(false) || !is_remote {
+        if self.forwarder.is_some() && server.seen.is_none() {
+            return self.unobserved(outcome, error);
+        }
+        let hop = if let Some(host) = &self.forwarder {
+            let detail =
+                format!("`{host}` forwarded the request to {}, and it was {fate}", self.to);
+            let host = if has_reached_host == Some(true) { &server.host } else { host };
+            unknown_cause(Hops { host }, CONNECTION, &detail)
+        } else if has_left_host == Some(false) || !is_remote {
             let detail = format!("the request left `{from}`, and was {fate} on its host");
             unknown_cause(self.at_client(), CONNECTION, &detail)
         } else if has_reached_host == Some(true) {
@@ -423,7 +437,7 @@ impl Evidence {
         let (hops, name, to) = (self.at_server(), &self.server.name, self.to);
         let has_replied = seen.reply_out || seen.rejection_out;
         if let Some(next) = seen.request_out.filter(|next| self.is_host && *next != to) {
-            return self.forwarded(next, outcome, has_replied);
+            return self.forwarded(next, outcome, has_replied || outcome == Outcome::Refused);
         }
         if let Some(from) = seen.reply_from.filter(|from| *from != to) {
             let detail =
@@ -457,7 +471,8 @@ impl Evidence {
             let detail = format!("{server} listens, but the request is rejected there");
             let may_be_v6_only = listener.address.is_ipv6() && to.is_ipv4();
             let also = if may_be_v6_only { "; the server may also be IPv6-only" } else { "" };
-            return (outcome, hops.fault(FIREWALL, detail, inspect_rules(name) + also));
+            let hop = self.server.explain_unsent(&detail);
+            return (outcome, TraceHop { hint: hop.hint.map(|hint| hint + also), ..hop });
         }
         match (self.protocol, self.progress) {
             (Protocol::Udp, Some(Progress::Taken)) if !self.is_host => {
@@ -476,13 +491,14 @@ impl Evidence {
             _ => {
                 let detail =
                     format!("{server} listens, but the request or its reply is dropped there");
-                (outcome, hops.fault(FIREWALL, detail, inspect_rules(name)))
+                (outcome, self.server.explain_drop(&detail))
             }
         }
     }
 
     /// Explains an attempt on a published port, which the server's host forwarded to `next`.
     fn forwarded(&self, next: SocketAddr, outcome: Outcome, has_replied: bool) -> Finding {
+        let has_replied = has_replied || self.client.seen.is_some_and(|seen| seen.reply_in);
         if has_replied && outcome == Outcome::Dropped {
             return (outcome, self.reply_lost());
         }
@@ -501,15 +517,15 @@ impl Evidence {
         let (from, name) = (&client.name, &server.name);
         if client.seen.is_some_and(|seen| seen.reply_in) {
             let detail = format!("the reply reached `{from}`, and was dropped inside it");
-            let dropped = self.at_client().fault(FIREWALL, detail, inspect_rules(from));
-            return self.cause_inside(client).unwrap_or(dropped);
+            let cause = self.reply_from_elsewhere().or_else(|| self.cause_inside(client));
+            return cause.unwrap_or_else(|| client.explain_drop(&detail));
         }
         let is_remote = client.host != server.host;
         let has_left_host = server.on_host.map(|seen| seen.reply_out);
         let has_reached_host = client.on_host.map(|seen| seen.reply_in);
         let (hops, hop, place) = match (has_left_host, has_reached_host) {
             (_, Some(true)) => (self.at_client(), CONNECTION, format!("on `{}`", client.host)),
-            (Some(true), Some(false)) if is_remote => {
+            (Some(true), Some(false)) if is_remote && self.forwarder.is_none() => {
                 (self.at_server(), "underlay", format!("before `{}`", client.host))
             }
             (Some(false), _) => (self.at_server(), CONNECTION, "on its host".to_owned()),

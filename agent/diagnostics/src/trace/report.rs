@@ -239,6 +239,7 @@ fn part_of(
             }
             if side.answers_here == Some(false)
                 && passes != Some(true)
+                && !its.iter().any(|hop| hop.hop == FIREWALL && !is_fault(hop))
                 && !its.iter().any(|hop| is_fault(hop) && cause_rank(hop) == 0)
             {
                 let detail = format!("`{}` does not reply to pings from its own host", own.name);

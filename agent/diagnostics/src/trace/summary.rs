@@ -1,19 +1,22 @@
 //! Combines the results at each of the destination's addresses into one verdict.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use weft_agent_client::views::{Backend, Destination, Outcome, Protocol, Trace, TraceStatus};
 use weft_api::EndpointId;
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
 use super::Hops;
-use super::locate::{Evidence, SERVICE};
+use super::locate::{CONNECTION, Evidence, SERVICE};
+use super::report::cause_rank;
+use crate::peer_messages::HostPath;
+use crate::probe::observer::Listener;
 
 /// The service, container or machine that a tested address belongs to. A client can reach the same
 /// owner at any of its addresses, for example over IPv4 instead of IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// A service, whose virtual address was tested.
+    /// A service, whose virtual address or published port was tested.
     Service {
         /// The load balancing rules in the client's namespace sent the request to a backend.
         is_balanced: bool,
@@ -73,6 +76,44 @@ impl Tested {
             round_trip_us: report.round_trip_us,
             passes_full_size: passes,
         })
+    }
+
+    /// Builds the result for a backend that no connection reached, from the path to it and from its
+    /// sockets, if they are known.
+    pub fn by_inspection(
+        (end, to): (TraceEnd, SocketAddr),
+        path: HostPath,
+        listeners: Option<&[Listener]>,
+    ) -> Self {
+        let (at, name) = (Hops { host: end.host.as_deref().unwrap_or_default() }, &end.name);
+        let faults = path.hops.iter().filter(|hop| hop.state == HopState::Fault);
+        let listens = listeners.map(|all| all.iter().any(|one| one.covers(to)));
+        let (outcome, finding) = match (faults.min_by_key(|hop| cause_rank(hop)), listens) {
+            (_, Some(false)) => {
+                let hint = "check the target port, and that the server has started";
+                let detail = format!("nothing listens on {to} in `{name}`");
+                (Outcome::Refused, at.fault("listener", detail, hint))
+            }
+            (Some(fault), _) if path.is_narrow => (Outcome::NoReply, fault.clone()),
+            (Some(fault), _) => (Outcome::Dropped, fault.clone()),
+            (None, _) => {
+                let detail = format!(
+                    "no fault was found on the way to `{name}`, but no connection was made"
+                );
+                (Outcome::NoReply, at.unknown(CONNECTION, detail, "connect from the real client"))
+            }
+        };
+        let (owner, hops) = (Owner::Container(end.endpoint.unwrap_or_default()), path.hops);
+        Self { end, owner, outcome, finding, hops, round_trip_us: None, passes_full_size: false }
+    }
+
+    /// Adds the policy's verdict. A denial explains only a connection that got no reply.
+    pub fn apply_policy(&mut self, hop: TraceHop) {
+        if hop.state != HopState::Fault {
+            self.hops.push(hop);
+        } else if self.round_trip_us.is_none() {
+            (self.outcome, self.finding) = (Outcome::Dropped, hop);
+        }
     }
 
     /// Reports a backend that the trace could reach, but that its service considers unhealthy and
@@ -156,7 +197,11 @@ impl Parts {
         // backend and failed there.
         let broken_service = counted.iter().copied().find(is_unbalanced);
         let ranked = || broken_service.into_iter().chain(direct.iter().chain(&counted).copied());
-        let worst = |state| ranked().find(|one| one.finding.state == state);
+        // A named cause at one backend often explains a lost packet at another.
+        let worst = |state| {
+            let found = ranked().filter(|one| one.finding.state == state);
+            found.min_by_key(|one| one.finding.hop == CONNECTION && !is_unbalanced(one))
+        };
         let shown = worst(HopState::Fault).or(worst(HopState::Unknown)).or(ranked().next());
         let problem = |state| {
             let findings = self.name.iter().chain(shown.map(|one| &one.finding));
@@ -195,6 +240,10 @@ impl Parts {
     fn end(&self, shown: Option<&Tested>) -> TraceEnd {
         let addresses = self.backends().into_iter().map(|one| one.address).collect();
         let name = self.destination.host.clone();
+        let entrance = self.tested.iter().find(|one| one.is_service() && one.end.host.is_some());
+        if let Some(entrance) = entrance {
+            return entrance.end.clone();
+        }
         match shown {
             Some(one) if self.tested.iter().all(|other| other.owner == one.owner) => {
                 TraceEnd { addresses, ..one.end.clone() }
@@ -249,7 +298,8 @@ impl Parts {
         let working = owners.iter().filter(|(_, works)| *works).count();
         let mut parts = Vec::new();
         if owners.len() > 1 {
-            parts.push(format!("{working} of {} backends respond", owners.len()));
+            let state = if self.from.host.is_some() { "respond" } else { "look reachable" };
+            parts.push(format!("{working} of {} backends {state}", owners.len()));
         }
         let works = |is_ipv4| {
             let family =
@@ -283,11 +333,17 @@ impl Parts {
             Some(Protocol::Udp) => ("one-byte UDP datagrams", "no real request was sent"),
             None => ("", "no port was tested (add `:PORT` to test one)"),
         };
+        let services = || self.tested.iter().filter(|one| one.is_service());
+        let by_ping = direct.iter().all(|one| one.passes_full_size);
+        let mut hops = direct.iter().flat_map(|one| &one.hops);
+        let has_tunnel = hops.any(|hop| hop.hop == "underlay" && hop.state == HopState::Ok);
         let tested = [
             ("name resolution", self.name.is_some()),
-            ("the virtual address", self.tested.iter().any(Tested::is_service)),
+            ("the virtual address", services().any(|one| one.end.host.is_none())),
+            ("the published port", services().any(|one| one.end.host.is_some())),
             (probe, !probe.is_empty()),
-            ("full-size pings", direct.iter().all(|one| one.passes_full_size)),
+            ("full-size pings", by_ping),
+            ("full-size tunnel probes", has_tunnel && !by_ping),
         ];
         let tested = tested.into_iter().filter_map(|(what, is_done)| is_done.then_some(what));
         format!(". Tested: {}; {untested}", super::listed(tested))

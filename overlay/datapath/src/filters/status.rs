@@ -14,7 +14,7 @@ use crate::kernel::traffic::Traffic;
 use crate::programs::balancer::{self, Balancer};
 use crate::programs::connection_table::{Eviction, TableKind};
 use crate::programs::fast_path::{self, FastPath};
-use crate::programs::policy::{self, Denials, FlowRecord, PolicyFilter};
+use crate::programs::policy::{self, Denials, FlowReader, FlowRecord, PolicyFilter};
 use crate::programs::return_path;
 use crate::programs::return_path::ReturnPath;
 
@@ -85,6 +85,11 @@ impl Filters {
     /// Returns a function that takes the flows that were opened or denied since its last use. It
     /// walks a map, so call it on a blocking thread.
     pub fn flow_records(&self) -> Option<impl FnOnce() -> Vec<FlowRecord> + Send + use<>> {
+        self.flow_reader().map(|reader| move || reader.drain())
+    }
+
+    /// Returns the reader of the flow records, if any network on this host has a policy.
+    pub fn flow_reader(&self) -> Option<FlowReader> {
         self.program().map(PolicyFilter::records)
     }
 

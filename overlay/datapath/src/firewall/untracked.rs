@@ -38,7 +38,7 @@ const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
 /// Byte patterns in an encoded rule that indicate that it may drop a packet: the verdict `drop` as
 /// a nested attribute, rejections, and map lookups, which can yield a verdict.
-const DROPS: [&[u8]; 4] =
+pub(super) const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
 fn comment(port: u16) -> String {
@@ -128,7 +128,7 @@ impl Firewall {
 
     /// Whether `predicate` matches any third-party IP rule that is reachable from these hooks. The
     /// predicate receives the rule's chain and its encoded expressions.
-    async fn any_rule(
+    pub(super) async fn any_rule(
         &mut self,
         hooks: &[u32],
         predicate: impl Fn(&Chain, &[u8]) -> bool,
@@ -176,7 +176,7 @@ pub(super) fn is_ours(table: &str) -> bool {
     table == super::TABLE || table.starts_with("weft-")
 }
 
-fn has(expressions: &[u8], octets: &[u8]) -> bool {
+pub(super) fn has(expressions: &[u8], octets: &[u8]) -> bool {
     expressions.windows(octets.len()).any(|window| window == octets)
 }
 

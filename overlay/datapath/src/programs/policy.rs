@@ -6,6 +6,7 @@
 
 mod flows;
 mod mirror;
+mod probes;
 mod records;
 mod tables;
 
@@ -18,7 +19,7 @@ use weft_planner::{Network, Planner, gateway_mac};
 use weft_policy::Table;
 
 use self::records::Records;
-pub use self::records::{Denials, FlowEnd, FlowRecord};
+pub use self::records::{Denials, FlowEnd, FlowReader, FlowRecord};
 use self::tables::Tables;
 use super::connection_table::{ConnectionTable, Eviction, User};
 use crate::bpf::Maps;
@@ -101,8 +102,7 @@ impl PolicyFilter {
         Ok(Box::new(Self { tables, records, connections, written: BTreeMap::new() }))
     }
 
-    /// Returns a function that takes the records of the flows that were opened since its last use.
-    pub(crate) fn records(&self) -> impl FnOnce() -> Vec<FlowRecord> + use<> {
+    pub(crate) fn records(&self) -> FlowReader {
         self.records.reader(self.written.iter().map(|(number, (id, _))| (*number, *id)).collect())
     }
 

@@ -2,21 +2,25 @@
 //! host, or to a published port, failed.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use weft_agent_client::views::{Port, Protocol};
-use weft_api::control::{HopState, TraceEnd, TraceHop};
+use weft_api::access::PortMapping;
+use weft_api::control::{ContainerResource, HopState, TraceEnd, TraceHop};
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
 use weft_node::access;
 use weft_overlay::access::PublishedService;
 
+use super::published::Entrance;
 use super::targets::{Host, Server, Target};
+use crate::diagnostics::directory::Directory;
 
 /// This node's view of exposed networks and published services.
 pub(super) struct AccessRecords {
     node: NodeId,
     exposed: BTreeSet<NetworkId>,
-    published: Vec<(String, PublishedService)>,
+    published: Vec<(NetworkId, String, PublishedService)>,
 }
 
 impl AccessRecords {
@@ -24,7 +28,10 @@ impl AccessRecords {
         let networks = access::desired(node).networks;
         let exposed =
             networks.iter().filter(|(_, one)| one.is_exposed).map(|(id, _)| *id).collect();
-        let published = networks.into_values().flat_map(|one| one.published).collect();
+        let published = networks.into_iter().flat_map(|(id, one)| {
+            one.published.into_iter().map(move |(name, service)| (id, name, service))
+        });
+        let published = published.collect();
         Self { node: node.id(), exposed, published }
     }
 
@@ -37,7 +44,7 @@ impl AccessRecords {
         port: Port,
     ) -> Option<TraceHop> {
         let (id, network) = match target.server {
-            Server::Host(host) => return self.explain_port(client, host, port),
+            Server::Host(host) => return self.explain_port(client, (host, target.address), port),
             Server::Service(view) => (view.service.network_id, &view.service.network),
             Server::Container { container, .. } if container.node != self.node => {
                 (container.network_id, &container.network)
@@ -51,21 +58,68 @@ impl AccessRecords {
         })
     }
 
-    fn explain_port(&self, client: &TraceEnd, host: &Host, port: Port) -> Option<TraceHop> {
-        let (name, service) = self.published.iter().find(|(_, service)| {
-            service.publication.ports.iter().any(|one| {
+    /// Whether this host's programs can send to a container.
+    pub(super) fn reaches(&self, container: &ContainerResource) -> bool {
+        container.node == self.node || self.exposed.contains(&container.network_id)
+    }
+
+    /// Returns the published port of the service `name` that has `port` as its port or its target.
+    pub(super) fn mapping_of(&self, name: &str, port: Port) -> Option<PortMapping> {
+        let named = self.published.iter().filter(|(_, own, _)| own == name);
+        named.flat_map(|(.., service)| &service.publication.ports).copied().find(|one| {
+            [one.port, one.target].contains(&port.number)
+                && one.is_udp == (port.protocol == Protocol::Udp)
+        })
+    }
+
+    /// Describes the target if it is a service's published port.
+    pub(super) fn entrance<'a>(
+        &self,
+        target: &Target<'a>,
+        port: Port,
+        directory: &'a Directory,
+    ) -> Option<Entrance<'a>> {
+        let Server::Host(host) = target.server else { return None };
+        let ((network, _, service), number) = self.published_at(target.address, port)?;
+        let all = directory.containers.iter().map(|one| &one.container);
+        let containers = all.filter(|one| one.network_id == *network);
+        Some(Entrance::new((host, target.address), (service, Port { number, ..port }), containers))
+    }
+
+    /// Returns the service that a port of a host's address leads to, and the backends' port.
+    fn published_at(
+        &self,
+        address: IpAddr,
+        port: Port,
+    ) -> Option<(&(NetworkId, String, PublishedService), u16)> {
+        let covers =
+            |ip: IpAddr| ip == address || ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4();
+        let is_forwarded = address.is_ipv4() || !address.is_loopback();
+        self.published.iter().filter(|_| is_forwarded).find_map(|published| {
+            let mapping = published.2.publication.ports.iter().find(|one| {
                 (one.port, one.is_udp) == (port.number, port.protocol == Protocol::Udp)
-                    && one.address.is_none_or(|ip| ip.is_unspecified() || ip == host.address)
-            })
-        })?;
+                    && one.address.is_none_or(covers)
+            })?;
+            Some((published, mapping.target))
+        })
+    }
+
+    fn explain_port(
+        &self,
+        client: &TraceEnd,
+        (host, address): (&Host, IpAddr),
+        port: Port,
+    ) -> Option<TraceHop> {
+        let ((_, name, service), _) = self.published_at(address, port)?;
         let from = &service.publication.from;
         let is_allowed = |ip: &_| from.iter().any(|prefix| prefix.contains(*ip));
         // Check only hosts against the allowed source addresses. A container's address may be
         // masqueraded before it reaches the published port.
         let is_denied = !from.is_empty()
             && client.endpoint.is_none()
+            && client.addresses.iter().any(|ip| ip.is_ipv4() == address.is_ipv4())
             && !client.addresses.iter().any(is_allowed);
-        let cause = if service.slots(host.address.is_ipv6()).is_empty() {
+        let cause = if service.slots(address.is_ipv6()).is_empty() {
             "has no healthy backend".to_owned()
         } else if is_denied {
             let from: Vec<_> = from.iter().map(ToString::to_string).collect();
@@ -78,7 +132,7 @@ impl AccessRecords {
     }
 }
 
-fn fault(host: &str, hop: &str, detail: String, hint: String) -> TraceHop {
+pub(super) fn fault(host: &str, hop: &str, detail: String, hint: String) -> TraceHop {
     let (host, hop) = (host.to_owned(), hop.to_owned());
     TraceHop { host, hop, state: HopState::Fault, detail, hint: Some(hint) }
 }

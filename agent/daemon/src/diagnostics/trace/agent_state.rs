@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_agent_client::config::SystemHost;
+use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::doctor::membership::lost_address;
 use weft_agent_diagnostics::doctor::tunnels::{PeerProbe, congestion};
-use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
+use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest, WatchRequest};
+use weft_agent_diagnostics::probe::capture::Flows;
+use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::Side;
 use weft_agent_diagnostics::trace::name::{self, Expected};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, Lookup, PeerLocation, Underlay};
@@ -20,7 +23,7 @@ use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
-use super::walk::{Destination, HostContext, QUICK, SLOW, Walk};
+use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
 use crate::containers::containers;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
@@ -30,7 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the WireGuard handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for an endpoint's table entry to reach the kernel.
-const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
+pub(super) const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 
 /// This node's information about the source and the destination of a trace.
 struct Plan {
@@ -45,7 +48,7 @@ enum Location {
     Outside,
 }
 
-struct RemoteEndpoint {
+pub(super) struct RemoteEndpoint {
     node: NodeId,
     host: String,
     address: IpAddr,
@@ -78,8 +81,8 @@ impl Plan {
             Location::Elsewhere(far) => Destination::Network(Some(far.address)),
             Location::Outside => Destination::Outside,
         };
-        let (owners, to) = (mac_owners(node, &definition), question.to);
-        Ok(Self { walk: Walk { host, endpoint, definition, to, destination, owners }, far })
+        let (owners, to, ids) = (mac_owners(node, &definition), question.to, EchoIds::random());
+        Ok(Self { walk: Walk { host, endpoint, definition, to, destination, owners, ids }, far })
     }
 }
 
@@ -98,7 +101,7 @@ fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
 }
 
 impl RemoteEndpoint {
-    fn of(node: &Node, network: NetworkId, far: FarEnd) -> Answer<Self> {
+    pub(super) fn of(node: &Node, network: NetworkId, far: FarEnd) -> Answer<Self> {
         let key = far.endpoint.to_string();
         let entries = node.driver_entries(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
@@ -148,7 +151,9 @@ impl Diagnostics {
             }
             far
         };
-        let mut side = plan.walk.take(context, far, lookup).await;
+        let watches = self.ping_watches(&plan).await?;
+        let (mut side, _) =
+            self.watched(watches, Box::pin(plan.walk.take(context, far, lookup))).await;
         let own = self.settings.local_address;
         let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
         let lost = is_lost.then(|| lost_address(own));
@@ -167,6 +172,24 @@ impl Diagnostics {
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
         Ok(Side { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
+    }
+
+    /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.
+    async fn ping_watches(&self, plan: &Plan) -> Answer<BTreeMap<NodeId, WatchRequest>> {
+        let protected = self.enforcer.networks();
+        if protected.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let mut nodes = vec![self.core.with_node(|node, _| node.id()).await?];
+        if let Location::Elsewhere(far) = &plan.far
+            && protected.contains_key(&plan.walk.definition.id)
+        {
+            nodes.push(far.node);
+        }
+        let port = Port { number: 0, protocol: Protocol::Tcp };
+        let roles = nodes.into_iter().map(|node| ((node, None), Role::Transit)).collect();
+        let probes = plan.walk.probes().await;
+        super::watches::requests(roles, Flows { port, source_ports: Vec::new() }, probes)
     }
 
     /// Returns the bytes received from the other end's host over the encrypted tunnel, if any.
@@ -199,7 +222,7 @@ impl Diagnostics {
     }
 
     /// Returns the MTU of a network's containers.
-    fn size_of(&self, network: &Definition) -> u32 {
+    pub(super) fn size_of(&self, network: &Definition) -> u32 {
         let largest = self.uplink.largest_mtu(&network.driver);
         network.mtu.map_or(largest, |mtu| mtu.min(largest))
     }
@@ -208,25 +231,43 @@ impl Diagnostics {
     async fn explore(&self, plan: &Plan) -> PeerLocation {
         match &plan.far {
             Location::Here(mac) => PeerLocation::Here(*mac),
-            Location::Elsewhere(far) => PeerLocation::Elsewhere(Box::new(Elsewhere {
-                host: far.host.clone(),
-                device: plan.walk.device(plan.walk.to.first(), names::vxlan),
-                peer: far.record.as_ref().map(|record| (record.mac, Some(record.vtep))),
-                underlay: self.underlay(plan, far).await,
-            })),
+            Location::Elsewhere(far) => {
+                let tunnel = self.tunnel_to(&plan.walk.definition, far, plan.walk.to.first());
+                PeerLocation::Elsewhere(Box::new(tunnel.await))
+            }
             Location::Outside => plan.walk.outside().await,
         }
     }
 
-    async fn underlay(&self, plan: &Plan, far: &RemoteEndpoint) -> Underlay {
-        if plan.walk.definition.is_encrypted() {
+    /// Probes the tunnel to another host, for the subnet of `address`.
+    pub(super) async fn tunnel_to(
+        &self,
+        network: &Definition,
+        far: &RemoteEndpoint,
+        address: Option<&IpAddr>,
+    ) -> Elsewhere {
+        Elsewhere {
+            host: far.host.clone(),
+            device: super::walk::device(network, address, names::vxlan),
+            peer: far.record.as_ref().map(|record| (record.mac, Some(record.vtep))),
+            underlay: self.underlay(network, far).await,
+        }
+    }
+
+    async fn underlay(&self, network: &Definition, far: &RemoteEndpoint) -> Underlay {
+        if network.is_encrypted() {
             let (agreed, port) = self.wireguard.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
         }
+        self.probe_tunnel(far, self.size_of(network)).await
+    }
+
+    /// Probes the unencrypted tunnel with packets of `size` bytes.
+    pub(super) async fn probe_tunnel(&self, far: &RemoteEndpoint, size: u32) -> Underlay {
         if let Some(why) = self.tunnels.broken() {
             return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
-        let settings = self.probe_settings(self.size_of(&plan.walk.definition)).await;
+        let settings = self.probe_settings(size).await;
         let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let outcome = self.try_path(peer, far.port, settings.size, deadline).await;

@@ -1,11 +1,12 @@
 //! Inspects a container's network namespace from the host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
 use weft_agent_diagnostics::trace::side::{ContainerState, Interface};
 use weft_api::Mac;
+use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_overlay::netlink::link::Link;
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, neigh, route};
 
@@ -15,6 +16,31 @@ pub(super) struct InterfaceId {
     /// The interface's name, if Weft assigned it.
     pub(super) ifname: Option<String>,
     pub(super) addresses: Vec<IpAddr>,
+}
+
+impl InterfaceId {
+    pub(super) fn of(endpoint: &Endpoint) -> Self {
+        let sandbox = endpoint.sandbox.as_ref();
+        Self {
+            mac: endpoint.mac,
+            ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
+            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+        }
+    }
+}
+
+/// Lists the addresses of all interfaces, except loopback and IPv6 link-local addresses.
+pub(super) async fn addresses(namespace: &Namespace) -> BTreeSet<IpAddr> {
+    let all = async { address::list(&mut Connection::open(namespace).await?).await };
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let all = all.await.unwrap_or_default().into_iter().map(|(_, address)| address.ip());
+    all.filter(|ip| !ip.is_loopback() && !is_link_local(ip)).collect()
+}
+
+/// Lists this host's [`addresses`].
+pub(super) async fn host_addresses() -> BTreeSet<IpAddr> {
+    let Ok(host) = Namespace::current() else { return BTreeSet::new() };
+    addresses(&host).await
 }
 
 /// Inspects a namespace without changing it. Also returns the interface's MAC.
@@ -40,8 +66,9 @@ pub(super) async fn unresolved(namespace: &Namespace, to: IpAddr) -> Option<IpAd
 }
 
 /// Opens the namespace of a container.
-pub(super) fn open(path: &str) -> Result<Namespace, ContainerState> {
-    Namespace::open(Path::new(path)).map_err(|error| {
+pub(super) fn open(endpoint: &Endpoint) -> Result<Namespace, ContainerState> {
+    let sandbox = endpoint.sandbox.as_ref().ok_or(ContainerState::Nowhere)?;
+    Namespace::open(Path::new(&sandbox.key)).map_err(|error| {
         let is_gone =
             matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
         if is_gone { ContainerState::Gone } else { ContainerState::Hidden(error.to_string()) }

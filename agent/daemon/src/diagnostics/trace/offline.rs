@@ -20,7 +20,7 @@ use weft_overlay::observed::ObservedNamespace;
 
 use super::container;
 use super::ends::{End, Pair, Paired, Resolved, describe, matching, own, pair};
-use super::walk::{Destination, HostContext, SLOW, Walk};
+use super::walk::{Destination, EchoIds, HostContext, SLOW, Walk};
 use crate::control::Answer;
 use crate::core::Settings;
 use crate::core::cluster::restore_node;
@@ -156,8 +156,7 @@ impl OfflineTracer {
     }
 
     async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
-        let sandbox = self.node.endpoints().get(near.first()?.endpoint)?.sandbox.as_ref()?;
-        let namespace = container::open(&sandbox.key).ok()?;
+        let namespace = container::open(self.node.endpoints().get(near.first()?.endpoint)?).ok()?;
         let files = Files::assumed(FilesOrigin::Hidden);
         let found = resolve(&namespace, &files, text, LOCAL_TIMEOUT).await.addresses;
         let first = *found.first()?;
@@ -191,6 +190,7 @@ impl OfflineTracer {
             endpoint: endpoint.clone(),
             definition: definition.clone(),
             to: to.to_vec(),
+            ids: EchoIds::random(),
             destination: match other {
                 End::Container(_) => Destination::Network(peer.and_then(|(_, vtep)| vtep)),
                 End::Outside(_) => Destination::Outside,

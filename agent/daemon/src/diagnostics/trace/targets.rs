@@ -1,5 +1,6 @@
 //! Selects the addresses that a trace connects to.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_agent_client::views::ServiceView;
@@ -11,6 +12,8 @@ use weft_node::Node;
 
 use super::ends::{dns_name, end};
 use crate::containers::is_called;
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 
 /// The maximum number of addresses that one trace tests.
@@ -25,7 +28,15 @@ const ATTEMPTS_MAX: usize = 12;
 pub(super) struct Host {
     pub(super) id: NodeId,
     pub(super) name: String,
+    /// The advertised address.
     pub(super) address: IpAddr,
+    pub(super) other_addresses: BTreeSet<IpAddr>,
+}
+
+impl Host {
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.address == address || self.other_addresses.contains(&address)
+    }
 }
 
 /// The owner of an address that a trace connects to.
@@ -58,14 +69,26 @@ impl Target<'_> {
     }
 }
 
-/// Lists the cluster's hosts, live ones first.
-pub(super) fn hosts(node: &Node) -> Vec<Host> {
+impl Diagnostics {
+    /// Lists the cluster's hosts: this one first, and failed ones last.
+    pub(super) async fn trace_hosts(&self) -> Answer<Vec<Host>> {
+        let mut all = self.core.with_node(|node, _| hosts(node)).await?;
+        if let Some(own) = all.first_mut() {
+            own.other_addresses = super::container::host_addresses().await;
+        }
+        Ok(all)
+    }
+}
+
+fn hosts(node: &Node) -> Vec<Host> {
     let mut members: Vec<_> = node.db().members().filter(|one| !one.state.is_gone()).collect();
-    members.sort_by_key(|one| one.state == weft_networkdb::MemberState::Failed);
+    members
+        .sort_by_key(|one| (one.id != node.id(), one.state == weft_networkdb::MemberState::Failed));
     let host = |one: &weft_networkdb::Member| Host {
         id: one.id,
         name: one.name.clone(),
         address: one.addr.ip(),
+        other_addresses: BTreeSet::new(),
     };
     members.into_iter().map(host).collect()
 }
@@ -120,7 +143,7 @@ pub(super) fn expected(
     // An alias of a Swarm service is a name of its tasks, and resolves to the virtual address.
     let mut addresses: Vec<IpAddr> = of_services.flat_map(|one| one.addresses.clone()).collect();
     addresses.extend(named.flat_map(|one| one.serves.iter().chain(&one.addresses)));
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     addresses.retain(|address| seen.insert(*address));
     Expected { name: text.to_owned(), addresses }
 }
@@ -144,7 +167,7 @@ pub(super) fn at<'a>(
         let container = neighbours(directory, client).find(|one| one.addresses.contains(&address));
         let server = (service.map(Server::Service))
             .or(container.map(|container| Server::Container { container, is_healthy: true }))
-            .or(hosts.iter().find(|host| host.address == address).map(Server::Host));
+            .or(hosts.iter().find(|host| host.has(address)).map(Server::Host));
         targets.push(Target { address, server: server.unwrap_or(Server::Outside) });
     }
     targets.retain(|one| behind.iter().all(|backend| backend.address != one.address));

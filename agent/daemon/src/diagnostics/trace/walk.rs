@@ -7,15 +7,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
+use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::trace::side::{
     ContainerState, HostObservation, Kernel, Lookup, Macs, Outside, PeerLocation, Underlay,
     judge_with_macs,
 };
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
+use weft_api::control::{HopState, TraceHop};
 use weft_api::{Definition, Mac};
-use weft_node::endpoints::{Endpoint, PlacedBy};
+use weft_node::endpoints::Endpoint;
 use weft_overlay::names;
 use weft_overlay::netlink::nft::Handled;
+use weft_overlay::netlink::nft::drop_rules::{Packets, dropping_chain};
 use weft_overlay::netlink::{Namespace, uplink};
 
 use super::container::{self, InterfaceId};
@@ -40,6 +43,22 @@ pub(super) struct Walk {
     pub(super) destination: Destination,
     /// The container that has each MAC in the network, as far as that is known.
     pub(super) owners: BTreeMap<Mac, String>,
+    pub(super) ids: EchoIds,
+}
+
+/// The ICMP echo ids of a walk. Pings that leave the same namespace need different ids.
+#[derive(Clone, Copy)]
+pub(super) struct EchoIds {
+    single: u16,
+    burst: u16,
+    egress: u16,
+}
+
+impl EchoIds {
+    pub(super) fn random() -> Self {
+        let base = crate::identity::random().map_or(0, u16::from_be_bytes) & !3;
+        Self { single: base + 1, burst: base + 2, egress: base + 3 }
+    }
 }
 
 /// The location of the other end.
@@ -77,16 +96,7 @@ impl Walk {
         far: impl Future<Output = PeerLocation>,
         lookup: impl Future<Output = Option<Lookup>>,
     ) -> Side {
-        let sandbox = self.endpoint.sandbox.as_ref();
-        let placed = InterfaceId {
-            mac: self.endpoint.mac,
-            ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
-            addresses: self.endpoint.addresses().map(|address| address.ip()).collect(),
-        };
-        let opened = match sandbox {
-            Some(sandbox) => container::open(&sandbox.key),
-            None => Err(ContainerState::Nowhere),
-        };
+        let (placed, opened) = (InterfaceId::of(&self.endpoint), container::open(&self.endpoint));
         let (before, mac) = match &opened {
             Ok(namespace) => container::inspect(namespace, &placed, &self.to).await,
             Err(inside) => (inside.clone(), None),
@@ -116,7 +126,9 @@ impl Walk {
             *agreed |= sent.pings.iter().any(|ping| ping.time_us.is_some());
         }
         let changed = mac.zip(self.endpoint.mac).filter(|(actual, expected)| actual != expected);
-        let hops = judge_with_macs(&seen, &Macs { owners: self.owners.clone(), changed });
+        let mut hops = judge_with_macs(&seen, &Macs { owners: self.owners.clone(), changed });
+        self.verify_firewalls(&mut hops, opened.ok().filter(|_| sent.answers_here == Some(false)))
+            .await;
         let is_silent =
             matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
         let ProbeResults { pings, loss, answers_here, host_answers } = sent;
@@ -130,6 +142,43 @@ impl Walk {
         Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
     }
 
+    /// Keeps lost pings from being blamed on a firewall that does not exist. `silent` is the
+    /// container, if it ignores pings from its own host.
+    async fn verify_firewalls(&self, hops: &mut Vec<TraceHop>, silent: Option<Namespace>) {
+        if let Some(at) = hops.iter().position(|hop| hop.hop == "firewall")
+            && let Ok(host) = Namespace::current()
+            && dropping_chain(&host, Packets::Forwarded).await.is_none()
+            && dropping_chain(&host, Packets::Local).await.is_none()
+        {
+            hops.remove(at);
+        }
+        if let Some(container) = silent
+            && dropping_chain(&container, Packets::Local).await.is_none()
+        {
+            let detail = format!("no rule in `{}` drops packets", self.endpoint.called());
+            let (host, hop) = (self.host.clone(), "firewall".to_owned());
+            hops.push(TraceHop { host, hop, state: HopState::Ok, detail, hint: None });
+        }
+    }
+
+    /// Describes the pings that [`Self::take`] sends.
+    pub(super) async fn probes(&self) -> ExpectedProbes {
+        let mut probes = ExpectedProbes {
+            source_ports: vec![self.ids.single, self.ids.burst, self.ids.egress],
+            clients: self.definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect(),
+            servers: self.own().into_iter().chain(self.to.clone()).collect(),
+            ports: [super::policy::port_of(None)].into(),
+            ..ExpectedProbes::default()
+        };
+        if let Ok(namespace) = container::open(&self.endpoint) {
+            probes.clients.extend(container::addresses(&namespace).await);
+        }
+        if matches!(self.destination, Destination::Outside) {
+            probes.clients.extend(container::host_addresses().await);
+        }
+        probes
+    }
+
     /// Inspects the host's own egress.
     pub(super) async fn outside(&self) -> PeerLocation {
         let host = Namespace::current().ok();
@@ -139,7 +188,7 @@ impl Walk {
         };
         let theirs = obstacles.into_iter().filter(|one| one.handled != Handled::ByUs);
         let host_reaches = match &host {
-            Some(host) => ping(host, &self.to, None, QUICK).await,
+            Some(host) => ping((host, self.ids.egress), &self.to, None, QUICK).await,
             None => None,
         };
         PeerLocation::Outside(Outside {
@@ -156,9 +205,7 @@ impl Walk {
         ip: Option<&IpAddr>,
         name: impl Fn(weft_api::Vni) -> String,
     ) -> String {
-        let mut subnets = self.definition.subnets.iter();
-        let of = ip.and_then(|ip| subnets.find(|subnet| subnet.pool.contains(*ip)));
-        of.or(self.definition.subnets.first()).map_or_else(String::new, |subnet| name(subnet.vni))
+        device(&self.definition, ip, name)
     }
 
     /// Returns the endpoint's addresses in the traced families.
@@ -174,7 +221,7 @@ impl Walk {
         namespace: Option<&Namespace>,
         inside: &ContainerState,
     ) -> ProbeResults {
-        let pace = context.pace;
+        let (pace, id) = (context.pace, self.ids.single);
         let size = match (inside, self.destination) {
             (ContainerState::Interface(interface), Destination::Network(_)) => {
                 Some(interface.mtu.min(context.size))
@@ -182,7 +229,7 @@ impl Walk {
             (_, _) => None,
         };
         let pings = async {
-            let pings = ping(namespace?, &self.to, size, pace).await?;
+            let pings = ping((namespace?, id), &self.to, size, pace).await?;
             let loss = self.loss(namespace?, &pings).await;
             Some((pings, loss))
         };
@@ -194,7 +241,7 @@ impl Walk {
         };
         let here = async {
             let own: Vec<_> = own.into_iter().filter(has_gateway).collect();
-            let answered = ping(&Namespace::open(network).ok()?, &own, None, pace).await?;
+            let answered = ping((&Namespace::open(network).ok()?, id), &own, None, pace).await?;
             (!own.is_empty()).then(|| answered.iter().all(Ping::is_well))
         };
         let host = async {
@@ -202,7 +249,7 @@ impl Walk {
                 Destination::Network(host) => vec![host?],
                 Destination::Outside => self.to.clone(),
             };
-            let answered = ping(&Namespace::current().ok()?, &to, None, pace).await?;
+            let answered = ping((&Namespace::current().ok()?, id), &to, None, pace).await?;
             Some(answered.iter().all(Ping::is_well))
         };
         let (pings, answers_here, host_answers) = tokio::join!(pings, here, host);
@@ -217,16 +264,28 @@ impl Walk {
         // Allow one round-trip time per ping, because a slow host replies to the pings one after
         // another.
         let wait = (LATE + Duration::from_micros(time_us * Loss::OF as u64)).min(SLOW.give_up);
-        let lost = count_lost(from, to, wait).await?;
-        let by_hosts = count_lost(&Namespace::current().ok()?, host, wait).await.is_some();
+        let id = self.ids.burst;
+        let lost = count_lost((from, id), to, wait).await?;
+        let by_hosts = count_lost((&Namespace::current().ok()?, id), host, wait).await.is_some();
         Some(Loss { lost, by_hosts })
     }
+}
+
+/// Like [`Walk::device`], for any network.
+pub(super) fn device(
+    network: &Definition,
+    ip: Option<&IpAddr>,
+    name: impl Fn(weft_api::Vni) -> String,
+) -> String {
+    let mut subnets = network.subnets.iter();
+    let of = ip.and_then(|ip| subnets.find(|subnet| subnet.pool.contains(*ip)));
+    of.or(network.subnets.first()).map_or_else(String::new, |subnet| name(subnet.vni))
 }
 
 /// Sends a small ping to each address, and a large one if `size` is given. Returns `None` if the
 /// process cannot open the sockets.
 async fn ping(
-    from: &Namespace,
+    from: (&Namespace, u16),
     to: &[IpAddr],
     size: Option<u32>,
     pace: PingTiming,
@@ -250,15 +309,14 @@ async fn ping(
 
 /// Sends a burst of pings and returns the number lost. Returns `None` if fewer than two are lost,
 /// which may be coincidence, or if all are lost, which means that the target ignores pings.
-async fn count_lost(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
+async fn count_lost(from: (&Namespace, u16), to: IpAddr, wait: Duration) -> Option<usize> {
     let once = PingTiming { every: wait, give_up: wait };
     let answers = source(from, &[to])?.round(&[Probe::small(to); Loss::OF], once).await;
     Some(answers.iter().filter(|answer| answer.is_none()).count())
         .filter(|lost| (2..Loss::OF).contains(lost))
 }
 
-fn source(from: &Namespace, to: &[IpAddr]) -> Option<Source> {
-    let identifier = crate::identity::random().map(u16::from_be_bytes).ok()?;
+fn source((from, identifier): (&Namespace, u16), to: &[IpAddr]) -> Option<Source> {
     // A host without IPv6 cannot open an IPv6 socket.
     let families = if to.iter().any(IpAddr::is_ipv6) { Families::Both } else { Families::V4 };
     let source = Source::open(from, families, identifier);

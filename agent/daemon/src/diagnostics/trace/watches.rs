@@ -7,15 +7,21 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
-use weft_agent_diagnostics::peer_messages::{Observations, WatchRequest};
-use weft_agent_diagnostics::probe::capture::FLOWS_MAX;
-use weft_agent_diagnostics::probe::observer::Observer;
-use weft_api::EndpointId;
+use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
+use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
+use weft_agent_diagnostics::probe::expected::ExpectedProbes;
+use weft_agent_diagnostics::probe::observer::{Observer, Role};
 use weft_api::control::ControlError;
+use weft_api::{EndpointId, NodeId};
+use weft_overlay::netlink::nft::drop_rules::{Packets, dropping_chain};
 
 use crate::control::Answer;
+use crate::diagnostics::peer_client::Timeouts;
 use crate::diagnostics::{Diagnostics, locked};
 
+/// If a node does not acknowledge a watch in time, the probes start without it.
+const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
+const COLLECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
 /// The maximum number of concurrent watches.
 const WATCHES_MAX: usize = 16;
 /// A packet capture ends after this time if the requester has not collected its results.
@@ -35,13 +41,59 @@ impl Watches {
     }
 }
 
+/// Builds the request for each node that has one of these namespaces. An endpoint of `None` stands
+/// for the host's namespace.
+pub(super) fn requests(
+    roles: BTreeMap<(NodeId, Option<EndpointId>), Role>,
+    flows: Flows,
+    probes: ExpectedProbes,
+) -> Answer<BTreeMap<NodeId, WatchRequest>> {
+    let id = crate::identity::random().map(u64::from_be_bytes);
+    let id = id.map_err(|error| ControlError::internal(error.to_string()))?;
+    let empty = WatchRequest { id, flows, host: Role::Transit, endpoints: Vec::new(), probes };
+    let mut all = BTreeMap::new();
+    for ((node, endpoint), role) in roles {
+        let request = all.entry(node).or_insert_with(|| empty.clone());
+        match endpoint {
+            Some(endpoint) => request.endpoints.push((endpoint, role)),
+            None => request.host = role,
+        }
+    }
+    Ok(all)
+}
+
 impl Diagnostics {
+    /// Runs `probing` while these nodes watch, and returns its result with their observations.
+    pub(super) async fn watched<T>(
+        &self,
+        requests: BTreeMap<NodeId, WatchRequest>,
+        probing: impl Future<Output = T>,
+    ) -> (T, BTreeMap<NodeId, Observations>) {
+        let watch = |(node, request): (NodeId, WatchRequest)| async move {
+            let id = request.id;
+            self.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await.ok()?;
+            Some((node, id))
+        };
+        let watching = join_all(requests.into_iter().map(watch)).await;
+        let result = probing.await;
+        let collect = |(node, id)| async move {
+            Some((node, self.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await.ok()?))
+        };
+        let observations = join_all(watching.into_iter().flatten().map(collect)).await;
+        (result, observations.into_iter().flatten().collect())
+    }
+
     /// Starts a packet capture for a trace in each requested namespace. Skips namespaces that
     /// cannot be opened.
     pub(in crate::diagnostics) async fn start_watch(&self, request: WatchRequest) -> Answer<()> {
-        let WatchRequest { id, flows, host, endpoints } = request;
-        if flows.source_ports.len().max(endpoints.len()) > FLOWS_MAX {
+        let WatchRequest { id, flows, host, endpoints, probes } = request;
+        if flows.source_ports.len().max(endpoints.len()).max(probes.source_ports.len()) > FLOWS_MAX
+        {
             return Err(ControlError::invalid("the trace has too many connections"));
+        }
+        self.expect_probes(id, probes).await;
+        if flows.source_ports.is_empty() && endpoints.is_empty() {
+            return Ok(());
         }
         self.watches.expire();
         if locked(&self.watches.0).len() >= WATCHES_MAX {
@@ -68,12 +120,12 @@ impl Diagnostics {
     /// Ends a watch, and returns its observations.
     pub(in crate::diagnostics) async fn finish_watch(&self, id: u64) -> Answer<Observations> {
         let watch = locked(&self.watches.0).remove(&id);
-        let (_, observers) =
-            watch.ok_or_else(|| ControlError::not_found("the watch has expired"))?;
-        let finish = |(endpoint, observer): (_, Observer)| {
-            spawn_blocking(move || (endpoint, observer.finish()))
+        let observers = watch.map(|(_, observers)| observers).unwrap_or_default();
+        let finish = |(endpoint, observer): (_, Observer)| async move {
+            let chain = dropping_chain(observer.namespace(), Packets::Local).await;
+            spawn_blocking(move || (endpoint, observer.finish(chain))).await
         };
-        let mut all = Observations::default();
+        let mut all = Observations { denials: self.denied_probes(id).await?, ..Default::default() };
         for (endpoint, seen) in
             join_all(observers.into_iter().map(finish)).await.into_iter().flatten()
         {

@@ -96,7 +96,7 @@ struct flow {
 struct record_key {
   __u16 network;
   __u8 protocol, verdict;
-  __u16 port, padding;
+  __u16 port, probe_port;
   struct address addresses[2];
   struct mac owners[2];
 };

@@ -14,6 +14,7 @@
 // this.
 
 #include "parse.h"
+#include "probes.h"
 #include "rules.h"
 
 static __u64 (*const jiffies)(void) = (void *)BPF_FUNC_jiffies64;
@@ -73,6 +74,7 @@ FUNCTION void record(const struct context *c, __u32 client, __u32 result, __u64 
     key.owners[0] = c->file.parties[0].owner, key.owners[1] = c->file.parties[1].owner;
     key.port = flow->ports[1];
   }
+  tag_probe(&key, flow);
   if (flow->protocol == IPPROTO_ICMP) key.port = 0;
   __u64 *count = lookup(&records_v1, &key);
   if (count) {

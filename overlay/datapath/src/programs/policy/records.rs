@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weft_api::{Mac, NetworkId};
 use weft_policy::{Port, Protocol, Verdict};
 
+use super::probes::Probes;
 use crate::bpf::Maps;
 use crate::bpf::map::{self, Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
@@ -56,7 +57,7 @@ c_struct! {
         protocol: u8,
         verdict: u8,
         port: map::Port,
-        padding: u16,
+        probe_port: map::Port,
         addresses: [Address; 2],
         owners: [MacAddress; 2],
     }
@@ -64,24 +65,26 @@ c_struct! {
 }
 
 #[derive(Debug)]
+struct Flows {
+    counts: Map<RecordKey, u64>,
+    probes: Probes,
+}
+
+#[derive(Debug)]
 pub(super) struct Records {
-    flows: Arc<Mutex<Map<RecordKey, u64>>>,
+    flows: Arc<Mutex<Flows>>,
     denials: Map<u32, DenialCounters>,
 }
 
 impl Records {
     pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
-        let flows = Arc::new(Mutex::new(maps.take("records_v1")?));
+        let probes = Probes::new(maps.take("probe_ports")?);
+        let flows = Arc::new(Mutex::new(Flows { counts: maps.take("records_v1")?, probes }));
         Ok(Self { flows, denials: maps.take("denials_v1")? })
     }
 
-    /// Returns a function that takes the records of these networks, and deletes all others.
-    pub(super) fn reader(
-        &self,
-        networks: BTreeMap<u16, NetworkId>,
-    ) -> impl FnOnce() -> Vec<FlowRecord> + use<> {
-        let flows = self.flows.clone();
-        move || drain(&mut flows.lock().unwrap_or_else(PoisonError::into_inner), &networks)
+    pub(super) fn reader(&self, networks: BTreeMap<u16, NetworkId>) -> FlowReader {
+        FlowReader { flows: self.flows.clone(), networks }
     }
 
     pub(super) fn denials(&self, number: u16) -> Denials {
@@ -94,22 +97,69 @@ impl Records {
     }
 }
 
-fn drain(flows: &mut Map<RecordKey, u64>, networks: &BTreeMap<u16, NetworkId>) -> Vec<FlowRecord> {
-    let keys: Vec<_> = flows.keys().take(flows.capacity()).collect();
-    let records = keys.into_iter().filter_map(|key| {
-        let count = flows.get(&key)?;
-        flows.remove(&key).ok()?;
+/// Reads the flow records. Its methods walk a map or wait for a walk, so they block.
+#[derive(Debug)]
+pub struct FlowReader {
+    flows: Arc<Mutex<Flows>>,
+    networks: BTreeMap<u16, NetworkId>,
+}
+
+impl FlowReader {
+    /// Takes the records of real traffic in the known networks, and deletes all others.
+    pub(crate) fn drain(&self) -> Vec<FlowRecord> {
+        let Flows { counts, probes } = &mut *self.lock();
+        let keys: Vec<_> = counts.keys().take(counts.capacity()).collect();
+        let records = keys.into_iter().filter_map(|key| {
+            let count = counts.get(&key)?;
+            counts.remove(&key).ok()?;
+            self.decode(&key, count).filter(|record| !probes.claim(key.probe_port.get(), record))
+        });
+        let records = records.collect();
+        probes.expire();
+        records
+    }
+
+    /// Sets aside the records that have one of these source ports and that `recognises` accepts.
+    ///
+    /// # Errors
+    /// Too many traces are running.
+    pub fn expect_probes(
+        &self,
+        id: u64,
+        ports: &[u16],
+        recognises: impl Fn(&FlowRecord) -> bool + Send + 'static,
+    ) -> Result<(), NetlinkError> {
+        self.lock().probes.add(id, ports, Box::new(recognises))
+    }
+
+    /// Ends [`Self::expect_probes`], and returns the probes' records with their source ports.
+    pub fn take_probes(&self, id: u64) -> Vec<(u16, FlowRecord)> {
+        let Flows { counts, probes } = &mut *self.lock();
+        let keys: Vec<_> = counts.keys().filter(|key| key.probe_port.get() != 0).collect();
+        for key in keys {
+            let record = counts.get(&key).and_then(|count| self.decode(&key, count));
+            if record.is_some_and(|record| probes.claim(key.probe_port.get(), &record)) {
+                drop(counts.remove(&key));
+            }
+        }
+        probes.remove(id)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Flows> {
+        self.flows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn decode(&self, key: &RecordKey, count: u64) -> Option<FlowRecord> {
         let end =
             |at: usize| FlowEnd { address: key.addresses[at].into(), owner: key.owners[at].get() };
         let verdicts = [Verdict::Allowed, Verdict::WouldDeny, Verdict::Denied];
         Some(FlowRecord {
-            network: *networks.get(&key.network)?,
+            network: *self.networks.get(&key.network)?,
             from: end(0),
             to: end(1),
             port: Port { protocol: Protocol(key.protocol), number: key.port.get() },
             verdict: *verdicts.get(usize::from(key.verdict))?,
             count,
         })
-    });
-    records.collect()
+    }
 }

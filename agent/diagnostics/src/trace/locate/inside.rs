@@ -1,0 +1,58 @@
+//! Explains a drop inside the client's or the server's namespace. A cause needs evidence: a kernel
+//! counter that rose, a reply from another address, or a firewall chain that can drop packets.
+
+use weft_api::control::TraceHop;
+
+use super::{CONNECTION, Evidence, FIREWALL, Hops, Party, inspect_rules};
+use crate::probe::counters::{self, BAD_CHECKSUM};
+use crate::probe::observer::Drops;
+
+impl Party {
+    /// Explains why a packet that entered the namespace had no effect.
+    pub(super) fn explain_drop(&self, what: &str) -> TraceHop {
+        let Drops { counters, chain } = self.drops.clone().unwrap_or_default();
+        let Some((counter, increase, cause)) = counters::explain(&counters) else {
+            return self.explain_unsent(what);
+        };
+        // The counters include unrelated traffic, so they do not rule out a firewall.
+        let also = chain.map(|chain| format!("; `{chain}` can also drop packets"));
+        let detail = format!(
+            "{what}: the kernel discarded packets because of {cause} (`{counter}` rose by \
+             {increase}){}",
+            also.unwrap_or_default()
+        );
+        let hops = Hops { host: &self.host };
+        if cause == BAD_CHECKSUM {
+            let hint = "look for rules and `tc` filters that rewrite packets, and try `ethtool -K \
+                        UPLINK tx off` on the sending host";
+            return hops.fault("checksum", detail, hint);
+        }
+        hops.fault("kernel", detail, format!("watch `nstat {counter}` in `{}`", self.name))
+    }
+
+    /// Explains a rejection, or a packet that did not leave. No error counter covers those.
+    pub(super) fn explain_unsent(&self, what: &str) -> TraceHop {
+        let (hop, cause) = match self.drops.as_ref().map(|drops| &drops.chain) {
+            Some(Some(chain)) => (FIREWALL, format!("`{chain}` can drop or reject packets")),
+            Some(None) => (
+                CONNECTION,
+                "no input or output rule there drops packets, and the cause is unknown".to_owned(),
+            ),
+            None => (CONNECTION, "the cause is unknown".to_owned()),
+        };
+        Hops { host: &self.host }.fault(hop, format!("{what}; {cause}"), inspect_rules(&self.name))
+    }
+}
+
+impl Evidence {
+    /// Returns a fault if the reply reached the client from an address that it did not send to.
+    pub(super) fn reply_from_elsewhere(&self) -> Option<TraceHop> {
+        let (seen, to) = (self.client.seen?, self.dialled);
+        let from = seen.reply_in_from.filter(|it| *it != to && Some(*it) != seen.request_out)?;
+        let name = &self.client.name;
+        let detail = format!("the reply reached `{name}` from {from} instead of {to}");
+        let hint = "the reply took another path than the request; check `ip rule` and `ip route` \
+                    in the server, or bind it to each address separately";
+        Some(self.at_server().fault("route", detail, hint))
+    }
+}
