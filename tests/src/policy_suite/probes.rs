@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
-use socket2::{Domain, Socket, Type};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -24,10 +23,17 @@ use super::scene::{PORTS, Path, Scene};
 const BACKLOG: i32 = 1024;
 const BUFFER_BYTES: usize = 4 << 20;
 const EPHEMERAL_MIN: u16 = 32768;
+/// The first byte of a datagram on a path without replies. Docker's proxy can reply from another of
+/// the host's addresses, which the client ignores and a policy judges as a new flow.
+const NO_REPLY: u8 = 0xff;
 
-static NEXT_REQUEST: AtomicU64 = AtomicU64::new(0);
+static NEXT_REQUEST: AtomicU64 = AtomicU64::new(1);
 /// A random source port could continue an earlier flow, which Weft would not record again.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
+
+/// A connected socket of either protocol. Unlike a `TcpStream`, this type sends and receives through
+/// a shared reference.
+type Connection = UdpSocket;
 
 /// A request that a server has received.
 #[derive(Debug, Clone, Copy)]
@@ -111,7 +117,7 @@ impl Servers {
             let sockets = run_in(&scene.parties[paths[0].client].namespace, connect_all);
             for (path, socket) in paths.iter().zip(sockets.expect("the namespace")) {
                 let Some(socket) = socket else { continue };
-                let socket = Arc::new(AsyncFd::new(socket).expect("a runtime"));
+                let socket = Arc::new(Connection::from_std(socket.into()).expect("a runtime"));
                 probes.push(Probe::send(path, socket, self.log.clone()));
             }
         }
@@ -138,6 +144,8 @@ async fn serve_tcp(listener: TcpListener, server: usize, log: Log, reset: Arc<No
                 // The client detects a lost reply.
                 let _ = stream.write_all(&request).await;
             }
+            // A trace would report a reset.
+            SockRef::from(&stream).set_linger(None).expect("a socket option");
         });
     }
 }
@@ -150,8 +158,10 @@ async fn serve_udp(socket: UdpSocket, server: usize, log: Log) {
         if length == request.len() {
             log.add(request, server, from);
         }
-        // The client detects a lost reply.
-        let _ = socket.send_to(&request[..length], from).await;
+        if request[0] != NO_REPLY {
+            // The client detects a lost reply.
+            let _ = socket.send_to(&request[..length], from).await;
+        }
     }
 }
 
@@ -170,14 +180,17 @@ fn connect(path: &Path) -> Option<Socket> {
 pub(super) struct Probe<'a> {
     pub(super) path: &'a Path,
     request: [u8; 8],
-    socket: Arc<AsyncFd<Socket>>,
+    socket: Arc<Connection>,
     log: Log,
     _task: AbortOnDropHandle<io::Result<()>>,
 }
 
 impl<'a> Probe<'a> {
-    fn send(path: &'a Path, socket: Arc<AsyncFd<Socket>>, log: Log) -> Self {
-        let request = NEXT_REQUEST.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    fn send(path: &'a Path, socket: Arc<Connection>, log: Log) -> Self {
+        let mut request = NEXT_REQUEST.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+        if !path.has_replies {
+            request[0] = NO_REPLY;
+        }
         let task = tokio::spawn(exchange(socket.clone(), request, log.clone()));
         Self { path, request, socket, log, _task: AbortOnDropHandle::new(task) }
     }
@@ -197,16 +210,14 @@ impl<'a> Probe<'a> {
     }
 
     pub(super) fn source(&self) -> IpAddr {
-        let address = self.socket.get_ref().local_addr().expect("an address");
-        address.as_socket().expect("an IP address").ip()
+        self.socket.local_addr().expect("an address").ip()
     }
 }
 
-async fn exchange(socket: Arc<AsyncFd<Socket>>, request: [u8; 8], log: Log) -> io::Result<()> {
-    socket.async_io(Interest::WRITABLE, |socket| socket.send(&request)).await?;
+async fn exchange(socket: Arc<Connection>, request: [u8; 8], log: Log) -> io::Result<()> {
+    socket.send(&request).await?;
     let mut reply = [0; 8];
-    let read = |mut socket: &Socket| io::Read::read_exact(&mut socket, &mut reply);
-    socket.async_io(Interest::READABLE, read).await?;
+    socket.recv(&mut reply).await?;
     log.0.lock().expect("a lock").entry(reply).and_modify(|arrival| arrival.is_answered = true);
     Ok(())
 }

@@ -29,8 +29,9 @@ pub(super) fn check(found: &BTreeSet<PathKind>, containers: &BTreeSet<Kind>) {
         }
     };
     for &kind in containers {
+        let gateway = if kind == Kind::DockerGateway { Gwbridge } else { Gateway };
         // `docker_gwbridge` has no IPv6.
-        let has_ipv6 = kind != Kind::DockerGateway;
+        let has_ipv6 = gateway != Gwbridge;
         for &server in containers.iter().filter(|server| **server != kind) {
             expect(kind, Address(Primary), Some(server), true);
         }
@@ -41,7 +42,7 @@ pub(super) fn check(found: &BTreeSet<PathKind>, containers: &BTreeSet<Kind>) {
             expect(kind, PublishedPort(role), None, has_ipv6);
         }
         expect(kind, Address(Docker0), Some(Kind::Host), false);
-        expect(kind, Address(if has_ipv6 { Gateway } else { Gwbridge }), Some(Kind::Host), false);
+        expect(kind, Address(gateway), Some(Kind::Host), false);
         expect(Kind::Host, Address(Primary), Some(kind), true);
     }
     for client in [Kind::Host, Kind::Outside, Kind::Bridge] {
@@ -54,7 +55,5 @@ pub(super) fn check(found: &BTreeSet<PathKind>, containers: &BTreeSet<Kind>) {
     if containers.contains(&Kind::DockerGateway) {
         expect(Kind::Host, Address(Gwbridge), Some(Kind::DockerGateway), false);
     }
-    if !missing.is_empty() {
-        eprintln!("no path (client, via, server, IPv6, TCP): {missing:?}");
-    }
+    assert!(missing.is_empty(), "no path (client, via, server, IPv6, TCP): {missing:?}");
 }
