@@ -59,6 +59,8 @@ pub mod facts;
 mod keys;
 mod membership;
 mod output;
+#[doc(hidden)]
+pub mod quorum;
 pub mod sync;
 pub mod table;
 mod times;
