@@ -33,11 +33,11 @@ use clap_complete::Shell;
 
 pub use agent::AgentArgs;
 pub(crate) use bugreport::BugreportArgs;
-pub(crate) use cluster::DoctorScope;
 pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
 };
+pub(crate) use cluster::{DoctorScope, ForgetFailed};
 pub(crate) use cni::KubernetesArgs;
 pub use cni::{CniArgs, CniCommand, CniInstallArgs};
 pub use container::{PsArgs, ResolveArgs};
@@ -131,6 +131,10 @@ pub fn definition() -> clap::Command {
         .mut_subcommand("service", |service| {
             service.subcommand(inspect).mut_subcommand("create", ServiceOptions::augment_args)
         })
+        .mut_subcommand("forget", |forget| {
+            ForgetFailed::augment_args(forget)
+                .mut_arg("nodes", |nodes| nodes.required(false).required_unless_present("failed"))
+        })
         .mut_subcommand("doctor", DoctorScope::augment_args)
         .mut_subcommand("cni", |group| {
             group.mut_subcommand("install", |install| {
@@ -158,6 +162,7 @@ pub(crate) enum Invocation {
     Doctor(DoctorArgs, DoctorScope),
     Evict(EvictArgs),
     Expose(ExposeArgs),
+    ForgetFailed(ForgetArgs, ForgetFailed),
     Flows(FlowsArgs),
     Invite(InviteArgs),
     KubernetesInstall(CniInstallArgs, KubernetesArgs),
@@ -181,6 +186,10 @@ impl Invocation {
             Some(("doctor", args, _)) => Ok(Self::Doctor(
                 DoctorArgs::from_arg_matches(args)?,
                 DoctorScope::from_arg_matches(args)?,
+            )),
+            Some(("forget", args, _)) if args.get_flag("failed") => Ok(Self::ForgetFailed(
+                ForgetArgs::from_arg_matches(args)?,
+                ForgetFailed::from_arg_matches(args)?,
             )),
             Some(("events", args, _)) => {
                 event::parse(args).map(|args| Self::Released(Box::new(Command::Events(args))))

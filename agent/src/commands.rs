@@ -109,6 +109,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         Invocation::Released(command) => matches!(**command, Command::Agent(_)),
         Invocation::Bugreport(_)
         | Invocation::Doctor(..)
+        | Invocation::ForgetFailed(..)
         | Invocation::Evict(_)
         | Invocation::Expose(_)
         | Invocation::Flows(_)
@@ -137,6 +138,7 @@ where
     let command = match invocation {
         Invocation::Bugreport(args) => return bugreport::exec(args).await,
         Invocation::Doctor(args, scope) => return doctor::exec(args, scope).await,
+        Invocation::ForgetFailed(args, flags) => return forget::failed(args, flags).await,
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::Expose(args) => return expose::exec(args).await,
         Invocation::Flows(args) => return flows::exec(args).await,

@@ -9,6 +9,7 @@ pub mod config;
 pub mod docker_names;
 pub mod engine;
 pub mod exit_reason;
+pub mod failed_nodes;
 pub mod failure;
 pub mod invitations;
 pub mod logging;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::control::{Check, ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
 
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
+use crate::failed_nodes::FailedNodes;
 
 pub use event::{Event, Severity, Topic};
 pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
@@ -49,6 +50,11 @@ impl Views<'_> {
     /// Runs the doctor's checks on one node, or on all.
     pub async fn doctor(self, query: &DoctorQuery) -> Called<Findings> {
         self.0.get(Target::new("/cluster/doctor").optional("node", &query.node)).await
+    }
+
+    /// Lists the failed nodes and the capacity that they hold.
+    pub async fn failed_nodes(self) -> Called<FailedNodes> {
+        self.0.get(Target::new("/cluster/failed")).await
     }
 
     /// Traces a path or a connection.

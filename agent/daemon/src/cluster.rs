@@ -123,10 +123,7 @@ impl Cluster {
             return Err(ControlError::unavailable(
                 "no peer is reachable, so data that only this node has would be lost",
             )
-            .with_hint(
-                "wait for a peer (`weft members`), remove permanently lost peers with `weft \
-                 forget`, or run `weft leave --force`",
-            ));
+            .with_hint("wait for a peer (`weft members`), or run `weft leave --force`"));
         }
         let closed =
             self.core.with_node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));

@@ -20,6 +20,7 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Space, Want};
 
 use crate::core::{CoreHandle, Stopped};
+use crate::failed_nodes::{Pools, allocation_hint};
 
 /// The cluster-wide address space.
 pub const GLOBAL_SPACE: &str = "weft-global";
@@ -125,7 +126,9 @@ impl Ipam for WeftIpam {
                     Ok(Granted::Block(Block::Vni(_)) | Granted::Address(_)) => {
                         return Err(IpamError::InvalidPool);
                     }
-                    Err(error) => return Err(refused(&self.core, error).await),
+                    Err(error) => {
+                        return Err(refused_with_hint(&self.core, error, Pools::Blocks(want)).await);
+                    }
                 }
             }
         };
@@ -196,11 +199,12 @@ pub(crate) async fn allocate(
     core: &CoreHandle,
     request: Request,
 ) -> Result<Result<IpNetwork, IpamError>, Stopped> {
+    let pools = Pools::One(request.space);
     let asked = core.call_later(move |core, answer, now| core.request(request, answer, now));
     Ok(match asked.await? {
         Ok(Granted::Address(address)) => Ok(address),
         Ok(Granted::Block(_)) => Err(IpamError::NoIpReturned),
-        Err(error) => Err(refused(core, error).await),
+        Err(error) => Err(refused_with_hint(core, error, pools).await),
     })
 }
 
@@ -258,6 +262,14 @@ fn no_cluster(_: Stopped) -> IpamError {
     IpamError::Other(weft_api::error::Error::unavailable("this node is not in a cluster"))
 }
 
+/// Like [`refused`], with the hint in the text, because `IpamError` has no field for it.
+async fn refused_with_hint(core: &CoreHandle, error: weft_ipam::Error, pools: Pools) -> IpamError {
+    let hint = allocation_hint(core, &error, pools).await;
+    let error = refused(core, error).await;
+    let Some(hint) = hint else { return error };
+    IpamError::Other(weft_api::error::Error::unavailable(format!("{error}; {hint}")))
+}
+
 /// Converts an error of the cluster-wide allocator to an `IpamError`. The error text shows member
 /// names instead of ids.
 pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamError {
@@ -284,10 +296,7 @@ pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamE
             IpamError::Other(Error::unavailable(text))
         }
         Ip::OwnerAway { owner, .. } => {
-            let text = format!(
-                "the owner {} is unreachable: start it, or remove it with `weft forget`",
-                name(&owner)
-            );
+            let text = format!("the owner {} is unreachable", name(&owner));
             IpamError::Other(Error::unavailable(text))
         }
         error @ Ip::Resting(_) => IpamError::Other(Error::forbidden(error)),

@@ -28,6 +28,7 @@ mod enforcer;
 mod engine;
 mod engine_api;
 mod errors;
+mod failed_nodes;
 mod firewalld;
 pub mod gossip;
 mod host;

@@ -409,10 +409,10 @@ pub fn probes(sent: u32, missed: u32) -> Check {
     )
 }
 
-fn reach_hint(address: SocketAddr) -> String {
+fn reach_hint(address: SocketAddr, forget: &str) -> String {
     format!(
         "start its agent, or allow UDP and TCP port {} in the firewalls; if its address changed, \
-         run `weft join NEW_ADDRESS`; if it is gone for good, run `weft forget NAME`",
+         run `weft join NEW_ADDRESS`; {forget}",
         address.port()
     )
 }

@@ -134,6 +134,8 @@ pub struct LeaveArgs {
 #[command(after_help = "\
 Examples:
   weft forget node-c
+  weft forget --failed --dry-run          # list the failed nodes and what they hold
+  weft forget --failed
   weft forget node-c node-d --force       # even if other nodes are unreachable
   weft forget 3f9a1c --json")]
 pub struct ForgetArgs {
@@ -149,6 +151,17 @@ pub struct ForgetArgs {
     /// Nodes to forget: names, IDs or ID prefixes
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
+}
+
+// The flags of `weft forget --failed`. A doc comment would replace the command's help text.
+#[derive(Debug, Args)]
+pub(crate) struct ForgetFailed {
+    /// Forget all failed nodes, and list the addresses, subnets and VNIs that they hold
+    #[arg(long, conflicts_with = "nodes")]
+    pub(crate) failed: bool,
+    /// With --failed, only list the nodes
+    #[arg(long, requires = "failed", conflicts_with = "nodes")]
+    pub(crate) dry_run: bool,
 }
 
 /// Lists the cluster's nodes, as seen from this node.

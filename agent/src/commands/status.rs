@@ -1,19 +1,40 @@
 //! `weft status`.
 
+use serde::Serialize;
 use weft_agent_client::client::Client;
+use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::Views;
 use weft_api::control::{ClusterState, StatusResource};
 
 use crate::cli::StatusArgs;
 use crate::commands::output::{self, or_dash};
 
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: StatusResource,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_nodes: Option<FailedNodes>,
+}
+
 /// Prints this node's status.
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
-    let status = Client::new(args.connection.socket).status().await?;
+    let client = Client::new(args.connection.socket);
+    let status = client.status().await?;
+    // An agent of an earlier release lacks the route.
+    let failed_nodes =
+        if status.members.failed > 0 { Views(&client).failed_nodes().await.ok() } else { None };
     if args.output.json {
-        return output::json(&status);
+        return output::json(&Report { status, failed_nodes });
     }
-    output::fields(&summary(&status))?;
+    let mut fields = summary(&status);
+    if let Some(failed) = failed_nodes
+        && let Some(warning) = failed.summary()
+    {
+        fields.extend([("warning", warning), ("hint", failed.remedy().to_owned())]);
+    }
+    output::fields(&fields)?;
     let counted = status.counters.iter().filter(|(_, count)| **count > 0);
     let rows: Vec<_> =
         counted.map(|(cause, count)| vec![cause.clone(), count.to_string()]).collect();

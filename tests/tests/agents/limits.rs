@@ -23,6 +23,19 @@ async fn a_full_subnet_is_reported_as_full() {
     host.weft(&["network", "create", "tiny", "--subnet", "10.66.0.0/30"]).done();
     host.weft(&["endpoint", "create", "tiny"]).done();
     host.weft(&["endpoint", "create", "tiny"]).fails(1, "all addresses are in use");
+    host.finds("pool tiny", "has 0 of 2 addresses left").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_accepts_a_full_subnet_while_another_has_room() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "two", "--subnet=10.66.0.0/30", "--subnet=10.66.1.0/30"])
+        .done();
+    let _first = testbed.attach(0, "two", "first").await;
+    assert!(host.doctor().checks.iter().all(|check| check.check != "pool two"));
+    let _second = testbed.attach(0, "two", "second").await;
+    host.finds("pool two", "has 0 of 2 addresses left").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,10 +73,7 @@ async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
     eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
     let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
     let refused = attach();
-    // Retry, because `weft forget` succeeds only once the third host has also declared the owner of
-    // the addresses failed.
-    let forget = async || (host.weft(&hinted_command(&refused)).code == 0).then_some(());
-    eventually("the owner is forgotten", forget).await;
+    host.weft(&hinted_command(&refused)).done();
     attach().done();
 }
 

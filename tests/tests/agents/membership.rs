@@ -6,3 +6,4 @@ mod eviction;
 mod fixture;
 mod invitations;
 mod panics;
+mod replacement;

@@ -117,8 +117,8 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             ),
         )
         .with_hint(format!(
-            "start the unreachable node and try again; if it is permanently gone, add it to the \
-             `weft forget` command; {FORCE}"
+            "start the unreachable node and try again; if it is permanently gone, remove it too \
+             (`weft forget --failed --dry-run` shows how); {FORCE}"
         )),
         ClaimError::Half { named, members } => ControlError::forbidden(format!(
             "cannot forget {named} of {members} members: if the network is only partitioned, \

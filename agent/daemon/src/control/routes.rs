@@ -44,6 +44,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/containers", get(view::containers))
         .route("/cluster/services", get(view::services))
         .route("/cluster/doctor", get(view::doctor))
+        .route("/cluster/failed", get(view::failed_nodes))
         .route("/cluster/trace", post(view::trace))
         .route("/cluster/events", get(view::events))
         .route("/cluster/events/follow", get(view::follow_events))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
+use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
     ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
 };
@@ -20,6 +21,8 @@ pub trait ClusterViews: Send + Sync + 'static {
     async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>>;
 
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings>;
+
+    async fn failed_nodes(&self) -> Answer<FailedNodes>;
 
     async fn trace(&self, request: TraceRequest) -> Answer<Trace>;
 

@@ -98,6 +98,8 @@ impl Diagnostics {
         checks.extend(self.wireguard.checks(&networks, depth).await);
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
+        let failed = self.core.with_node(|node, _| crate::failed_nodes::all(node)).await?;
+        checks.extend(membership::failed_nodes(&failed));
         checks.extend(doctor::frozen(&networks));
         let endpoints =
             self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
+use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
     ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
 };
@@ -39,6 +40,10 @@ impl ClusterViews for Diagnostics {
 
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings> {
         self.diagnose_nodes(query.node).await
+    }
+
+    async fn failed_nodes(&self) -> Answer<FailedNodes> {
+        self.core.with_node(|node, _| crate::failed_nodes::all(node)).await
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<Trace> {

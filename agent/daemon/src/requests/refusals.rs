@@ -13,6 +13,7 @@ use weft_node::{Node, holders};
 use super::proposal_error;
 use crate::core::CoreHandle;
 use crate::errors::{ipam_error, table_error};
+use crate::failed_nodes::{self, Pools, allocation_hint};
 
 /// Converts a refusal into an API error.
 pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError {
@@ -20,13 +21,17 @@ pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError
         Refusal::Driver(error) => error,
         Refusal::Table(error) => table_error(error),
         Refusal::Claim(error) => proposal_error(core, error).await,
-        Refusal::Block(want, error) => refused_block(want, &error),
+        Refusal::Block(want, error) => {
+            let hint = allocation_hint(core, &error, Pools::Blocks(want)).await;
+            let refused = refused_block(want, &error);
+            ControlError { hint: hint.or(refused.hint), ..refused }
+        }
         Refusal::Address { network, asked, error } => {
-            let cause = error.clone();
-            let hint = core.with_node(move |node, _| exhaustion_hint(node, &cause)).await;
+            let hint = allocation_hint(core, &error, Pools::Network(network)).await;
+            let hint = hint.or_else(|| exhaustion_hint(&error));
             let error = crate::ipam_driver::refused(core, error).await;
             let refused = allocation_error(core, network, asked, error).await;
-            ControlError { hint: hint.ok().flatten().or(refused.hint), ..refused }
+            ControlError { hint: hint.or(refused.hint), ..refused }
         }
         refusal @ (Refusal::Leaving
         | Refusal::NoNetwork(_)
@@ -108,15 +113,10 @@ pub(crate) async fn address_refused(
 
 /// Returns the hint for an error that a pool has no free address. Returns `None` for other errors,
 /// and if a retry may succeed.
-fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
+fn exhaustion_hint(error: &weft_ipam::Error) -> Option<String> {
     let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
-    if let Some(owner) = shortage.away.first() {
-        return Some(format!(
-            "start the agent on `{}`; if that host is permanently gone, `weft forget {}` frees \
-             its addresses",
-            node.member_name(*owner),
-            owner.short()
-        ));
+    if !shortage.away.is_empty() {
+        return Some("`weft ipam ls` shows which nodes own the addresses".to_owned());
     }
     let full = "all addresses are in use; remove containers, or use a network with a larger subnet";
     (shortage.silent.is_empty() && shortage.resting == 0).then(|| full.to_owned())
@@ -140,10 +140,7 @@ fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
     if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
         return "choose another --name".to_owned();
     }
-    format!(
-        "that node is unreachable; if it will not return, `weft forget {}` frees the name",
-        owner.short()
-    )
+    format!("that node has failed; {} to free the name", failed_nodes::remedy(node))
 }
 
 /// Converts a refused request into an API error, for the refusals that can be explained from the

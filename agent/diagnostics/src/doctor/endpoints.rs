@@ -116,11 +116,12 @@ pub fn service_health(all: &[ServiceView]) -> Vec<Check> {
 /// Reports the pools that are nearly full.
 pub fn pools(all: &[PoolUsage]) -> Vec<Check> {
     let check = |usage: &PoolUsage| {
-        let hint = match usage.stranded.first() {
-            Some((node, _)) => format!("if `{node}` is gone for good, run `weft forget {node}`"),
-            None => "remove containers, or use a network with a larger subnet".to_owned(),
+        let hint = if usage.stranded.is_empty() {
+            "remove containers, or use a network with a larger subnet"
+        } else {
+            "`weft forget --failed --dry-run` shows how to recover the failed nodes' addresses"
         };
-        let detail = format!("{} {}", usage.pool, usage.problem()?);
+        let detail = format!("{} {}", usage.pool, usage.problem_among(all)?);
         Some(Check::warn(format!("pool {}", usage.network), detail, hint))
     };
     all.iter().filter_map(check).collect()

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_agent_client::failed_nodes::{FailedNodes, needs_force, remedy};
 use weft_api::control::{Check, MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 
@@ -42,11 +43,12 @@ pub(super) fn failed_peer(
 ) -> Check {
     let check = format!("peer {}", peer.name);
     let (address, id) = (peer.address, peer.id.short());
+    let forget = remedy(needs_force(members.iter().map(|member| member.state)));
     if let Some(new) = replacement(peer, members) {
         return Check::fail(
             check,
             format!("node {id} is unreachable: node {} replaced it at {address}", new.id.short()),
-            format!("`weft forget {id}` releases the old node's addresses and endpoint names"),
+            format!("{forget} to release the old node's addresses and endpoint names"),
         );
     }
     if foreign.iter().any(|host| host.address == address.ip()) {
@@ -55,11 +57,16 @@ pub(super) fn failed_peer(
             format!("the agent at {address} is in another cluster"),
             format!(
                 "if that host was reinstalled with `init = true`, remove that setting and run \
-                 `weft leave` and `weft join` on it; then run `weft forget {id}`"
+                 `weft leave` and `weft join` on it; then, {forget}"
             ),
         );
     }
-    Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address))
+    Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address, forget))
+}
+
+/// Reports the capacity that failed nodes hold.
+pub fn failed_nodes(failed: &FailedNodes) -> Option<Check> {
+    Some(Check::warn("capacity", failed.details()?, failed.remedy()))
 }
 
 /// Reports other clusters that connect to this node.

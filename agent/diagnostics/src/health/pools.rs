@@ -68,6 +68,15 @@ impl PoolUsage {
         self.stranded.iter().fold(free, |free, (_, stranded)| free.saturating_sub(*stranded))
     }
 
+    /// Like [`Self::problem`], unless allocation can continue in another subnet of the network.
+    pub(crate) fn problem_among(&self, all: &[Self]) -> Option<String> {
+        let has_room = |other: &Self| {
+            (&other.network, other.pool.is_ipv4()) == (&self.network, self.pool.is_ipv4())
+                && other.problem().is_none()
+        };
+        self.problem().filter(|_| !all.iter().any(has_room))
+    }
+
     /// Describes the pool if it is nearly full.
     pub fn problem(&self) -> Option<String> {
         let available = self.available();

@@ -74,12 +74,12 @@ impl Condition {
         service.containers.iter().map(|one| backend(one, None)).chain(down).chain([whole]).collect()
     }
 
-    /// The condition of a pool.
-    pub fn of_pool(usage: &PoolUsage) -> Self {
+    /// The condition of a pool. `all` includes the other pools of its network.
+    pub fn of_pool(usage: &PoolUsage, all: &[PoolUsage]) -> Self {
         let (network, name) = (usage.network.clone(), format!("pool {}", usage.pool));
         Self {
             subject: Subject { topic: Topic::Pool, network, name, endpoint: None },
-            problem: usage.problem().map(|text| (Severity::Warning, text)),
+            problem: usage.problem_among(all).map(|text| (Severity::Warning, text)),
             recovery: "has enough free addresses again",
             grace: [GRACE[0]; 2],
         }

@@ -97,12 +97,11 @@ async fn commands_distinguish_a_reinstalled_host_from_its_old_node() {
     testbed.hosts[2].kill();
     reinstall(&mut testbed.hosts[2], &[]).await;
     let joined = join(&testbed.hosts[2], &token_file(&testbed, "token"), &testbed.hosts[0]);
-    let command = format!("`weft forget {}`", old.short());
-    assert!(joined.code == 0 && joined.stderr.contains(&command), "{joined:?}");
+    assert!(joined.code == 0 && joined.stderr.contains(&old.short()), "{joined:?}");
     for host in &testbed.hosts {
         sees_failed(host, old).await;
     }
-    assert!(hints(&testbed.hosts[2]).contains(&command));
+    assert!(hints(&testbed.hosts[2]).contains("`weft forget --failed`"));
     let ping = testbed.hosts[0].weft(&["ping", "h3"]);
     assert_eq!(ping.code, 0, "{ping:?}");
     let forgotten = testbed.hosts[0].weft(&["forget", "h3"]);

@@ -41,6 +41,10 @@ pub(crate) async fn doctor(
     found(&context, views(&context)?.doctor(query)).await
 }
 
+pub(crate) async fn failed_nodes(State(context): State<Context>) -> Reply {
+    found(&context, views(&context)?.failed_nodes()).await
+}
+
 pub(crate) async fn trace(
     State(context): State<Context>,
     Body(request): Body<TraceRequest>,

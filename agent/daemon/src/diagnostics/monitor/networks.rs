@@ -122,8 +122,9 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
                 gauges.backends.push((labels, count as f64));
             }
         }
-        for usage in pool_usage(node, network, &containers, &swarm) {
-            conditions.push(Condition::of_pool(&usage));
+        let pools = pool_usage(node, network, &containers, &swarm);
+        for usage in &pools {
+            conditions.push(Condition::of_pool(usage, &pools));
             let labels = [network.name.clone(), usage.pool.to_string()];
             gauges.available.push((labels, usage.available() as f64 / usage.size.max(1) as f64));
             if has_swarm_ipam(network) {
@@ -168,6 +169,9 @@ pub(in crate::diagnostics) fn pool_usage(
         let failed = holdings.iter().filter(|of| of.space == space && !is_live(node, of.owner));
         let failed = failed.map(|of| (of.owner, (node.member_name(of.owner), of.owned)));
         let reserved = reserved.chain(swarm.clone().flat_map(|one| one.addresses.iter().copied()));
+        // An endpoint has its addresses before it joins a container.
+        let local = node.endpoints().of(network.id).flat_map(|one| [one.address, one.address_ipv6]);
+        let reserved = reserved.chain(local.flatten().map(|address| address.ip()));
         let mut usage = PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect());
         if subnet.pool.is_ipv4() {
             let allocated = pending.min(usage.available());
