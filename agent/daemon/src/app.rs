@@ -330,8 +330,9 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.spawn_on(third_party, |this, stop| async move { this.release_unused(stop).await });
     tasks.spawn_on(routing, |this, stop| async move { this.maintain(stop).await });
     let (core, overlay) = (controller.core.clone(), controller.overlay.clone());
+    let events = controller.access_changes.subscribe();
     tasks.spawn_on(&controller.definitions, |definitions, _| async move {
-        bridge_guard::maintain(&core, &definitions, &overlay).await
+        bridge_guard::maintain(&core, &definitions, &overlay, events).await
     });
     tasks.spawn(|_| crate::firewalld::maintain_zone());
     tasks.spawn_on(uplink, |this, stop| async move { this.monitor(stop).await });

@@ -170,6 +170,11 @@ impl OverlayDriver {
         let _ = self.requests.send(Request::GuardBridges(is_needed)).await;
     }
 
+    /// Sets the hosts whose packets for these VNIs the next [`Self::guard_bridges`] blocks.
+    pub(crate) async fn set_removed_hosts(&self, hosts: BTreeSet<IpAddr>, vnis: BTreeSet<Vni>) {
+        self.submit(move |task| task.executor.set_removed_hosts(hosts, vnis)).await;
+    }
+
     /// Sets this node's keys for encrypted networks, and the members that have keys.
     pub async fn set_encryption(&self, encryption: Encryption) {
         self.submit(move |task| task.planner.set_encryption(encryption)).await;

@@ -54,6 +54,7 @@ mod matches;
 mod message;
 mod peers;
 mod published;
+pub(crate) mod removed_hosts;
 mod retries;
 mod rule;
 pub mod services;

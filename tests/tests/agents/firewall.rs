@@ -3,5 +3,6 @@
 mod administrator;
 mod fixture;
 mod isolation;
+mod removed_hosts;
 mod repair;
 mod routing;

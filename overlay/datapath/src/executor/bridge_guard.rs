@@ -4,14 +4,17 @@
 //! VXLAN packets. So while the cluster has an unencrypted network, every node needs these firewall
 //! rules, even a node without an endpoint in that network.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_api::Vni;
 use weft_planner::Planner;
 use weft_planner::observed::Observed;
 use weft_planner::op::{Origin, Vxlan};
 
 use super::{Executor, Netfilter};
 use crate::connections::Connections;
+use crate::firewall::removed_hosts::RemovedHosts;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
 
@@ -29,6 +32,12 @@ impl Target {
 }
 
 impl Executor {
+    /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] blocks too.
+    #[doc(hidden)]
+    pub fn set_removed_hosts(&mut self, hosts: BTreeSet<IpAddr>, vnis: BTreeSet<Vni>) {
+        self.netfilter.removed = RemovedHosts { hosts, vnis };
+    }
+
     /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
     /// tunnel.
     pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
@@ -72,7 +81,7 @@ impl Netfilter {
         let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
         let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
         let uplink = uplink.map(|link| link.name.as_str());
-        firewall.guard_engine_bridges(target.port, &names, uplink).await
+        firewall.guard_engine_bridges(target.port, &names, uplink, &self.removed).await
     }
 
     pub(super) async fn remove_unused_bridge_guard(

@@ -7,6 +7,7 @@ use weft_planner::op::{KernelOp, Origin};
 use super::bridge_guard::Target;
 use crate::connections::Connections;
 use crate::firewall::Firewall;
+use crate::firewall::removed_hosts::RemovedHosts;
 use crate::kernel::error::NetlinkError;
 
 #[derive(Debug, Default)]
@@ -15,6 +16,7 @@ pub(super) struct Netfilter {
     /// while this host has no endpoint. `None` if the block is needed only while the host has
     /// networks.
     pub(super) standing_guard: Option<Target>,
+    pub(super) removed: RemovedHosts,
     /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
 }

@@ -23,20 +23,22 @@ use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::message::Family;
+use super::removed_hosts::RemovedHosts;
 use super::rule::{self, ChainId, Hook, Place};
 use super::{EGRESS_GROUP, FORWARD_HOOK, Firewall, INPUT_HOOK};
 use crate::kernel::error::{NetlinkError, Tolerate};
 
 pub(super) const TABLE: &str = "weft-guard";
+pub(super) const INPUT: &str = "input";
 const MULTIHOMED: &str = "multihomed";
 /// Name prefixes of the bridges that Docker, Podman, nerdctl and CNI's `bridge` create.
 const ENGINE_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "nerdctl", "cni"];
 
 /// A chain whose rules are identified by their comments.
-struct Chain {
-    name: &'static str,
-    hook: Option<u32>,
-    rules: Vec<(String, Expressions)>,
+pub(super) struct Chain {
+    pub(super) name: &'static str,
+    pub(super) hook: Option<u32>,
+    pub(super) rules: Vec<(String, Expressions)>,
 }
 
 /// Whether an interface is exempt from the rules for container engines' bridges, although its name
@@ -54,7 +56,7 @@ fn accept_from(source: IpNetwork) -> (String, Expressions) {
     (format!("weft from {source}"), from.verdict(Verdict::Accept))
 }
 
-fn chain_id(name: &str) -> ChainId {
+pub(super) fn chain_id(name: &str) -> ChainId {
     ChainId { family: Family::Inet, table: TABLE.into(), chain: name.into() }
 }
 
@@ -107,12 +109,14 @@ impl Firewall {
     }
 
     /// On the host: blocks packets from containers on engines' bridges to the VXLAN port, unless
-    /// they are for another such container. `links` are the names of the host's interfaces.
+    /// they are for another such container, and packets from removed hosts. `links` are the names
+    /// of the host's interfaces.
     pub(crate) async fn guard_engine_bridges(
         &mut self,
         port: u16,
         links: &[&str],
         uplink: Option<&str>,
+        removed: &RemovedHosts,
     ) -> Result<(), NetlinkError> {
         const BY_INPUT: &str = "by-input";
         const BY_OUTPUT: &str = "by-output";
@@ -135,14 +139,18 @@ impl Firewall {
             let rule = new().destination_port(Protocol::Udp as u8, port).jump(chain);
             vec![(format!("weft vxlan {port}"), rule)]
         };
+        // An error must not keep the other rules from being installed.
+        let mut input = Vec::new();
+        let prepared = self.prepare_removed_hosts(port, removed).await.map(|jumps| input = jumps);
+        input.extend(vxlan(BY_INPUT));
         let chains = vec![
             Chain { name: BY_INPUT, hook: None, rules: by_input },
             Chain { name: BY_OUTPUT, hook: None, rules: by_output },
-            Chain { name: "input", hook: Some(INPUT_HOOK), rules: vxlan(BY_INPUT) },
+            Chain { name: INPUT, hook: Some(INPUT_HOOK), rules: input },
             Chain { name: "forward", hook: Some(FORWARD_HOOK), rules: vxlan(BY_OUTPUT) },
             user_defined_bridges(links, uplink),
         ];
-        self.ensure_guard(chains).await
+        self.ensure_guard(chains).await.and(prepared)
     }
 
     /// Removes the table `weft-guard` if it exists.
@@ -154,7 +162,7 @@ impl Firewall {
 
     /// Rewrites, in one transaction, each of these chains whose installed rules differ from the
     /// desired rules.
-    async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
+    pub(super) async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
         let mut changes = Vec::new();
         for Chain { name, hook, rules } in chains {
             let id = chain_id(name);

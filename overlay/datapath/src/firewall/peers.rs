@@ -27,7 +27,7 @@ use crate::kernel::traffic::{Flow, Traffic};
 pub(super) const TABLE: &str = "weft-peers";
 const UDP: u8 = 17;
 /// The VNI, after the UDP header and the VXLAN flags.
-const VNI: Field = Field::transport(12, 3);
+pub(super) const VNI: Field = Field::transport(12, 3);
 /// The length of the inner Ethernet header, which is part of the tunnel overhead.
 const ETHERNET: u32 = 14;
 /// The priorities of the two counting chains: one runs before the filter chains and one after them.
