@@ -43,6 +43,14 @@ impl Systemd {
         Self::start(host, "systemd", INSIDE, &[units.as_os_str(), weft_binary().as_os_str()])
     }
 
+    /// Adds a unit file for a later [`Self::boot`].
+    ///
+    /// # Panics
+    /// The file cannot be written.
+    pub fn add_unit(host: &Host, name: &str, text: &str) {
+        fs::write(write_units(host).join(name), text).expect("a unit");
+    }
+
     /// Boots systemd on a host without an agent, for installing packages. The host sees the
     /// machine's files through an in-memory overlay.
     ///

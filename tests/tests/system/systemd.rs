@@ -1,5 +1,6 @@
 //! The agent as a systemd unit: stopped, killed and restarted under continuous traffic.
 
+use weft_api::control::MemberState;
 use weft_tests::testbed::{Systemd, Testbed, addresses, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,4 +48,42 @@ async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
     // The unit's restrictions also allow the agent to create new endpoints.
     let late = host.attach("blue", "fresh", &fresh).await;
     near.reaches(&addresses(&late)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disposable_host_leaves_at_power_off_but_not_at_a_reboot() {
+    let mut testbed = Testbed::cluster(1).await;
+    let number = testbed.add_host().await;
+    let sandbox = testbed.sandbox("web");
+    let (peer, host) = (&testbed.hosts[0], &testbed.hosts[number]);
+    let unit = include_str!("../../../dist/weft-leave.service");
+    let socket = host.client.socket().display();
+    let unit = format!("{unit}[Service]\nEnvironment=WEFT_SOCKET={socket}\n");
+    Systemd::add_unit(host, "weft-leave.service", &unit);
+    // These targets stop all services, as the real ones do, but leave systemd running.
+    let target =
+        "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target\n";
+    for name in ["reboot.target", "poweroff.target"] {
+        Systemd::add_unit(host, name, target);
+    }
+    let systemd = Systemd::boot(host);
+    eventually("the agent responds", async || host.client.status().await.ok()).await;
+    testbed.join(number).await;
+    host.weft(&["network", "create", "blue"]).done();
+    host.attach("blue", "web", &sandbox).await;
+    let node = host.client.status().await.expect("the status").node;
+
+    for step in [["stop", "weft-leave"], ["start", "reboot.target"], ["start", "poweroff.target"]] {
+        systemd.systemctl(&["start", "weft", "weft-leave"]).done();
+        assert_eq!(host.client.status().await.expect("the status").node, node, "before {step:?}");
+        host.is_one_of(2).await;
+        systemd.systemctl(&step).done();
+    }
+    eventually("the node has left", async || {
+        let members = peer.client.members().await.ok()?;
+        members.into_iter().find(|member| member.state == MemberState::Left)
+    })
+    .await;
+    let pools = peer.client.ipam().await.expect("the pools");
+    assert!(pools.iter().flat_map(|pool| &pool.shares).all(|share| Some(share.node) != node));
 }
