@@ -14,7 +14,7 @@ use weft_planner::Planner;
 use weft_planner::publish::Protocol;
 
 use crate::connections::Connections;
-use crate::firewall::access::AccessRules;
+use crate::firewall::access::{AccessRules, is_docker_bridge};
 use crate::firewall::forwarded_backends::ForwardedBackends;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
@@ -111,6 +111,15 @@ impl HostAccess {
         }
         let (host, firewall) = sockets.outside().await?;
         let before = self.written.as_ref();
+        if rules.publishes() {
+            rules.bridges = match before.filter(|(written, _)| written.publishes() && !verify) {
+                Some((written, _)) => written.bridges.clone(),
+                None => {
+                    let names = link::list(host).await?.into_iter().map(|link| link.name);
+                    names.filter(|name| is_docker_bridge(name)).collect()
+                }
+            };
+        }
         match before {
             Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
                 return Ok(());
@@ -138,15 +147,21 @@ impl HostAccess {
     /// service already uses are left out of the rules.
     fn reserve_ports(&mut self, host: &Namespace, planner: &Planner) -> AccessRules {
         let forwarding = planner.accessed_networks().filter(|(_, access)| access.forwards());
+        let mut peers = BTreeSet::new();
         let networks = forwarding.filter_map(|(network, access)| {
             let egress = network.egress.as_ref()?;
             let mut access = access.clone();
             planner.remove_failed_backends(network, &mut access);
+            if access.published.values().flat_map(|it| &it.publication.ports).any(|it| it.is_udp) {
+                peers.extend(access.hosts.values().copied());
+            }
             // Clear the fields about other hosts, because the NAT rules do not depend on them.
             (access.hosts, access.kubernetes_nodes) = Default::default();
             Some((egress.host_link.clone(), (egress.pools.clone(), access)))
         });
-        let mut rules = AccessRules { host: planner.local_address(), networks: networks.collect() };
+        let (host_address, networks) = (planner.local_address(), networks.collect());
+        let mut rules =
+            AccessRules { host: host_address, networks, peers, bridges: BTreeSet::new() };
         let services = rules.networks.values_mut().flat_map(|(_, one)| one.published.values_mut());
         let ports: Vec<_> = services.map(|service| &mut service.publication.ports).collect();
         let Self { reserved, status, .. } = self;

@@ -10,6 +10,7 @@
 //!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
 //!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
 //!   chain postrouting { hook postrouting priority 90; oifname LINK … snat to HOST }
+//!   chain fragments { hook prerouting priority 0; ip saddr @peers udp … ip frag-off set 0 }
 //!   chain input { hook input priority 0; ct state invalid tcp dport 8080 drop }
 //! }
 //! ```
@@ -27,7 +28,7 @@ use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
-use super::message::Family;
+use super::message::{Family, Verb};
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
 use crate::kernel::error::NetlinkError;
@@ -37,6 +38,11 @@ pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
 const REFUSED: &str = "refused";
 const RETRY: &str = "retry";
+const BRIDGES: &str = "bridges";
+const FRAGMENTS: &str = "fragments";
+const PEERS: &str = "peers";
+/// The name prefix of Docker's user-defined bridges. Uplinks such as `br-lan` have it too.
+const BRIDGE_PREFIX: &str = "br-";
 const SERVICES: &str = "services";
 /// A chain priority that runs before the NAT rules of Docker, CNI plugins and kube-proxy.
 const DNAT_PRIORITY: i32 = -110;
@@ -52,9 +58,23 @@ pub(crate) struct AccessRules {
     pub(crate) host: IpAddr,
     /// Each network's pools and access settings, keyed by the name of its egress link.
     pub(crate) networks: BTreeMap<String, (Vec<IpNetwork>, NetworkAccess)>,
+    /// The peers' tunnel addresses, if a UDP port is published.
+    pub(crate) peers: BTreeSet<IpAddr>,
+    /// The names of Docker's user-defined bridges.
+    pub(crate) bridges: BTreeSet<String>,
+}
+
+/// Whether Docker derived this link name from a network's id.
+pub(crate) fn is_docker_bridge(name: &str) -> bool {
+    let id = name.strip_prefix(BRIDGE_PREFIX);
+    id.is_some_and(|id| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 impl AccessRules {
+    pub(crate) fn publishes(&self) -> bool {
+        self.networks.values().any(|(_, access)| !access.published.is_empty())
+    }
+
     /// Each published port and virtual IP, with the backends and clients that are valid for it.
     pub(super) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
         let mut all = BTreeMap::new();
@@ -110,6 +130,17 @@ impl Firewall {
     /// Atomically replaces the IPv4 and IPv6 tables, and returns the number of rules. Open
     /// connections keep their backends.
     pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
+        match self.replace_access(rules).await {
+            // Recent kernels forbid header rewrites on a host that is an unprivileged container.
+            Err(error @ NetlinkError::Refused { .. }) if !rules.peers.is_empty() => {
+                tracing::debug!(%error, "retrying without the rule that fragments datagrams");
+                self.replace_access(&AccessRules { peers: BTreeSet::new(), ..rules.clone() }).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn replace_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
         let tables = FAMILIES.map(|family| Table::of(family, rules));
         let count = tables.iter().map(|table| table.rules).sum();
         let changes = tables.into_iter().flat_map(|table| table.changes).collect();
@@ -172,6 +203,8 @@ impl Table {
         }
         table.add_base_chains();
         table.add_retry_chains();
+        table.add_bridges(&rules.bridges);
+        table.add_fragmentation(&rules.peers);
         for (link, access) in networks {
             table.add_network(link, access);
         }
@@ -235,6 +268,34 @@ impl Table {
         for rule in retries::rules(self.family) {
             self.add(RETRY, "weft retry", rule);
         }
+    }
+
+    fn add_bridges(&mut self, bridges: &BTreeSet<String>) {
+        self.changes.push(rule::add_called_chain(&self.chain(BRIDGES)));
+        for bridge in bridges {
+            let snat = self.snat(Expressions::default().link(Meta::InName, bridge));
+            self.add(BRIDGES, "weft bridge", snat);
+        }
+    }
+
+    /// Fragments a peer's datagrams that exceed a network's MTU. After reverse NAT, an ICMP error
+    /// would lower the peer's path MTU to this host, which also applies to the tunnel.
+    fn add_fragmentation(&mut self, peers: &BTreeSet<IpAddr>) {
+        let keys: Vec<_> =
+            peers.iter().copied().filter(IpAddr::is_ipv4).map(maps::octets).collect();
+        if self.family != Family::Ip || keys.is_empty() {
+            return;
+        }
+        self.last_map += 1;
+        let set = maps::SetDefinition { set: PEERS, kind: maps::IPV4_ADDRESS, length: 4 };
+        self.changes.push(set.add(self.family, TABLE, self.last_map));
+        self.changes.extend(maps::members((self.family, TABLE, PEERS), Verb::NewElement, keys));
+        let hook = Hook { kind: "filter", number: PREROUTING_HOOK, priority: 0 };
+        self.changes.push(rule::add_chain(&self.chain(FRAGMENTS), hook));
+        let udp = Expressions::default().transport(Protocol::Udp as u8);
+        let forwarded = udp.redirected().of_marked_connection(CONNECTION_MARK);
+        let from_peer = forwarded.load_address(Side::Source, self.family).among(PEERS);
+        self.add(FRAGMENTS, "weft fragments", from_peer.allow_fragmentation());
     }
 
     fn add_network(&mut self, link: &str, access: &NetworkAccess) {
@@ -318,10 +379,15 @@ impl Table {
         // back. Containers on Docker's bridges need SNAT because their addresses are not unique
         // across hosts.
         let from_weft = Expressions::default().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
-        for from in [from_weft, Expressions::default().link_prefix(Meta::InName, "docker")] {
-            let hairpin = from.link(Meta::OutName, link).redirected().transport(protocol);
-            self.add_snat(&comment, hairpin.original_destination_port(port.port));
+        let named = |prefix| Expressions::default().link_prefix(Meta::InName, prefix);
+        let to_port = |from: Expressions| {
+            let forwarded = from.link(Meta::OutName, link).redirected().transport(protocol);
+            forwarded.original_destination_port(port.port)
+        };
+        for from in [from_weft, named("docker")] {
+            self.add_snat(&comment, to_port(from));
         }
+        self.add("postrouting", &comment, to_port(named(BRIDGE_PREFIX)).jump(BRIDGES));
     }
 
     /// `target` is the protocol and the backends' port.
@@ -350,9 +416,11 @@ impl Table {
 
     /// Adds SNAT to the host's underlay address. If that address is not in this table's family, the
     /// rule masquerades, and the kernel selects the source address.
+    fn snat(&self, matching: Expressions) -> Expressions {
+        if self.has(self.host) { matching.snat(self.host) } else { matching.masquerade() }
+    }
+
     fn add_snat(&mut self, comment: &str, matching: Expressions) {
-        let snat =
-            if self.has(self.host) { matching.snat(self.host) } else { matching.masquerade() };
-        self.add("postrouting", comment, snat);
+        self.add("postrouting", comment, self.snat(matching));
     }
 }

@@ -22,7 +22,7 @@ const VERDICT: u32 = 0xffff_ff00;
 /// The `nft` data type `integer`. `nft` uses these type numbers to print keys and values.
 const INTEGER: u32 = 4;
 /// The `nft` data type `ipv4_addr`.
-const IPV4_ADDRESS: u32 = 7;
+pub(super) const IPV4_ADDRESS: u32 = 7;
 /// The `nft` data type `ipv6_addr`.
 const IPV6_ADDRESS: u32 = 8;
 /// Elements per message, limited by the 16-bit attribute length.

@@ -106,6 +106,21 @@ async fn icmp_errors_pass_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_datagram_to_a_published_port_keeps_the_tunnels_path_mtu() {
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let client = &fixture.nodes()[0].namespace;
+    for node in &fixture.nodes()[1..] {
+        let socket = reporter::udp_socket(client, (node.address(), PUBLISHED).into());
+        for bytes in [1460, 5000] {
+            let reply = reporter::udp(&socket, bytes, PATIENCE);
+            let route = sh(client, &format!("ip route get {}", node.address()));
+            assert!(reply.is_ok() && !route.contains("mtu"), "{bytes}: {reply:?}, {route}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn options_select_the_backends() {
     let mut fixture = Fixture::new().await;
     let mut third = fixture.add_backend(2, "third");
