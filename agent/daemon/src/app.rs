@@ -227,6 +227,7 @@ impl App {
             controller.core.clone(),
             controller.settings.clone(),
             controller.overlay.clone(),
+            controller.dns.clone(),
             controller.access_changes.clone(),
         ));
         let access = Arc::new(HostAccess::new(

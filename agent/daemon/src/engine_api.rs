@@ -3,7 +3,8 @@
 mod containers;
 mod details;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -101,6 +102,24 @@ struct ContainerConfig {
 struct NetworkSettings {
     #[serde(default)]
     networks: Option<BTreeMap<String, EndpointSettings>>,
+    /// The bindings of each container port, such as `53/udp`.
+    ports: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct PortBinding {
+    host_ip: String,
+}
+
+impl NetworkSettings {
+    fn published_udp_ports(&self) -> BTreeSet<u16> {
+        let is_local =
+            |it: &PortBinding| it.host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let all = self.ports.iter().flatten();
+        let public = all.filter(|(_, bindings)| !bindings.iter().flatten().all(is_local));
+        public.filter_map(|(port, _)| port.strip_suffix("/udp")?.parse().ok()).collect()
+    }
 }
 
 /// A container's settings in one network.
@@ -229,6 +248,7 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let health = health.unwrap_or_default().status;
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
+    let udp_ports = container.network_settings.published_udp_ports();
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
     let places = places.map(|(network_name, entry)| {
         let others = entry.dns_names.or(entry.aliases).unwrap_or_default();
@@ -244,6 +264,7 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
             is_internal: false,
             is_dual_stack: !entry.ipv4.is_empty() && !entry.ipv6.is_empty(),
             has_dns,
+            udp_ports: udp_ports.clone(),
             is_unhealthy,
             is_starting,
             service: service.clone(),

@@ -10,6 +10,8 @@ use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_overlay::access::Access;
 use weft_overlay::netlink::reply_routes::{self, ReplyRoutes};
 
+use crate::engine_api::Containers;
+
 /// The first retry delay while the engine is still setting up an interface. It doubles on each
 /// retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -38,7 +40,11 @@ pub(super) struct ReplyRouter(BTreeMap<EndpointId, Entry>);
 ///
 /// These are the endpoints in networks that hosts can access. An endpoint is omitted if Weft has
 /// already set the container's default route through that endpoint.
-pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Interface> {
+pub(super) fn wanted(
+    node: &Node,
+    access: &Access,
+    containers: &Containers,
+) -> BTreeMap<EndpointId, Interface> {
     if access.networks.is_empty() {
         return BTreeMap::new();
     }
@@ -71,6 +77,8 @@ pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Inter
         let advertised = |id| Some(node.db().member(id)?.addr.ip());
         routes.hosts =
             hosts.filter_map(|((_, id), one)| one.local_address.or(advertised(*id))).collect();
+        let report = endpoint.engine.as_ref().and_then(|it| containers.report(&it.engine_endpoint));
+        routes.engine_ports = report.and_then(|places| Some(places.first()?.udp_ports.clone()));
         Some((endpoint.id, Interface { sandbox: sandbox.key.clone(), mac: endpoint.mac?, routes }))
     };
     node.endpoints().all().filter_map(interface).collect()

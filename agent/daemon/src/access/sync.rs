@@ -16,6 +16,7 @@ use super::reply_routes::{self, ReplyRouter};
 use crate::catalog::CatalogHandle;
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::dns_state::DnsState;
 use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
 
@@ -38,6 +39,7 @@ pub(crate) struct AccessSync {
     core: CoreHandle,
     settings: Arc<Settings>,
     overlay: OverlayDriver,
+    dns: Arc<DnsState>,
     access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     state: Mutex<State>,
@@ -78,9 +80,10 @@ impl AccessSync {
         core: CoreHandle,
         settings: Arc<Settings>,
         overlay: OverlayDriver,
+        dns: Arc<DnsState>,
         access_changes: watch::Sender<()>,
     ) -> Self {
-        Self { core, settings, overlay, access_changes, state: Mutex::default() }
+        Self { core, settings, overlay, dns, access_changes, state: Mutex::default() }
     }
 
     /// Returns this host's own address if it differs from the address that peers use, as it does
@@ -99,7 +102,10 @@ impl AccessSync {
             // its periodic scan.
             drop(self.apply().await);
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
-            let wanted = self.core.with_node(move |node, _| reply_routes::wanted(node, &access));
+            let dns = self.dns.clone();
+            let wanted = self
+                .core
+                .with_node(move |node, _| reply_routes::wanted(node, &access, &dns.containers()));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             let expiry = self.state.lock().await.replacements.values().min().copied();
             let delays = retry_after.into_iter().chain(expiry.map(|at| at - Instant::now()));

@@ -28,6 +28,8 @@ pub(crate) struct ContainerNetwork {
     pub(crate) is_dual_stack: bool,
     /// The container was started with `--dns`.
     pub(crate) has_dns: bool,
+    /// The container's UDP ports that the engine publishes to other machines.
+    pub(crate) udp_ports: BTreeSet<u16>,
     /// The container is paused, or its health check fails.
     pub(crate) is_unhealthy: bool,
     /// The container has a health check that has not succeeded yet.

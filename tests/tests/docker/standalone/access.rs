@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use weft_api::control::ServiceQuery;
 use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Docker, Host, IMAGE, PATIENCE, eventually};
+use weft_tests::testbed::{Container, Docker, Host, IMAGE, PATIENCE, eventually};
 
 use super::compose::{container, down, project, up};
 
@@ -190,4 +190,56 @@ async fn invalid_labels_are_reported_and_open_no_port() {
         let error = reporter::tcp(&outside.namespace, to, PATIENCE).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
     }
+}
+
+/// Starts a container on the first host, in a network that the last host exposes.
+async fn exposed(hosts: usize, flags: &[&str]) -> (Docker, Container) {
+    let docker = Docker::cluster(hosts).await;
+    docker.engines[0].create_network("blue", &[]);
+    let web = docker.engines[0].run(&[&["--network=blue", "--name=web"], flags].concat());
+    docker.testbed.hosts[hosts - 1].weft(&["expose", "blue"]).done();
+    (docker, web)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exposing_host_still_gets_replies_from_dockers_udp_ports() {
+    let (docker, web) = exposed(2, &["-p=8080:80/udp", "-p=127.0.0.1:8081:81/udp"]).await;
+    let _servers = [79, 80, 81].map(|port| Reporter::start(web.sandbox().namespace(), "web", port));
+    for client in docker.testbed.hosts.iter().rev() {
+        client.weft(&["expose", "blue"]).done();
+        for port in [79, 81] {
+            assert_reaches(client, (web.addresses("blue")[0], port).into(), "web").await;
+        }
+        let to = (docker.testbed.hosts[0].address(), PUBLISHED).into();
+        let socket = reporter::udp_socket(&client.namespace, to);
+        reporter::udp(&socket, 10, PATIENCE).expect("a reply from Docker's port");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disconnected_container_keeps_no_routing_rules() {
+    let (docker, web) = exposed(1, &[]).await;
+    let has_rules = async |count: usize| {
+        let has = async || (web.exec(&["ip", "rule"]).lines().count() == count).then_some(());
+        eventually(&format!("the container has {count} routing rules"), has).await;
+    };
+    has_rules(6).await;
+    for (verb, count) in [("disconnect", 3), ("connect", 6)] {
+        docker.engines[0].docker(&["network", verb, "blue", "web"]).done();
+        has_rules(count).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_on_a_user_defined_bridge_has_its_nodes_address() {
+    let (docker, web) = exposed(1, &["--label=weft.publish=8080:80"]).await;
+    let _server = Reporter::start(web.sandbox().namespace(), "web", PORT);
+    let (engine, node) = (&docker.engines[0], docker.testbed.hosts[0].address());
+    engine.docker(&["network", "create", "own"]).done();
+    let client = engine.run(&["--network=own"]).sandbox();
+    eventually("the backend sees the node's address", async || {
+        let seen = reaches_backend(client.namespace(), (node, PUBLISHED).into(), "web").await;
+        (seen == node).then_some(())
+    })
+    .await;
 }
