@@ -79,7 +79,8 @@ impl TryFrom<Update> for Told {
             | Update::View(..)
             | Update::BalancedAtPort(_)
             | Update::SwarmServices(_)
-            | Update::TaskReadiness(..) => {
+            | Update::TaskReadiness(..)
+            | Update::EgressFilters(_) => {
                 return Err(update);
             }
         })

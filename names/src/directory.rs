@@ -10,9 +10,10 @@ use weft_api::NetworkId;
 
 use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond};
 use crate::clients::{Host, Sandbox};
+use crate::egress::EgressFilter;
 use crate::search::{Identities, Search};
 use crate::update::Update;
-use crate::view::{View, ViewNetwork};
+use crate::view::{Inspection, View, ViewNetwork};
 use crate::zone::{InNetwork, Zone};
 
 /// A DNS resolver's state: the records, the sandboxes that it serves, and the host's settings.
@@ -23,6 +24,7 @@ pub struct Directory {
     views: BTreeMap<String, View>,
     identities: Identities,
     host: Host,
+    egress_filters: Vec<EgressFilter>,
     balanced_at_port: BTreeSet<NetworkId>,
     /// The networks that had load balancing rules when the current full synchronisation started.
     /// They keep their rules until it ends, because the agent's load balancer may lack backends.
@@ -51,7 +53,7 @@ impl Directory {
         let tasks = self.zone.swarm.readiness.iter();
         let tasks =
             tasks.map(|(&(of, id), &is_ready)| Update::TaskReadiness(of, id, Some(is_ready)));
-        [balanced, services]
+        [balanced, services, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
             .chain(tasks)
             .chain(views)
@@ -106,6 +108,7 @@ impl Directory {
                 self.identities.remove((network, endpoint));
                 self.zone.swarm.readiness.remove(&(network, endpoint));
             }
+            Update::EgressFilters(all) => self.egress_filters = all,
             Update::SwarmServices(all) => self.zone.swarm.set_services(all),
             Update::TaskReadiness(network, endpoint, Some(is_ready)) => {
                 self.zone.swarm.readiness.insert((network, endpoint), is_ready);
@@ -324,6 +327,29 @@ impl Directory {
         let mut networks = view.networks.iter().filter_map(|one| one.id);
         networks.find(|id| self.zone.has_unpublished_service(*id))?;
         crate::ask(0, &asked_name(query)?)
+    }
+
+    /// Returns an A query for the name in `query` if the engine may have a record that the resolver
+    /// lacks, in any of the container's networks.
+    #[doc(hidden)]
+    pub fn engine_probe(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
+        if view.inspection == Inspection::Done && view.networks.iter().all(|one| one.id.is_some()) {
+            return self.alias_probe(query, view);
+        }
+        crate::ask(0, &asked_name(query)?)
+    }
+
+    /// Whether the name in `query` is known to belong to a container in a non-Weft network.
+    #[doc(hidden)]
+    pub fn is_for_engine(&self, query: &[u8], view: &View) -> bool {
+        let found = asked_name(query).and_then(|name| self.search(view).find(&name));
+        found.is_some_and(|found| found.addresses.is_none())
+    }
+
+    /// The policies' verdicts for forwarded queries.
+    #[doc(hidden)]
+    pub fn egress_filters(&self) -> &[EgressFilter] {
+        &self.egress_filters
     }
 
     /// Rewrites the name in `query` to `NAME.NETWORK`, where `NETWORK` is the first network in the

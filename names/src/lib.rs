@@ -8,6 +8,7 @@ mod answer;
 mod clients;
 mod compat;
 mod directory;
+mod egress;
 mod query;
 mod search;
 mod update;
@@ -18,6 +19,8 @@ pub use answer::{Querier, Transport, answer, deny, fail};
 pub use clients::{Host, Sandbox, Upstream};
 pub use compat::*;
 pub use directory::Directory;
+#[doc(hidden)]
+pub use egress::{EgressFilter, QueryFlow};
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::clients::{Host, Sandbox};
+use crate::egress::EgressFilter;
 use crate::view::View;
 use crate::zone::swarm::SwarmRecord;
 use crate::zone::{ContainerRecord, ServiceRecord};
@@ -93,4 +94,7 @@ pub enum Update {
     /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
     #[doc(hidden)]
     TaskReadiness(NetworkId, EndpointId, Option<bool>),
+    /// Replaces the policies' verdicts for forwarded queries.
+    #[doc(hidden)]
+    EgressFilters(Vec<EgressFilter>),
 }

@@ -22,6 +22,9 @@ pub struct View {
     /// Whether all of the container's networks are internal (without egress). If so, the
     /// container's DNS queries must not be forwarded to upstream servers through the host.
     pub is_internal: bool,
+    /// Whether the container has `--dns` servers, which the engine queries from its namespace.
+    #[doc(hidden)]
+    pub has_own_servers: bool,
     /// Whether `networks` begins with networks from the container engine's previous report, which
     /// are kept until the engine reports again.
     is_inherited: bool,
@@ -110,7 +113,7 @@ impl View {
         let engine = engine_sets.iter().cloned().map(ViewNetwork::engine);
         let weft = networks.iter().map(|one| ViewNetwork::weft(one.network, one.name.clone()));
         let networks = engine.chain(weft).collect();
-        Self { networks, inspection: Inspection::Unavailable, is_internal: false, is_inherited }
+        Self { networks, inspection: Inspection::Unavailable, is_inherited, ..Self::default() }
     }
 
     /// If the container engine has not yet reported the container's networks, for example after an
@@ -125,6 +128,7 @@ impl View {
         let added = self.networks.iter().filter(|one| !has(before, one.id));
         self.networks = kept.chain(added).cloned().collect();
         self.is_inherited = true;
+        self.has_own_servers = before.has_own_servers;
         if was_done && self.networks == before.networks {
             self.clone_from(before);
         }
@@ -136,6 +140,7 @@ impl View {
         self.networks.extend_from_slice(&other.networks);
         self.networks.sort_by_key(|network| network.rank);
         self.is_internal &= other.is_internal;
+        self.has_own_servers |= other.has_own_servers;
         if other.inspection == Inspection::Pending {
             self.inspection = Inspection::Pending;
         }

@@ -146,6 +146,13 @@ impl Table {
         self.rules.verdict(self.class_at(from), self.class_at(to), port)
     }
 
+    /// Lists the verdicts for a container's connections to each range that is no known container.
+    #[doc(hidden)]
+    pub fn verdicts_from(&self, from: Class, port: Port) -> Vec<(IpNetwork, Verdict)> {
+        let ranges = self.addresses.iter().filter(|(_, end)| end.owner.is_none());
+        ranges.map(|(range, end)| (*range, self.rules.verdict(from, end.class, port))).collect()
+    }
+
     fn class_at(&self, address: IpAddr) -> Class {
         let found = (0..=128).rev().find_map(|length| {
             let first = IpNetwork::new(address, length).ok()?.network();

@@ -351,6 +351,7 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
         settings: controller.settings.clone(),
         dns: controller.dns.clone(),
         catalog: catalog.clone(),
+        enforcer: controller.enforcer.clone(),
         balancer: balancing.progress(),
     };
     let health = HealthChecker::new(

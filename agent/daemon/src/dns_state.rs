@@ -65,7 +65,7 @@ impl DnsState {
 
     /// Records a report from the resolver.
     pub(crate) fn note(&self, report: Report) {
-        let Report { sandbox, error, services } = report;
+        let Report { sandbox, error, services, .. } = report;
         match services {
             Some(reason) => {
                 tracing::warn!(sandbox, error = reason, "cannot set up load balancing");

@@ -1,6 +1,7 @@
 //! Compiles the replicated network policies, and passes them to this host's data path.
 
 mod cache;
+mod dns;
 mod flow_log;
 mod network;
 
@@ -63,6 +64,7 @@ pub(crate) struct Enforcer {
     applied: watch::Sender<Option<Applied>>,
     /// Locked during an update, so updates run in order.
     state: Mutex<State>,
+    pub(crate) resolver: dns::ResolverLink,
 }
 
 #[derive(Debug)]
@@ -90,7 +92,14 @@ impl Enforcer {
     ) -> Self {
         let cache = Cache::new(run_dir);
         let state = State { inherited: BTreeMap::new(), flows: FlowLog::new(cache.flows()), cache };
-        Self { core, overlay, journal, applied: watch::Sender::new(None), state: Mutex::new(state) }
+        Self {
+            core,
+            overlay,
+            journal,
+            applied: watch::Sender::new(None),
+            state: Mutex::new(state),
+            resolver: Default::default(),
+        }
     }
 
     /// Reads what the previous agent left. Call it before the core runs and changes the catalog.
@@ -140,7 +149,8 @@ impl Enforcer {
 
     /// Moves the kernel's flow records into the log. `before` names containers that have just left.
     async fn collect(&self, state: &mut State, before: &Networks) {
-        let records = self.overlay.take_flow_records().await;
+        let mut records = self.overlay.take_flow_records().await;
+        records.extend(self.resolver.take_records());
         state.flows.add(&records, [&self.networks(), before]);
         state.save_flows(SAVE_INTERVAL);
     }
@@ -199,7 +209,12 @@ impl Enforcer {
         if let Some(before) = &before {
             self.note_conflicts(&before.versions, &versions).await;
         }
-        self.applied.send_replace(Some(Applied { versions, networks: networks.clone() }));
+        self.applied.send_modify(|applied| {
+            *applied = Some(Applied { versions, networks: networks.clone() });
+            if is_changed {
+                self.resolver.note_change();
+            }
+        });
         state.inherited.clear();
         if is_changed {
             state.flows.keep(&networks);
@@ -287,6 +302,7 @@ impl Enforcer {
     pub(crate) async fn admit(&self, network: NetworkId) {
         if self.networks().contains_key(&network) {
             tokio::join!(self.update(), sleep(PROPAGATION_DELAY));
+            self.resolver.flush().await;
         }
     }
 
@@ -309,6 +325,7 @@ impl Enforcer {
         if timeout(EDIT_TIMEOUT, applied.wait_for(has_edit)).await.is_err() {
             return Err(ControlError::unavailable("the change has not arrived yet"));
         }
+        self.resolver.flush().await;
         let own_error = self.networks().get(&network).and_then(|one| one.error.clone());
         let error = own_error.or(self.overlay.policy_status().await.error);
         error.map_or(Ok(()), |error| Err(ControlError::internal(error)))

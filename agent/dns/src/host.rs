@@ -25,7 +25,11 @@ pub(super) async fn listen(
         let error = bound.as_ref().err().map(ToString::to_string);
         // A send error is ignored, because the channel closes only when the process exits.
         let _ = event_sender
-            .send(SandboxEvent::Settled(Report { sandbox: at.to_string(), error, services: None }))
+            .send(SandboxEvent::Settled(Report {
+                sandbox: at.to_string(),
+                error,
+                ..Report::default()
+            }))
             .await;
         if let Ok((udp, tcp)) = bound {
             let _tasks = server::serve(Clients::Host(shared), udp, tcp);

@@ -8,6 +8,7 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod egress;
 mod engine_lookup;
 mod handover;
 mod host;
@@ -39,8 +40,8 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep};
-use weft_names::{Directory, Transport, Update, View};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use weft_names::{Directory, QueryFlow, Transport, Update, View};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::nft::services::ServiceBackends;
 
@@ -56,9 +57,11 @@ const PROGRAM: &str = "/proc/self/exe";
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 /// How often a resolver without an agent checks whether it is still needed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between reports of forwarded queries.
+const COUNTS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The resolver's status in one sandbox (a container's network namespace), as sent to the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The path of the sandbox's namespace.
     pub sandbox: String,
@@ -67,11 +70,14 @@ pub struct Report {
     /// Why load balancing does not work in the sandbox, if it does not.
     #[serde(default)]
     pub services: Option<String>,
+    /// A count of forwarded queries. A report with this field names no sandbox.
+    #[serde(default)]
+    pub queries: Option<(QueryFlow, u64)>,
 }
 
 /// The report of a resolver that has replaced a stuck one. It names no sandbox.
 pub const STUCK_PREDECESSOR: Report =
-    Report { sandbox: String::new(), error: None, services: None };
+    Report { sandbox: String::new(), error: None, services: None, queries: None };
 
 /// Returns the command that starts a resolver with this handover socket.
 pub fn command(socket: &Path) -> Command {
@@ -133,7 +139,7 @@ pub fn run() -> ExitCode {
     let report = Report {
         sandbox: socket.display().to_string(),
         error: Some(error.to_string()),
-        services: None,
+        ..Report::default()
     };
     let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&report).unwrap_or_default());
     ExitCode::FAILURE
@@ -151,6 +157,7 @@ struct Shared {
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
+    queries: egress::QueryCounts,
     /// Signals that the load balancing rules of some sandbox may be outdated.
     rules_outdated: watch::Sender<()>,
     /// Signals that the DNS view of some namespace may have changed.
@@ -270,12 +277,12 @@ impl Agent {
         }
     }
 
-    /// Sends a report, or drops it if the pipe is full, so that queries never wait for the agent.
-    fn report(&self, report: &Report) {
-        if let Ok(mut line) = serde_json::to_vec(report) {
+    /// Sends a report. Returns false if the pipe is full, so that queries never wait for the agent.
+    fn report(&self, report: &Report) -> bool {
+        serde_json::to_vec(report).is_ok_and(|mut line| {
             line.push(b'\n');
-            let _ = self.reports.try_write(&line);
-        }
+            self.reports.try_write(&line).is_ok()
+        })
     }
 }
 
@@ -301,8 +308,21 @@ async fn serve(socket: &Path) -> io::Result<()> {
     tokio::pin!(succeeded);
     let mut look = interval(IDLE_CHECK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut counts_due = Instant::now();
     loop {
+        let added = &shared.queries.added;
+        let has_counts = async move {
+            sleep_until(counts_due).await;
+            added.notified().await;
+        };
         tokio::select! {
+            () = has_counts => {
+                counts_due = Instant::now() + COUNTS_INTERVAL;
+                shared.queries.drain(|count| {
+                    let report = Report { queries: Some(count), ..Report::default() };
+                    agent.as_ref().is_none_or(|agent| agent.report(&report))
+                });
+            }
             update = next_update(&mut agent) => match update {
                 Some(update) => sandboxes.apply(update),
                 None => agent = None,

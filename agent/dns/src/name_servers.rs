@@ -5,11 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
+use serde_json::Value;
 
 /// The host's resolver configuration.
 const RESOLV: &str = "etc/resolv.conf";
 /// The file in which systemd-resolved lists its upstream servers.
 const RESOLVED: &str = "run/systemd/resolve/resolv.conf";
+/// The Docker Engine's configuration.
+const ENGINE: &str = "etc/docker/daemon.json";
 /// The systemd-resolved stub. If it is the only name server, an engine reads `RESOLVED` instead.
 const STUB: &str = "127.0.0.53";
 /// The host's root directory, as seen from the host and from the managed plugin.
@@ -27,6 +30,14 @@ pub(crate) fn asked() -> Vec<SocketAddr> {
     let texts =
         files.filter_map(|(root, file)| std::fs::read_to_string(Path::new(root).join(file)).ok());
     texts.map(|text| servers(&text)).find(|servers| !servers.is_empty()).unwrap_or_default()
+}
+
+/// Returns the name servers that a Docker Engine may query from the host's namespace. It queries
+/// those of its own configuration from each container's namespace.
+pub(crate) fn of_engine() -> Vec<SocketAddr> {
+    let files = ROOTS.iter().filter_map(|root| std::fs::read(Path::new(root).join(ENGINE)).ok());
+    let mut settings = files.filter_map(|json| serde_json::from_slice::<Value>(&json).ok());
+    if settings.any(|one| one["dns"][0].is_string()) { Vec::new() } else { asked() }
 }
 
 fn read_below(roots: &[&Path]) -> Vec<IpAddr> {

@@ -2,21 +2,26 @@
 //! host's name servers.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_names::{Inspection, Transport};
+use weft_names::{Directory, Inspection, Transport, View};
 use weft_overlay::netlink::Namespace;
 
+use super::egress::passes;
 use super::sockets::{self, SocketPool};
-use super::{Shared, engine_lookup, upstream};
+use super::upstream::{self, Route};
+use super::{Shared, engine_lookup, name_servers};
 
 /// How long DNS queries wait for the Docker Engine to report a container's networks. This time plus
 /// `PROBE_TIMEOUT` is below the 5 s after which glibc and musl time out.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 /// How long Docker's embedded DNS server may take to resolve the name of a local container.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+type BuildProbe = fn(&Directory, &[u8], &View) -> Option<Vec<u8>>;
 
 /// Resolves the queries of one namespace.
 pub(super) struct Queries {
@@ -62,22 +67,72 @@ impl Queries {
             return Some(answer);
         }
         let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
-        let is_denied =
-            is_internal && self.is_engine_endpoint && !self.is_engine_alias(query).await;
+        let is_denied = is_internal
+            && self.is_engine_endpoint
+            && !self.engine_knows(query, Directory::alias_probe).await;
         match &self.engine {
             // A container with only internal networks must not resolve outside names. Deny the
             // query here, because older Docker Engines would forward it to a name server on the
             // host's loopback interface.
             Some(_) if is_denied => weft_names::deny(query),
+            Some(engine) if self.is_engine_endpoint && !is_engines && !is_internal => {
+                self.filter_for_engine(engine, query, transport).await
+            }
             Some(engine) => self.forward_to_engine(engine, query, transport).await,
-            None => {
-                // If the container's Weft networks are all internal, send the query from the
-                // container's namespace instead of the host's. The query then succeeds only if
-                // another CNI plugin has given the container a route to a name server.
-                let from = is_internal.then_some(&self.namespace);
-                upstream::forward(&self.shared.servers(), from, query, transport).await
+            None => self.forward(&self.shared.servers(), query, transport).await,
+        }
+    }
+
+    async fn forward(
+        &self,
+        servers: &[SocketAddr],
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        upstream::forward(servers, |server| self.route(server, transport), query, transport).await
+    }
+
+    /// Selects the route to a name server, and counts the query. Returns `None` if it is denied.
+    fn route(&self, server: IpAddr, transport: Transport) -> Option<Route<'_>> {
+        let inode = self.namespace.inode();
+        let (is_internal, is_container) = self.shared.view(inode, |_, view| {
+            let mut subnets = view.networks.iter().flat_map(|network| &network.subnets);
+            (view.is_internal, subnets.any(|subnet| subnet.contains(server)))
+        })?;
+        let flows = self.shared.evaluate(inode, server, transport);
+        // With only internal networks, the query succeeds only if another CNI plugin has given the
+        // container a route. A query to another container is left to the data path's filter.
+        if is_internal || is_container && !flows.is_empty() {
+            // In the container, a loopback address may reach this resolver itself.
+            return (!server.is_loopback()).then_some(Route::Container(&self.namespace));
+        }
+        self.shared.queries.add(&flows);
+        passes(&flows).then_some(Route::Host)
+    }
+
+    /// Passes a query to the engine, unless the engine might forward it from the host's namespace
+    /// to a denied server. The resolver then queries the allowed servers itself.
+    async fn filter_for_engine(
+        &self,
+        engine: &SocketPool,
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let (shared, inode) = (&self.shared, self.namespace.inode());
+        if shared.is_filtered(inode)
+            && !shared
+                .view(inode, |all, view| view.has_own_servers || all.is_for_engine(query, view))?
+        {
+            let servers = name_servers::of_engine();
+            let flows: Vec<_> =
+                servers.iter().map(|one| shared.evaluate(inode, one.ip(), transport)).collect();
+            if flows.iter().all(|flows| passes(flows)) {
+                shared.queries.add(flows.first().map_or(&[], Vec::as_slice));
+            } else if !self.engine_knows(query, Directory::engine_probe).await {
+                return self.forward(&servers, query, transport).await;
             }
         }
+        self.forward_to_engine(engine, query, transport).await
     }
 
     fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -134,11 +189,11 @@ impl Queries {
         timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
     }
 
-    /// Returns whether the engine knows the name as the alias of an unpublished Swarm service.
-    async fn is_engine_alias(&self, query: &[u8]) -> bool {
+    /// Returns whether the engine has a record for the query that `build` returns.
+    async fn engine_knows(&self, query: &[u8], build: BuildProbe) -> bool {
         let probe = async {
             let inode = self.namespace.inode();
-            let probe = self.shared.view(inode, |all, view| all.alias_probe(query, view))??;
+            let probe = self.shared.view(inode, |all, view| build(all, query, view))??;
             let socket = self.engine.as_ref()?.take().await.ok()?;
             engine_lookup::lookup(socket, &probe).await.ok()?.pop()
         };
@@ -182,7 +237,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
-    use weft_names::{Sandbox, Update, Upstream, View};
+    use weft_names::{Sandbox, Update, Upstream};
 
     use super::*;
 

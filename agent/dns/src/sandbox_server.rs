@@ -107,7 +107,7 @@ async fn report(
     error: Option<String>,
     services: Option<String>,
 ) {
-    let report = Report { sandbox: place.path.clone(), error, services };
+    let report = Report { sandbox: place.path.clone(), error, services, queries: None };
     // A send error is ignored, because the channel closes only when the process exits.
     drop(events.send(SandboxEvent::Settled(report)).await);
 }

@@ -2,7 +2,7 @@
 //! embedded DNS server.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,22 +24,28 @@ const NEXT_SERVER_AFTER: Duration = Duration::from_millis(1500);
 /// The DNS response codes SERVFAIL and REFUSED, after which the next server is queried.
 const RETRIED_CODES: [u8; 2] = [2, 5];
 
-/// Queries the servers in order, from the namespace `from` or else from the host. Returns SERVFAIL
-/// if none responds, NXDOMAIN if there is none to query, and `None` for a malformed query.
-pub(super) async fn forward(
+/// How a query reaches a name server.
+pub(super) enum Route<'n> {
+    Host,
+    Container(&'n Arc<Namespace>),
+}
+
+/// Queries the servers in order, and skips those without a `route`. Returns SERVFAIL if none
+/// responds, NXDOMAIN if there is none to query, and `None` for a malformed query.
+pub(super) async fn forward<'n>(
     servers: &[SocketAddr],
-    from: Option<&Arc<Namespace>>,
+    route: impl Fn(IpAddr) -> Option<Route<'n>>,
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    // When querying from a container's namespace, skip loopback servers. There, a loopback address
-    // does not reach the host's server, and may reach this resolver itself.
-    let mut servers = servers.iter().filter(|one| from.is_none() || !one.ip().is_loopback());
+    let mut servers = servers.iter();
     let mut running = FuturesUnordered::new();
     let mut failure = None;
     loop {
-        if let Some(server) = servers.next() {
-            running.push(timeout(SERVER_TIMEOUT, exchange(*server, from, query, transport)));
+        if let Some((server, from)) = servers.find_map(|one| Some((*one, route(one.ip())?))) {
+            running.push(async move {
+                (timeout(SERVER_TIMEOUT, exchange(server, &from, query, transport)).await, from)
+            });
         }
         let finished = tokio::select! {
             finished = running.next() => finished,
@@ -47,7 +53,7 @@ pub(super) async fn forward(
         };
         match finished {
             None => return failure.or_else(|| weft_names::deny(query)),
-            Some(Ok(Ok(answer))) => {
+            Some((Ok(Ok(answer)), _)) => {
                 if answer.get(3).is_some_and(|code| !RETRIED_CODES.contains(&(code & 15))) {
                     return Some(answer);
                 }
@@ -55,8 +61,8 @@ pub(super) async fn forward(
             }
             // Treat a server without a route as absent, and do not return SERVFAIL. After SERVFAIL
             // for a search domain, musl gives up without trying the plain container name.
-            Some(Ok(Err(error))) if from.is_some() && is_unroutable(&error) => {}
-            Some(Ok(Err(_)) | Err(_)) => failure = failure.or_else(|| weft_names::fail(query)),
+            Some((Ok(Err(error)), Route::Container(_))) if is_unroutable(&error) => {}
+            Some(_) => failure = failure.or_else(|| weft_names::fail(query)),
         }
     }
 }
@@ -67,15 +73,15 @@ fn is_unroutable(error: &io::Error) -> bool {
 
 async fn exchange(
     server: SocketAddr,
-    from: Option<&Arc<Namespace>>,
+    from: &Route<'_>,
     query: &[u8],
     transport: Transport,
 ) -> io::Result<Vec<u8>> {
     let kind = if transport == Transport::Udp { Type::DGRAM } else { Type::STREAM };
     let open = move || Socket::new(Domain::for_address(server), kind.nonblocking(), None);
     let socket = match from {
-        Some(namespace) => sockets::inside(namespace, open).await?,
-        None => open()?,
+        Route::Container(namespace) => sockets::inside(namespace, open).await?,
+        Route::Host => open()?,
     };
     if transport == Transport::Udp {
         socket.connect(&server.into())?;

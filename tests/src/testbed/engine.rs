@@ -1,6 +1,7 @@
 //! A Docker engine in a test host's namespaces, and its command line.
 
 use std::fs::{self, File};
+use std::net::IpAddr;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -137,6 +138,18 @@ impl Engine {
     pub fn reload(&mut self, settings: &str) {
         fs::write(self.directory.join(SETTINGS_FILE), settings).expect("a file");
         self.process.as_mut().expect("an engine that runs").signal(Signal::SIGHUP);
+    }
+
+    /// Replaces `/etc/resolv.conf` in the host's mount namespace.
+    ///
+    /// # Panics
+    /// The file cannot be mounted.
+    pub fn set_name_servers(&self, servers: &[IpAddr]) {
+        let file = self.directory.join("resolv.conf");
+        let lines: Vec<_> = servers.iter().map(|server| format!("nameserver {server}\n")).collect();
+        fs::write(&file, lines.concat()).expect("a file");
+        let arguments = ["--bind", file.to_str().expect("a path of ours"), "/etc/resolv.conf"];
+        Ran::of(&self.cli.bounded("mount", &arguments).output().expect("mount starts")).done();
     }
 
     /// The engine's major version, such as 28.

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
+
+use super::{PATIENCE, Server};
 
 /// The DNS server address inside containers.
 pub const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
@@ -23,6 +25,34 @@ pub struct Answer {
     pub addresses: Vec<IpAddr>,
     /// The round-trip time.
     pub took: Duration,
+}
+
+/// Starts a name server that resolves every name to its own address.
+///
+/// # Panics
+/// The port is in use.
+pub fn name_server(namespace: &Namespace, address: IpAddr) -> Server {
+    let socket = run_in(namespace, || UdpSocket::bind((address, 53)));
+    let socket = socket.expect("the namespace").expect("a free port");
+    socket.set_nonblocking(true).expect("a socket option");
+    let IpAddr::V4(address) = address else { panic!("{address} is no IPv4 address") };
+    Server::poll(move || {
+        let mut query = [0; 512];
+        let Ok((length, client)) = socket.recv_from(&mut query) else { return false };
+        let mut reply = Packet::parse(&query[..length]).expect("a query").into_reply();
+        let name = reply.questions[0].qname.clone();
+        reply.answers.push(ResourceRecord::new(name, CLASS::IN, 0, RData::A(address.into())));
+        socket.send_to(&reply.build_bytes_vec().expect("a reply"), client).is_ok()
+    })
+}
+
+/// Returns the first address to which a container resolves a name.
+///
+/// # Panics
+/// The container gets no response.
+pub fn resolve(container: &Namespace, name: &str) -> Option<IpAddr> {
+    let client = Client::inside(container, SERVER, None).expect("a socket");
+    client.ask(name, PATIENCE).expect("a query").expect("a response").addresses.first().copied()
 }
 
 /// A DNS client with one UDP socket.

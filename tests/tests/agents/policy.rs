@@ -1,6 +1,7 @@
 //! Network policies, as the containers' programs observe them.
 
 mod commands;
+mod dns;
 mod evasion;
 mod fail_closed;
 mod fixture;

@@ -9,6 +9,7 @@ mod networks;
 mod options;
 mod outages;
 mod policy;
+mod policy_dns;
 mod ports;
 mod redeployment;
 mod restarts;

@@ -18,7 +18,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_dns::{Report, STUCK_PREDECESSOR};
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
-use weft_names::{Host, InNetwork, ServiceRecord, SwarmRecord, Update};
+use weft_names::{EgressFilter, Host, InNetwork, ServiceRecord, SwarmRecord, Update};
 use weft_node::Node;
 use weft_node::access::swarm_services;
 use weft_node::catalog::Catalog;
@@ -32,6 +32,7 @@ use crate::catalog::CatalogHandle;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::dns_state::DnsState;
+use crate::enforcer::Enforcer;
 use crate::settings::Settings;
 
 /// The resolver's socket in the run directory. A new resolver process connects to the socket to
@@ -56,6 +57,7 @@ pub(crate) struct DnsSync {
     pub(crate) settings: Arc<Settings>,
     pub(crate) dns: Arc<DnsState>,
     pub(crate) catalog: CatalogHandle,
+    pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) balancer: watch::Receiver<Progress>,
 }
 
@@ -116,7 +118,9 @@ impl DnsSync {
     }
 
     fn note(&self, report: Report) {
-        if report == STUCK_PREDECESSOR {
+        if let Some((flow, count)) = report.queries {
+            self.enforcer.resolver.count(flow, count);
+        } else if report == STUCK_PREDECESSOR {
             let event = "was replaced: the previous process did not respond";
             let class = (Severity::Warning, Topic::Agent);
             self.settings.journal.record(class, None, "the DNS resolver", event);
@@ -154,6 +158,7 @@ impl DnsSync {
     async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<Infallible> {
         let (mut catalog, mut balancer) = (self.catalog.clone(), self.balancer.clone());
         let (mut served, mut is_synced) = (Served::default(), false);
+        let mut tables = self.enforcer.resolver.subscribe();
         resolver.send(&[Update::SyncStart]).await?;
         let mut local = self.local_changes(&mut served).await;
         loop {
@@ -165,11 +170,19 @@ impl DnsSync {
             // The records precede the sandboxes. Once the resolver has a sandbox's DNS view, it
             // answers the waiting queries, which may ask for the container's own name.
             let mut updates = served.update_records(snapshot.catalog, progress);
+            // A new sandbox's filter must precede its first query too.
+            let revision = *tables.borrow_and_update();
+            let filters = self.enforcer.egress_filters(self.settings.advertise.ip());
+            let filters = unless_stopping(filters).await;
+            if served.filters.as_ref() != Some(&filters) {
+                updates.push(Update::EgressFilters(served.filters.insert(filters).clone()));
+            }
             updates.append(&mut local);
             if is_complete && !std::mem::replace(&mut is_synced, true) {
                 updates.push(Update::SyncEnd);
             }
             resolver.send(&updates).await?;
+            self.enforcer.resolver.note_sent(revision);
             loop {
                 tokio::select! {
                     biased;
@@ -179,6 +192,7 @@ impl DnsSync {
                         break;
                     }
                     Ok(()) = catalog.changed() => break,
+                    Ok(()) = tables.changed() => break,
                     Ok(()) = balancer.changed() => break,
                 }
             }
@@ -275,6 +289,7 @@ struct Served {
     catalog: Catalog,
     services: Option<Vec<Service>>,
     swarm: Option<Vec<SwarmRecord>>,
+    filters: Option<Vec<EgressFilter>>,
     balanced_at_port: Option<BTreeSet<NetworkId>>,
     endpoints: EndpointChanges,
     sandboxes: Views,

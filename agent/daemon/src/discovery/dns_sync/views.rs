@@ -208,6 +208,7 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
         !place.has_dns && ours(place).is_some_and(|one| one.is_internal)
     };
     view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
+    view.has_own_servers = places.iter().any(|place| place.has_dns);
     places.retain(|place| {
         place.has_names() && (place.network_name != INGRESS || ours(place).is_some())
     });

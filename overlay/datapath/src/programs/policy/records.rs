@@ -40,6 +40,21 @@ pub struct FlowRecord {
     pub count: u64,
 }
 
+impl FlowRecord {
+    /// Describes flows that the host has opened on behalf of a container.
+    #[doc(hidden)]
+    pub const fn forwarded(
+        network: NetworkId,
+        (client, mac): (IpAddr, Mac),
+        (server, port): (IpAddr, Port),
+        verdict: Verdict,
+        count: u64,
+    ) -> Self {
+        let from = FlowEnd { address: client, owner: Some(mac) };
+        Self { network, from, to: FlowEnd { address: server, owner: None }, port, verdict, count }
+    }
+}
+
 /// What a network's policies have denied on this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]

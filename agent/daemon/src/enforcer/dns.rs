@@ -1,0 +1,151 @@
+//! Derives the verdicts for the DNS queries that the host forwards, and receives their flows.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use weft_agent_client::Answer;
+use weft_api::{Mac, NetworkId};
+use weft_names::{EgressFilter, QueryFlow};
+use weft_node::Node;
+use weft_node::endpoints::{EgressProvider, Endpoint};
+use weft_overlay::netlink::executor::FlowRecord;
+use weft_policy::{Class, Port, Protocol, Table, Verdict};
+
+use super::Enforcer;
+
+const PORTS: [Port; 2] =
+    [Port { protocol: Protocol::UDP, number: 53 }, Port { protocol: Protocol::TCP, number: 53 }];
+/// How long a request waits until the resolver has been sent the current verdicts.
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of flows that can wait for the next collection.
+const FLOWS_MAX: usize = 10_000;
+
+/// The state that the enforcer shares with the task that updates the resolver.
+#[derive(Debug, Default)]
+pub(crate) struct ResolverLink {
+    /// Counts the changes of the tables. It has a receiver while a resolver runs.
+    revision: watch::Sender<u64>,
+    sent: watch::Sender<u64>,
+    flows: Mutex<BTreeMap<QueryFlow, u64>>,
+}
+
+impl ResolverLink {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.revision.subscribe()
+    }
+
+    pub(super) fn note_change(&self) {
+        self.revision.send_modify(|revision| *revision += 1);
+    }
+
+    pub(crate) fn note_sent(&self, revision: u64) {
+        self.sent.send_replace(revision);
+    }
+
+    /// Waits until a running resolver has been sent the verdicts of the current tables.
+    pub(super) async fn flush(&self) {
+        let (wanted, mut sent) = (*self.revision.borrow(), self.sent.subscribe());
+        if !self.revision.is_closed() {
+            drop(timeout(SEND_TIMEOUT, sent.wait_for(|sent| *sent >= wanted)).await);
+        }
+    }
+
+    pub(crate) fn count(&self, flow: QueryFlow, count: u64) {
+        let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        if flows.len() < FLOWS_MAX {
+            *flows.entry(flow).or_default() += count;
+        }
+    }
+
+    pub(super) fn take_records(&self) -> Vec<FlowRecord> {
+        let flows = std::mem::take(&mut *self.flows.lock().unwrap_or_else(PoisonError::into_inner));
+        let records = flows.into_iter().map(|(flow, count)| {
+            let server = (flow.server, PORTS[usize::from(flow.is_tcp)]);
+            FlowRecord::forwarded(flow.network, flow.client, server, flow.verdict, count)
+        });
+        records.collect()
+    }
+}
+
+/// An endpoint whose network's policies apply to its container's egress.
+struct Client {
+    network: NetworkId,
+    sandbox: String,
+    address: IpAddr,
+    mac: Mac,
+}
+
+impl Client {
+    fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
+        let (network, sandbox) = (endpoint.network, endpoint.sandbox.as_ref()?);
+        let is_internal = node.db().definition(network).is_some_and(|one| one.internal);
+        let is_gateway = match &endpoint.engine {
+            Some(engine) => {
+                let hold = node.endpoints().hold(&engine.engine_network);
+                hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
+            }
+            None => {
+                let mut all = node.endpoints().in_sandbox(&sandbox.key);
+                sandbox.default_route || all.all(|(_, other)| !other.default_route)
+            }
+        };
+        let (address, mac) = (endpoint.addresses().next()?.ip(), endpoint.mac?);
+        (is_gateway && !is_internal).then(|| Self {
+            network,
+            sandbox: sandbox.key.clone(),
+            address,
+            mac,
+        })
+    }
+}
+
+impl Enforcer {
+    /// Returns one filter for each class of local containers. `host` is this node's address.
+    pub(crate) async fn egress_filters(&self, host: IpAddr) -> Answer<Vec<EgressFilter>> {
+        // Before the first update, an empty list would remove the filters of the previous agent.
+        drop(self.applied.subscribe().wait_for(Option::is_some).await);
+        let networks = self.networks();
+        if networks.is_empty() {
+            return Ok(Vec::new());
+        }
+        let ids: Vec<NetworkId> = networks.keys().copied().collect();
+        let clients = self.core.with_core(move |core, _| {
+            let Some(node) = core.node() else { return Vec::new() };
+            let endpoints = ids.iter().flat_map(|id| node.endpoints().of(*id));
+            endpoints.filter_map(|endpoint| Client::of(node, endpoint)).collect()
+        });
+        let mut filters = BTreeMap::new();
+        for Client { network, sandbox, address, mac } in clients.await? {
+            let table = &networks[&network].table;
+            let class = table.macs.get(&mac).copied().unwrap_or(table.unknown);
+            let filter = filters.entry((network, class)).or_insert_with(|| EgressFilter {
+                network,
+                clients: BTreeMap::new(),
+                host,
+                servers: servers(table, class),
+            });
+            filter.clients.insert(sandbox, (address, mac));
+        }
+        Ok(filters.into_values().collect())
+    }
+}
+
+/// Lists the verdicts by range, without the ranges that have those of the enclosing range.
+fn servers(table: &Table, class: Class) -> Vec<(IpNetwork, [Verdict; 2])> {
+    let [udp, tcp] = PORTS.map(|port| table.verdicts_from(class, port));
+    let (mut kept, mut enclosing) = (Vec::new(), Vec::<(IpNetwork, [Verdict; 2])>::new());
+    // In the table's order, a range directly precedes the ranges that it contains.
+    for ((range, udp), (_, tcp)) in udp.into_iter().zip(tcp) {
+        enclosing.retain(|(outer, _)| outer.contains(range.ip()));
+        if enclosing.last().is_none_or(|(_, verdicts)| *verdicts != [udp, tcp]) {
+            enclosing.push((range, [udp, tcp]));
+            kept.push((range, [udp, tcp]));
+        }
+    }
+    kept
+}
