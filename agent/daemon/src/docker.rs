@@ -12,6 +12,7 @@
 
 mod address_purpose;
 mod endpoints;
+mod first_connections;
 mod gc;
 mod ipam;
 mod leader_addresses;

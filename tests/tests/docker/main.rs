@@ -6,6 +6,7 @@ mod data_path;
 mod deployments;
 mod dns;
 mod host_changes;
+mod identity;
 mod managed;
 mod parity;
 mod podman;

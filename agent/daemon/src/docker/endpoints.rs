@@ -16,7 +16,7 @@ use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 use weft_overlay::netlink::{Connection, route};
 
-use super::{Plugin, checked_id};
+use super::{Plugin, checked_id, first_connections};
 use crate::control::Answer;
 use crate::engine::{EngineEndpointRequest, EngineInterface, PORT_MAP};
 use crate::overlay_driver::portmap;
@@ -109,6 +109,10 @@ impl Plugin {
         let handed = self.engine_endpoints.join(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
         self.state.engine_runs.send_replace(());
+        if self.engine_endpoints.policies(definition.id).is_some() {
+            let (dns, engine_endpoint) = (self.dns.clone(), request.endpoint_id.clone());
+            self.tasks.spawn(first_connections::resend(dns, key.clone(), engine_endpoint));
+        }
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
         // if the namespace does not exist yet: engines before version 28 create it after this call.
         if weft_agent_dns::namespace(key).is_some() {

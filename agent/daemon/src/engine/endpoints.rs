@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 use weft_api::control::ControlError;
-use weft_api::{Definition, EndpointId, Mac};
+use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
     FamilyPolicy, Leave, Place, PlacedBy, Sandbox,
@@ -17,7 +17,7 @@ use crate::boot::host_boot;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::dns_state::DnsState;
-use crate::enforcer::Enforcer;
+use crate::enforcer::{Enforced, Enforcer};
 use crate::identity::random_endpoint_id;
 use crate::journal::Journal;
 use crate::requests;
@@ -70,6 +70,11 @@ impl EngineEndpoints {
         enforcer: Arc<Enforcer>,
     ) -> Self {
         Self { core, journal, dns, enforcer }
+    }
+
+    /// Returns a network's policies, if it has any.
+    pub(crate) fn policies(&self, network: NetworkId) -> Option<Arc<Enforced>> {
+        self.enforcer.networks().remove(&network)
     }
 
     /// Finds an endpoint by the engine's id.
