@@ -169,7 +169,8 @@ impl Policy {
     }
 
     /// Returns the selectors of the isolation and of all rules.
-    pub(crate) fn selectors(&self) -> impl Iterator<Item = &Selector> {
+    #[doc(hidden)]
+    pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
         let rules = self.allow.iter().chain(&self.deny).flat_map(Rule::selectors);
         self.isolate.ingress.iter().chain(&self.isolate.egress).chain(rules)
     }

@@ -17,10 +17,21 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// What selectors know about a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The DNS names, in lower case. The first is the container's own name.
+    /// The DNS names, in lower case. The first is the container's own name. An entry with a leading
+    /// dot is no name, but an optional suffix of all names.
     pub names: Vec<String>,
     /// The labels.
     pub labels: Labels,
+}
+
+impl Identity {
+    /// Lists the names that `service:` matches, with and without the network's suffix.
+    #[doc(hidden)]
+    pub fn service_names(&self) -> impl Iterator<Item = String> {
+        let suffix = self.names.iter().find(|name| name.starts_with('.'));
+        let names = self.names.iter().filter(|name| !name.starts_with('.'));
+        names.clone().cloned().chain(names.filter_map(move |name| Some(name.clone() + suffix?)))
+    }
 }
 
 /// A container in the network.
@@ -95,7 +106,9 @@ impl Party {
             Selector::Host => is(self.zone == Zone::Host),
             Selector::Outside => is(self.zone == Zone::Outside),
             Selector::Name(name) => by_identity(&|own| own.names.first() == Some(name)),
-            Selector::Service(name) => by_identity(&|own| own.names.contains(name)),
+            Selector::Service(name) => {
+                by_identity(&|own| own.service_names().any(|it| it == *name))
+            }
             Selector::Label { key, values } => by_identity(&|Identity { labels, .. }| {
                 labels.has_key(key)
                     && (values.is_empty() || values.iter().any(|value| labels.has(key, value)))

@@ -35,6 +35,7 @@ mod swarm_repair;
 mod swarm_services;
 mod tasks;
 mod transient;
+mod unpublished_aliases;
 mod vips;
 
 use std::collections::BTreeSet;

@@ -20,6 +20,8 @@ pub struct TopologySource {
     /// The live nodes whose current records have arrived.
     current: BTreeSet<NodeId>,
     network: Arc<Network>,
+    /// The end of the DNS name `NAME.NETWORK`.
+    suffix: String,
 }
 
 impl TopologySource {
@@ -34,6 +36,7 @@ impl TopologySource {
             hosts: nodes.chain(behind_nat).chain(gateways).chain(HOST_LINK_ADDRESSES).collect(),
             current: live.filter(|id| !node.tracker.is_restored(network.id, *id)).collect(),
             network: node.catalog().network(network.id),
+            suffix: format!(".{}", network.name),
         }
     }
 
@@ -47,7 +50,7 @@ impl TopologySource {
                 (false, true) => &mut reachable,
                 (false, false) => &mut unreachable,
             };
-            group.extend(member(endpoint, container));
+            group.extend(member(endpoint, container, &self.suffix));
         }
         for mut group in [reachable, unreachable].into_iter().filter(|group| !group.is_empty()) {
             let macs: BTreeSet<_> = members.iter().map(|one| one.mac).collect();
@@ -63,8 +66,9 @@ impl TopologySource {
     }
 }
 
-fn member(endpoint: EndpointId, container: &Container) -> Option<Member> {
-    let names = container.names.iter().map(|name| name.to_ascii_lowercase()).collect();
+fn member(endpoint: EndpointId, container: &Container, suffix: &str) -> Option<Member> {
+    let names = container.names.iter().map(String::as_str).chain([suffix]);
+    let names = names.map(str::to_ascii_lowercase).collect();
     Some(Member {
         endpoint,
         node: container.node,

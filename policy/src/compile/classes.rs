@@ -9,7 +9,7 @@ use super::Class;
 use crate::labels;
 use crate::policy::Policy;
 use crate::selector::Selector;
-use crate::topology::{Match, Party, Zone};
+use crate::topology::{Identity, Match, Party, Zone};
 
 /// The selectors by number, with indexes that spare comparing each party with each selector.
 #[derive(Default)]
@@ -46,7 +46,8 @@ impl<'a> Index<'a> {
             Zone::Outside => Selector::Outside,
         };
         let names = party.identity.iter().flat_map(|identity| identity.names.iter().cloned());
-        let names = names.clone().take(1).map(Selector::Name).chain(names.map(Selector::Service));
+        let services = party.identity.iter().flat_map(Identity::service_names);
+        let names = names.take(1).map(Selector::Name).chain(services.map(Selector::Service));
         let ranges = party.ranges.iter().filter(|_| party.is_exact).flat_map(|own| {
             self.lengths.range(..=own.prefix()).filter_map(|length| {
                 let first = IpNetwork::new(own.ip(), *length).ok()?.network();

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use weft_tests::testbed::caller::{Caller, SERVER};
+use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{
     Container, Docker, Engine, IMAGE, PATIENCE, Role, eventually, eventually_within,
 };
@@ -88,4 +89,14 @@ async fn a_tasks_first_connection_needs_no_retransmission() {
         eventually("it connects", async || Some(logs()).filter(|it| it.lines().count() == 2)).await
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alias_matches_while_no_manager_publishes_it() {
+    let (mut docker, db) = swarm().await;
+    docker.testbed.hosts[0].stop();
+    let other = start_task(&docker.engines, "other", "else", "sleep inf").await.sandbox();
+    let web = start_task(&docker.engines, "web", "www", "sleep inf").await.sandbox();
+    eventually("the alias matches", async || Caller::inside(web.namespace()).call(db).ok()).await;
+    assert!(reporter::open(other.namespace(), 0, (db, 80).into(), ATTEMPT).is_err());
 }

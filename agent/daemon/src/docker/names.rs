@@ -156,7 +156,8 @@ impl Plugin {
         let (tasks, managers) = (self.follow_tasks(), self.discover_managers(&polled));
         let local_driver = self.activate_local_driver(&engine.client).fuse();
         let services = self.publish_services(&engine.client);
-        tokio::pin!(tasks, services, managers, local_driver);
+        let aliases = self.find_unpublished_aliases();
+        tokio::pin!(tasks, aliases, services, managers, local_driver);
         loop {
             let is_loading = !loading.is_empty();
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
@@ -197,6 +198,7 @@ impl Plugin {
                 () = sleep_until(loaded_by), if is_loading => loading.clear(),
                 () = &mut local_driver => {}
                 never = &mut tasks => match never {},
+                never = &mut aliases => match never {},
                 never = &mut services => match never {},
                 never = &mut managers => match never {},
             }

@@ -39,7 +39,7 @@ pub(super) async fn healthy_tasks(sandbox: &str, service: &Service) -> anyhow::R
     resolve(sandbox, &format!("{TASKS}{}.{}", service.name, service.network_name)).await
 }
 
-async fn resolve(sandbox: &str, name: &str) -> anyhow::Result<Vec<IpAddr>> {
+pub(super) async fn resolve(sandbox: &str, name: &str) -> anyhow::Result<Vec<IpAddr>> {
     Ok(timeout(QUERY_TIMEOUT, weft_agent_dns::ask_engine(sandbox, name)).await??)
 }
 

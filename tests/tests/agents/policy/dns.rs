@@ -6,7 +6,7 @@ use serde_json::json;
 use weft_tests::testbed::lookup::{name_server, resolve};
 use weft_tests::testbed::{Runtime, Testbed, eventually, pod};
 
-use super::fixture::{sh, weft};
+use super::fixture::{Fixture, sh, weft};
 
 const STUB: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 53));
@@ -57,4 +57,15 @@ async fn forwarded_queries_are_learned_and_filtered_also_without_the_agent() {
     host.enforce(&learned.await);
     assert_eq!(resolve(api.namespace(), NAME), Some(STUB));
     assert_eq!(resolve(testbed.container(0, "new", "blue").namespace(), NAME), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_selector_matches_a_name_with_its_network() {
+    let fixture = Fixture::new().await;
+    fixture.host().enforce(
+        "network: blue\nisolate: {ingress: service:db.blue}\n\
+         allow: [{from: [service:web.blue, service:intruder.red], to: service:db}]",
+    );
+    fixture.web.sandbox.reaches(&fixture.db.addresses).await;
+    fixture.intruder.sandbox.reaches_none_of(&fixture.db.addresses).await;
 }
