@@ -15,7 +15,7 @@ use weft_policy::{Member, Port};
 
 use crate::doctor::policy::Bypass;
 
-pub use call::{Call, DoctorDepth, HostPath, HostPathRequest, Observations, WatchRequest};
+pub use call::{Call, DoctorDepth, HostPathRequest, Observations, WatchRequest};
 
 /// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;

@@ -42,6 +42,15 @@ pub struct Side {
     pub loss: Option<Loss>,
 }
 
+/// The checks of the path from a host to a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPath {
+    /// The result of each check.
+    pub hops: Vec<TraceHop>,
+    /// The tunnel carries small packets, but not full-size ones.
+    pub is_narrow: bool,
+}
+
 /// The packet loss in a burst of pings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {

@@ -43,7 +43,7 @@ pub enum Call {
     /// [`Observations`].
     Collect(u64),
     /// Inspects the receiver's part of the path from a host to a container. The response is a
-    /// [`HostPath`].
+    /// [`HostPath`](crate::trace::HostPath).
     HostPath(HostPathRequest),
     /// Checks that the receiver can publish these ports for a service: it can open the ports, and
     /// supports the eBPF programs that route replies back through the host that forwarded a
@@ -96,15 +96,6 @@ pub struct HostPathRequest {
     pub to: FarEnd,
     /// The container's address.
     pub address: IpAddr,
-}
-
-/// The checks of the path from a host to a container.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostPath {
-    /// The result of each check.
-    pub hops: Vec<TraceHop>,
-    /// The tunnel carries small packets, but not full-size ones.
-    pub is_narrow: bool,
 }
 
 /// What one host observed of a trace's connections. Namespaces that could not be observed are

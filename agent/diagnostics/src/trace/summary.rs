@@ -6,10 +6,9 @@ use weft_agent_client::views::{Backend, Destination, Outcome, Protocol, Trace, T
 use weft_api::EndpointId;
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
-use super::Hops;
 use super::locate::{CONNECTION, Evidence, SERVICE};
 use super::report::cause_rank;
-use crate::peer_messages::HostPath;
+use super::{Hops, HostPath};
 use crate::probe::observer::Listener;
 
 /// The service, container or machine that a tested address belongs to. A client can reach the same

@@ -7,7 +7,8 @@ use std::iter::once;
 use std::net::IpAddr;
 
 use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe};
-use weft_agent_diagnostics::peer_messages::{Call, FarEnd, HostPath, HostPathRequest};
+use weft_agent_diagnostics::peer_messages::{Call, FarEnd, HostPathRequest};
+use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::side::{
     ContainerState, Elsewhere, HostObservation, PeerLocation, Underlay, judge,
 };
@@ -125,8 +126,8 @@ impl Diagnostics {
         Ok(HostPath { hops, is_narrow })
     }
 
-    /// A WireGuard handshake is small, so an encrypted network also gets an unencrypted probe of the
-    /// same size on the wire. Only a size limit counts, because the VXLAN port may be closed.
+    /// A WireGuard handshake is small, so an encrypted network also gets an unencrypted probe of
+    /// the same size on the wire. Only a size limit counts, because the VXLAN port may be closed.
     async fn full_size_tunnel(
         &self,
         network: &Definition,

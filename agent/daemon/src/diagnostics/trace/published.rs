@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
 use weft_agent_client::views::Port;
-use weft_agent_diagnostics::peer_messages::{HostPath, Observations};
+use weft_agent_diagnostics::peer_messages::Observations;
+use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::summary::Tested;
 use weft_api::NodeId;
 use weft_api::control::ContainerResource;
