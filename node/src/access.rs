@@ -132,7 +132,7 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node, (network, tag, key): Key<'_
     serde_json::from_slice::<State<T>>(state).ok()?.value
 }
 
-fn write<T: Serialize>(
+pub(crate) fn write<T: Serialize>(
     node: &mut Node,
     key: Key<'_>,
     value: Option<T>,

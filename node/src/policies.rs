@@ -5,6 +5,7 @@
 
 mod identity;
 mod members;
+pub mod perimeter;
 mod record;
 pub mod waiting;
 
@@ -13,7 +14,7 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
 use weft_networkdb::{FactError, FactKind, MemberState};
-use weft_policy::Policy;
+use weft_policy::{Policy, ScopedPolicy};
 
 use self::record::Record;
 use crate::Node;
@@ -126,12 +127,12 @@ pub fn are_incomplete(node: &Node, network: NetworkId) -> bool {
 pub fn write(
     node: &mut Node,
     (network, name): (NetworkId, &str),
-    policy: Option<&Policy>,
+    policy: Option<&ScopedPolicy>,
     now: Instant,
 ) -> Result<Stamp, FactError> {
     let copy = waiting::name_of(node, network).map(|of| (BY_NAME, waiting::key(of, name)));
     let keys: Vec<_> = [(network, name.to_owned())].into_iter().chain(copy).collect();
-    let json = policy.map(Policy::to_json).unwrap_or_default();
+    let json = policy.map(ScopedPolicy::to_json).unwrap_or_default();
     let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
     let earliest = Stamp { lamport: node.db().lamport(), node: node.id() };
     let edited = Record::after(current.reduce(Record::merge).as_ref(), earliest, &json);

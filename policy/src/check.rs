@@ -1,15 +1,18 @@
 //! Evaluates policies for all the connections between two selectors.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::compile::{Class, Rules, TooLarge, compile};
-use crate::decide::{Decision, Verdict, decide};
+use crate::compile::TooLarge;
+use crate::decide::{Decision, Verdict};
 use crate::policy::Policy;
 use crate::ports::Port;
+use crate::predict::Predictor;
+use crate::scoped::PolicySet;
 use crate::selector::Selector;
-use crate::topology::{Party, Topology};
+use crate::topology::Topology;
 
 /// The verdict for some clients and servers that the policies do not distinguish.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,17 +26,9 @@ pub struct Checked {
     pub decision: Decision,
 }
 
-/// The parties of one class that a selector stands for.
-struct Group {
-    sample: Party,
-    names: Vec<String>,
-}
-
 /// Compiled policies, with the parties that some selectors stand for.
 pub struct Checker<'a> {
-    policies: &'a [&'a Policy],
-    rules: Rules,
-    groups: BTreeMap<&'a Selector, BTreeMap<Class, Group>>,
+    predictor: Predictor<'a>,
 }
 
 impl<'a> Checker<'a> {
@@ -46,18 +41,8 @@ impl<'a> Checker<'a> {
         topology: &Topology,
         selectors: BTreeSet<&'a Selector>,
     ) -> Result<Self, TooLarge> {
-        let of = |one| topology.parties(one).into_iter().map(move |(name, it)| ((one, name), it));
-        let (names, parties): (Vec<_>, Vec<Party>) = selectors.into_iter().flat_map(of).unzip();
-        let (classes, rules) = compile(policies, &parties).map_err(|_| TooLarge)?;
-        let mut groups = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (((selector, name), sample), class) in names.into_iter().zip(parties).zip(classes) {
-            let group = groups.entry(selector).or_default().entry(class);
-            let names = &mut group.or_insert(Group { sample, names: Vec::new() }).names;
-            if names.last() != Some(&name) {
-                names.push(name);
-            }
-        }
-        Ok(Self { policies, rules, groups })
+        let site = Cow::Owned(topology.clone().into());
+        Ok(Self { predictor: Predictor::new(PolicySet::unscoped(policies), site, selectors)? })
     }
 
     /// Returns the connections from `from` to `to` that have this verdict.
@@ -67,15 +52,6 @@ impl<'a> Checker<'a> {
         port: Port,
         verdict: Verdict,
     ) -> impl Iterator<Item = Checked> {
-        let groups = |selector| self.groups.get(selector).into_iter().flatten();
-        let (clients, servers) = (groups(from), groups(to));
-        let pairs = clients.flat_map(move |client| servers.clone().map(move |it| (client, it)));
-        let pairs =
-            pairs.filter(move |(from, to)| self.rules.verdict(*from.0, *to.0, port) == verdict);
-        pairs.map(move |((_, from), (_, to))| Checked {
-            from: from.names.clone(),
-            to: to.names.clone(),
-            decision: decide(self.policies, (&from.sample, &to.sample), port),
-        })
+        self.predictor.with_verdict((from, to), port, verdict).map(|row| row.checked)
     }
 }

@@ -7,13 +7,20 @@
 
 mod classes;
 mod port_sets;
+mod published;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use weft_api::Mac;
+
 use self::classes::Classes;
+pub(crate) use self::published::{Derivation, boundaries};
 use crate::decide::Verdict;
-use crate::policy::{Mode, Policy};
-use crate::ports::{Port, Protocol};
+use crate::perimeter::Perimeter;
+use crate::policy::Mode;
+use crate::ports::{Port, Ports, Protocol};
+use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
 
 /// The maximum number of pairs, of port prefixes and of address ranges per network.
@@ -21,6 +28,13 @@ pub const ENTRIES_MAX: usize = 200_000;
 /// The maximum number of combinations of a pair with a rule's port range, which
 /// bounds the compile time.
 const MATCHES_MAX: usize = 10 * ENTRIES_MAX;
+
+/// The class id of the clients of Swarm's routing mesh. It belongs to no zone.
+#[doc(hidden)]
+pub const MESH_CLASS: u64 = 4;
+/// Stands for those clients in the data path. It is a multicast address, which no container has.
+#[doc(hidden)]
+pub const MESH_MAC: Mac = Mac::from_bytes([0x0f, 0x77, 0, 0, 0, 0]);
 
 /// The tables would exceed [`ENTRIES_MAX`], or would take too long to compile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -56,6 +70,8 @@ impl Flags {
     const AUDIT_SHIFT: u8 = 2;
     /// An allow rule names the port, which shows that this end is the server.
     const NAMED: u8 = 16;
+    /// A policy with `interfaces: all` repeats its deny and isolation bits, shifted by this many.
+    const ENGINE_SHIFT: u8 = 4;
 }
 
 /// What the data path knows about one end of a connection.
@@ -110,60 +126,122 @@ const fn shifted(bits: u8, mode: Mode) -> u8 {
     }
 }
 
-/// Returns the class of each party, and the rules between these classes.
-pub(crate) fn compile(
-    policies: &[&Policy],
-    parties: &[Party],
-) -> Result<(Vec<Class>, Rules), Exceeded> {
-    let mut classes = Classes::new(policies, parties);
-    let mut numbered = Vec::new();
-    let mut matching: BTreeMap<(u64, u64), Vec<usize>> = BTreeMap::new();
-    let mut matches = 0;
-    for policy in policies {
-        classes.isolate(&policy.isolate.ingress, shifted(Class::INGRESS, policy.mode));
-        classes.isolate(&policy.isolate.egress, shifted(Class::EGRESS, policy.mode));
-        let allow = policy.allow.iter().map(|rule| (rule, Flags::ALLOW, Match::Yes));
-        let deny = policy.deny.iter().map(|rule| (rule, Flags::DENY, Match::Maybe));
-        for (rule, flag, needed) in allow.chain(deny) {
-            let clients = classes.select(&rule.from, &rule.except_from, needed);
-            let servers = classes.select(&rule.to, &rule.except_to, needed);
-            matches += clients.len() * servers.len() * rule.ports.len().max(1);
-            if matches > MATCHES_MAX {
-                return Err(Exceeded::Combinations);
-            }
-            for pair in clients.iter().flat_map(|from| servers.iter().map(|to| (*from, *to))) {
-                matching.entry(pair).or_default().push(numbered.len());
-            }
-            numbered.push((&rule.ports[..], shifted(flag, policy.mode)));
-        }
+/// Returns the bits for a policy's deny rule or isolation.
+const fn restriction(bit: u8, mode: Mode, interfaces: Interfaces) -> u8 {
+    let bit = shifted(bit, mode);
+    match interfaces {
+        Interfaces::Network => bit,
+        Interfaces::All => bit | bit << Flags::ENGINE_SHIFT,
     }
-    let mut rules = Rules::default();
-    let mut known: BTreeMap<Vec<usize>, Pair> = BTreeMap::new();
-    for (ends, numbers) in matching {
-        let pair = known.entry(numbers).or_insert_with_key(|numbers| {
-            port_sets::add(numbers.iter().map(|number| numbered[*number]), &mut rules.ports)
+}
+
+/// The rules that match each pair of classes, before their ports are merged.
+#[derive(Default)]
+pub(crate) struct Draft<'a> {
+    /// Each rule's ports and flags.
+    numbered: Vec<(Cow<'a, [Ports]>, u8)>,
+    /// The numbers of the rules that no policy contains.
+    derived: BTreeMap<(Option<Ports>, u8), usize>,
+    matching: BTreeMap<(u64, u64), Vec<usize>>,
+    matches: usize,
+}
+
+impl Draft<'_> {
+    const fn count(&mut self, matches: usize) -> Result<(), Exceeded> {
+        self.matches += matches;
+        if self.matches > MATCHES_MAX { Err(Exceeded::Combinations) } else { Ok(()) }
+    }
+
+    /// Adds a derived rule. Without ports, it matches every protocol.
+    fn add(&mut self, ends: (u64, u64), ports: Option<Ports>, flags: u8) -> Result<(), Exceeded> {
+        if flags == 0 {
+            return Ok(());
+        }
+        let number = *self.derived.entry((ports, flags)).or_insert_with(|| {
+            self.numbered.push((ports.into_iter().collect(), flags));
+            self.numbered.len() - 1
         });
-        rules.pairs.insert(ends, *pair);
-        if rules.pairs.len() > ENTRIES_MAX {
-            return Err(Exceeded::Entries("pairs of a client and a server"));
+        self.matching.entry(ends).or_default().push(number);
+        self.count(1)
+    }
+
+    pub(crate) fn has_derived_rules(&self) -> bool {
+        !self.derived.is_empty()
+    }
+
+    pub(crate) fn rules(&self) -> Result<Rules, Exceeded> {
+        let mut rules = Rules::default();
+        let mut known: BTreeMap<&[usize], Pair> = BTreeMap::new();
+        for (ends, numbers) in &self.matching {
+            let pair = known.entry(numbers).or_insert_with(|| {
+                let all = numbers.iter().map(|number| &self.numbered[*number]);
+                port_sets::add(all.map(|(ports, flags)| (&ports[..], *flags)), &mut rules.ports)
+            });
+            rules.pairs.insert(*ends, *pair);
+            if rules.pairs.len() > ENTRIES_MAX {
+                return Err(Exceeded::Entries("pairs of a client and a server"));
+            }
+            if rules.ports.len() > ENTRIES_MAX {
+                return Err(Exceeded::Entries("ports"));
+            }
         }
-        if rules.ports.len() > ENTRIES_MAX {
-            return Err(Exceeded::Entries("ports"));
+        Ok(rules)
+    }
+}
+
+/// Returns the class of each party, and the rules between these classes.
+pub(crate) fn compile<'a>(
+    policies: &PolicySet<'a>,
+    perimeter: &Perimeter,
+    parties: &[Party],
+) -> Result<(Vec<Class>, Draft<'a>), Exceeded> {
+    let mut classes = Classes::new(&Vec::from_iter(policies.all()), perimeter, parties);
+    let mut draft = Draft::default();
+    for &(policy, interfaces) in &policies.0 {
+        let bits = |bit| restriction(bit, policy.mode, interfaces);
+        classes.isolate(&policy.isolate.ingress, bits(Class::INGRESS));
+        classes.isolate(&policy.isolate.egress, bits(Class::EGRESS));
+        let allowed = shifted(Flags::ALLOW, policy.mode);
+        let allow = policy.allow.iter().map(|rule| (rule, allowed, Match::Yes));
+        let deny = policy.deny.iter().map(|rule| (rule, bits(Flags::DENY), Match::Maybe));
+        for (rule, flags, needed) in allow.chain(deny) {
+            let mut clients = classes.select(&rule.from, &rule.except_from, needed);
+            let mut servers = classes.select(&rule.to, &rule.except_to, needed);
+            if needed == Match::Maybe && interfaces == Interfaces::Network {
+                clients.extend(classes.formerly_selected(&rule.from, &rule.except_from));
+                servers.extend(classes.formerly_selected(&rule.to, &rule.except_to));
+            }
+            draft.count(clients.len() * servers.len() * rule.ports.len().max(1))?;
+            for pair in clients.iter().flat_map(|from| servers.iter().map(|to| (*from, *to))) {
+                draft.matching.entry(pair).or_default().push(draft.numbered.len());
+            }
+            draft.numbered.push((Cow::Borrowed(&rule.ports), flags));
         }
     }
-    Ok((classes.of_parties(), rules))
+    Ok((classes.of_parties(), draft))
 }
 
 impl Rules {
-    /// Looks up a verdict in the same way as the data path.
-    pub(crate) fn verdict(&self, from: Class, to: Class, port: Port) -> Verdict {
+    /// Returns the flags of the matching rules; for `None`, of those without ports.
+    fn flags(&self, from: Class, to: Class, port: Option<Port>) -> u8 {
         let ids = |class: Class| [class.id, class.zone as u64];
         let ends = ids(from).into_iter().flat_map(|from| ids(to).map(|to| (from, to)));
         let pairs = ends.filter_map(|ends| self.pairs.get(&ends));
-        let flags = pairs.fold(0, |all, pair| all | pair.any_port.0 | self.port_flags(pair, port));
+        pairs.fold(0, |all, it| all | it.any_port.0 | port.map_or(0, |at| self.port_flags(it, at)))
+    }
+
+    /// Looks up a verdict in the same way as the data path.
+    pub(crate) fn verdict(&self, from: Class, to: Class, port: Port, scope: Scope) -> Verdict {
+        let mut flags = self.flags(from, to, Some(port));
+        if scope == Scope::Engine {
+            let denials = Flags::DENY | shifted(Flags::DENY, Mode::Audit);
+            flags = (flags & !denials) | ((flags >> Flags::ENGINE_SHIFT) & denials);
+        }
+        let shift = if scope == Scope::Network { 0 } else { Flags::ENGINE_SHIFT };
+        let isolation = |class: Class| class.isolation >> shift;
         let is_denied = |merge: fn(u8) -> u8| {
-            let is_isolated = merge(from.isolation) & Class::EGRESS != 0
-                || merge(to.isolation) & Class::INGRESS != 0;
+            let is_isolated = merge(isolation(from)) & Class::EGRESS != 0
+                || merge(isolation(to)) & Class::INGRESS != 0;
             merge(flags) & Flags::DENY != 0 || (is_isolated && merge(flags) & Flags::ALLOW == 0)
         };
         if is_denied(|bits| bits) {

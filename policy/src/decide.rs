@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::policy::{Mode, Policy, Rule};
+use crate::perimeter::Perimeter;
+use crate::policy::{Policy, Rule};
 use crate::ports::Port;
-use crate::selector::Selector;
+use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
 
 /// What happens to a connection. The numbers are those of the data path's flow records.
@@ -41,11 +42,20 @@ pub struct Decision {
 
 /// Decides whether `from` may open a connection to `to`.
 pub fn decide(policies: &[&Policy], (from, to): (&Party, &Party), port: Port) -> Decision {
-    let mut enforced = policies.to_vec();
-    enforced.retain(|policy| policy.mode == Mode::Enforce);
-    let (verdict, mut reason) = match evaluate(&enforced, (from, to), port) {
+    let policies = PolicySet::unscoped(policies);
+    decide_in((&policies, Scope::Network), &Perimeter::default(), (from, to), port)
+}
+
+pub(crate) fn decide_in(
+    (policies, scope): (&PolicySet<'_>, Scope),
+    perimeter: &Perimeter,
+    (from, to): (&Party, &Party),
+    port: Port,
+) -> Decision {
+    let evaluate = |all: &PolicySet<'_>| evaluate((all, scope), perimeter, (from, to), port);
+    let (verdict, mut reason) = match evaluate(&policies.enforced()) {
         Err(reason) => (Verdict::Denied, reason),
-        Ok(_) => match evaluate(policies, (from, to), port) {
+        Ok(_) => match evaluate(policies) {
             Err(reason) => (Verdict::WouldDeny, reason),
             Ok(reason) => (Verdict::Allowed, reason),
         },
@@ -60,21 +70,35 @@ pub fn decide(policies: &[&Policy], (from, to): (&Party, &Party), port: Port) ->
 }
 
 /// Returns why the connection is allowed, or as the error why it is denied.
-fn evaluate(policies: &[&Policy], ends: (&Party, &Party), port: Port) -> Result<String, String> {
-    let find = |kind: &str, rules: fn(&Policy) -> &[Rule], needed| {
-        policies.iter().find_map(|policy| {
-            let mut numbered = (1..).zip(rules(policy));
-            let (number, rule) = numbered.find(|(_, rule)| matches(rule, ends, port) >= needed)?;
-            Some(format!("{kind} rule {number} of policy `{}` matches: {rule}", policy.name))
-        })
+fn evaluate(
+    (policies, scope): (&PolicySet<'_>, Scope),
+    perimeter: &Perimeter,
+    ends: (&Party, &Party),
+    port: Port,
+) -> Result<String, String> {
+    let find = |kind: &str, policy: &Policy, rules: &[Rule], ends, needed| {
+        let (number, rule) = (1..).zip(rules).find(|(_, it)| matches(it, ends, port) >= needed)?;
+        Some(format!("{kind} rule {number} of policy `{}` matches: {rule}", policy.name))
     };
-    if let Some(reason) = find("deny", |policy| &policy.deny, Match::Maybe) {
-        return Err(reason);
+    let former = (perimeter.former(ends.0), perimeter.former(ends.1));
+    let former = (former.0.as_ref().unwrap_or(ends.0), former.1.as_ref().unwrap_or(ends.1));
+    for (policy, interfaces) in &policies.0 {
+        let denial = |ends| find("deny", policy, &policy.deny, ends, Match::Maybe);
+        let found = match interfaces {
+            Interfaces::All => denial(ends),
+            Interfaces::Network if scope == Scope::Engine => None,
+            Interfaces::Network => denial(ends).or_else(|| denial(former)),
+        };
+        found.map_or(Ok(()), Err)?;
     }
-    if let Some(reason) = find("allow", |policy| &policy.allow, Match::Yes) {
+    if let Some(reason) =
+        policies.all().find_map(|it| find("allow", it, &it.allow, ends, Match::Yes))
+    {
         return Ok(reason);
     }
-    for Policy { name, isolate, .. } in policies {
+    let isolating =
+        policies.0.iter().filter(|it| scope == Scope::Network || it.1 == Interfaces::All);
+    for (Policy { name, isolate, .. }, _) in isolating {
         let sides = [
             ("egress", "client", ends.0, &isolate.egress),
             ("ingress", "server", ends.1, &isolate.ingress),
@@ -94,13 +118,5 @@ fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
     if !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(port)) {
         return Match::No;
     }
-    let end = |party: &Party, selected: &[Selector], excepted: &[Selector]| {
-        let remains = match party.matches_any(excepted) {
-            Match::No => Match::Yes,
-            Match::Maybe => Match::Maybe,
-            Match::Yes => Match::No,
-        };
-        party.matches_any(selected).min(remains)
-    };
-    end(from, &rule.from, &rule.except_from).min(end(to, &rule.to, &rule.except_to))
+    from.matches_end(&rule.from, &rule.except_from).min(to.matches_end(&rule.to, &rule.except_to))
 }

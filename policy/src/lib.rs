@@ -9,12 +9,17 @@
 mod check;
 mod compile;
 mod decide;
+mod gaps;
 mod labels;
 mod learn;
+mod perimeter;
 mod policy;
 mod ports;
+mod predict;
 mod review;
+mod scoped;
 mod selector;
+mod site;
 mod table;
 mod topology;
 mod yaml;
@@ -34,6 +39,16 @@ pub use selector::{Selector, SelectorError};
 pub use table::PreferredTable;
 pub use table::{End, Table};
 pub use topology::{Identity, Member, Party, Topology, Zone};
+#[doc(hidden)]
+pub use {
+    compile::{MESH_CLASS, MESH_MAC},
+    gaps::Gaps,
+    perimeter::{Binding, Perimeter, PublishedPort, Publisher},
+    predict::{Prediction, Predictor},
+    review::{run_tests, unmatched},
+    scoped::{Interfaces, PolicySet, ScopedPolicy},
+    site::{Interface, Site, Via},
+};
 
 #[cfg(test)]
 mod tests;

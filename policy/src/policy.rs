@@ -168,6 +168,18 @@ impl Policy {
         serde_json::to_vec(self).expect("a policy has text keys only")
     }
 
+    /// Whether the policy isolates or denies anything.
+    #[doc(hidden)]
+    pub fn restricts(&self) -> bool {
+        self.isolate != Isolation::default() || !self.deny.is_empty()
+    }
+
+    /// Returns the selectors of the rules, of the isolation and of the tests.
+    #[doc(hidden)]
+    pub fn all_selectors(&self) -> impl Iterator<Item = &Selector> {
+        self.selectors().chain(self.tests.iter().flat_map(|test| [&test.from, &test.to]))
+    }
+
     /// Returns the selectors of the isolation and of all rules.
     #[doc(hidden)]
     pub fn selectors(&self) -> impl Iterator<Item = &Selector> {

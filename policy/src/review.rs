@@ -1,12 +1,16 @@
 //! Reviews a policy before it is applied: runs its tests, and finds selectors that match nothing.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::check::{Checked, Checker};
+use crate::check::Checked;
 use crate::compile::TooLarge;
 use crate::decide::Verdict;
 use crate::policy::{Expected, Mode, Policy};
+use crate::predict::{Predictor, Summary};
+use crate::scoped::{Interfaces, PolicySet};
 use crate::selector::Selector;
+use crate::site::Site;
 use crate::table::Table;
 use crate::topology::{Match, Member, Party, Topology};
 
@@ -31,44 +35,72 @@ pub fn review(
     others: &[&Policy],
     topology: &Topology,
 ) -> Result<Review, TooLarge> {
-    Table::compile(&[others, &[policy]].concat(), topology)?;
+    let (others, site) = (PolicySet::unscoped(others), topology.clone().into());
+    let mut review = run_tests((policy, Interfaces::Network), &others, &site)?;
+    review.warnings.extend(unmatched(policy.all_selectors(), topology).into_iter().map(
+        |selector| {
+            let text = format!("`{selector}` matches no running container");
+            let Selector::Name(name) = selector else { return text };
+            let service = Selector::Service(name.clone());
+            let is_used = unmatched([&service], topology).is_empty();
+            if is_used { format!("{text}; did you mean `{service}`?") } else { text }
+        },
+    ));
+    Ok(review)
+}
+
+/// Runs a policy's tests beside the network's `others`, as if the policy were enforced.
+///
+/// # Errors
+/// The network's tables would be too large.
+#[doc(hidden)]
+pub fn run_tests(
+    (policy, interfaces): (&Policy, Interfaces),
+    others: &PolicySet<'_>,
+    site: &Site,
+) -> Result<Review, TooLarge> {
     let enforced = Policy { mode: Mode::Enforce, ..policy.clone() };
-    let mut all = [others, &[&enforced]].concat();
-    all.retain(|policy| policy.mode == Mode::Enforce);
-    Ok(Review { failures: failures(policy, &all, topology)?, warnings: warnings(policy, topology) })
-}
-
-fn failures(
-    policy: &Policy,
-    all: &[&Policy],
-    topology: &Topology,
-) -> Result<Vec<String>, TooLarge> {
+    let with = |policy| PolicySet([&others.0[..], &[(policy, interfaces)]].concat());
+    Table::build(&with(policy), &site.topology, &site.perimeter).map_err(|_| TooLarge)?;
+    let mut review = Review::default();
     if policy.tests.is_empty() {
-        return Ok(Vec::new());
+        return Ok(review);
     }
-    let selectors = policy.tests.iter().flat_map(|test| [&test.from, &test.to]);
-    let checker = Checker::new(all, topology, selectors.collect())?;
-    let failures = (1..).zip(&policy.tests).filter_map(|(number, test)| {
-        let wrong = if test.is == Expected::Allowed { Verdict::Denied } else { Verdict::Allowed };
-        let Checked { from, to, decision } =
-            checker.with_verdict((&test.from, &test.to), test.port, wrong).next()?;
-        let (from, to, verdict, reason) = (&from[0], &to[0], wrong.words(), decision.reason);
-        Some(format!("test {number} {test} fails: `{from}` to `{to}` is {verdict}: {reason}"))
-    });
-    Ok(failures.take(FINDINGS_MAX).collect())
+    let selectors = policy.tests.iter().flat_map(|test| [&test.from, &test.to]).collect();
+    let predictor = Predictor::new(with(&enforced).enforced(), Cow::Borrowed(site), selectors)?;
+    for (number, test) in (1..).zip(&policy.tests) {
+        let first = |is_wanted: fn(&Summary) -> bool| {
+            predictor.select((&test.from, &test.to), test.port, is_wanted).next()
+        };
+        let (wrong, failed) = match test.is {
+            Expected::Allowed => (Verdict::Denied, first(|it| it.direct == Verdict::Denied)),
+            Expected::Denied => (Verdict::Allowed, first(Summary::is_certainly_open)),
+        };
+        if let Some(Checked { from, to, decision }) = failed.map(|row| row.checked) {
+            let (from, to, is, reason) = (&from[0], &to[0], wrong.words(), decision.reason);
+            let text = format!("test {number} {test} fails: `{from}` to `{to}` is {is}: {reason}");
+            review.failures.push(text);
+        } else if review.warnings.len() < FINDINGS_MAX
+            && let Some(row) = first(|it| it.doubt.is_some())
+        {
+            let doubts = Vec::from_iter(row.bypass.into_iter().chain(row.uncertain)).join("; ");
+            review.warnings.push(format!("test {number} {test} may not hold: {doubts}"));
+        }
+        if review.failures.len() == FINDINGS_MAX {
+            break;
+        }
+    }
+    Ok(review)
 }
 
-fn warnings(policy: &Policy, topology: &Topology) -> Vec<String> {
+/// Returns the first selectors of names and labels that match no running container.
+#[doc(hidden)]
+pub fn unmatched<'a>(
+    selectors: impl IntoIterator<Item = &'a Selector>,
+    topology: &Topology,
+) -> Vec<&'a Selector> {
     let parties: Vec<Party> = topology.members.iter().map(Member::party).collect();
     let is_used = |one: &Selector| parties.iter().any(|party| party.matches(one) == Match::Yes);
-    let tested = policy.tests.iter().flat_map(|test| [&test.from, &test.to]);
-    let selectors: BTreeSet<_> = policy.selectors().chain(tested).collect();
-    let unused = selectors.into_iter().filter(|one| one.is_identity() && !is_used(one));
-    let warning = |selector: &Selector| {
-        let text = format!("`{selector}` matches no running container");
-        let Selector::Name(name) = selector else { return text };
-        let service = Selector::Service(name.clone());
-        if is_used(&service) { format!("{text}; did you mean `{service}`?") } else { text }
-    };
-    unused.take(FINDINGS_MAX).map(warning).collect()
+    let selectors: BTreeSet<_> = selectors.into_iter().filter(|one| one.is_identity()).collect();
+    selectors.into_iter().filter(|one| !is_used(one)).take(FINDINGS_MAX).collect()
 }

@@ -8,11 +8,13 @@ use weft_api::Mac;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::compile::{
-    Class, ENTRIES_MAX, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge, compile,
+    Class, Derivation, ENTRIES_MAX, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge, compile,
 };
 use crate::decide::Verdict;
+use crate::perimeter::Perimeter;
 use crate::policy::{Isolation, Mode, Policy};
 use crate::ports::Port;
+use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::selector::Selector;
 use crate::topology::{Member, Topology};
 
@@ -40,6 +42,7 @@ pub struct Table {
     /// The ends of routed packets, by longest prefix.
     pub addresses: BTreeMap<IpNetwork, End>,
     rules: Rules,
+    covers_all: bool,
     preferred: Option<PreferredTable>,
 }
 
@@ -59,7 +62,8 @@ impl Table {
     /// # Errors
     /// The tables would be too large.
     pub fn compile(policies: &[&Policy], topology: &Topology) -> Result<Self, TooLarge> {
-        Self::build(policies, topology).map_err(|_| TooLarge)
+        Self::build(&PolicySet::unscoped(policies), topology, &Perimeter::default())
+            .map_err(|_| TooLarge)
     }
 
     /// Like [`Self::compile`].
@@ -67,16 +71,30 @@ impl Table {
     /// # Errors
     /// The limit that the tables would exceed.
     #[doc(hidden)]
-    pub fn build(policies: &[&Policy], topology: &Topology) -> Result<Self, Exceeded> {
-        let ranges = ranges(policies, topology);
+    pub fn build(
+        policies: &PolicySet<'_>,
+        topology: &Topology,
+        perimeter: &Perimeter,
+    ) -> Result<Self, Exceeded> {
+        let mut ranges = ranges(policies, topology);
+        ranges.extend(&perimeter.bridge_subnets);
         if ranges.len() > ENTRIES_MAX {
             return Err(Exceeded::Entries("address ranges"));
         }
-        let mut parties = vec![topology.any_container()];
+        let mut parties = vec![topology.any_container(), topology.mesh_client()];
         parties.extend(ranges.iter().map(|range| topology.range(*range)));
         parties.extend(topology.members.iter().map(Member::party));
-        let (classes, rules) = compile(policies, &parties)?;
-        let (unknown, (of_ranges, of_members)) = (classes[0], classes[1..].split_at(ranges.len()));
+        let (classes, mut draft) = compile(policies, perimeter, &parties)?;
+        let (unknown, (of_ranges, of_members)) = (classes[0], classes[2..].split_at(ranges.len()));
+        let mut rules = draft.rules()?;
+        let members = topology.members.iter().map(|member| member.endpoint);
+        let members = members.zip(of_members.iter().copied()).collect();
+        let (samples, outside) = (classes.iter().copied().zip(&parties).collect(), classes[1]);
+        Derivation { policies, perimeter, rules: &rules, samples, members, outside }
+            .add_to(&mut draft)?;
+        if draft.has_derived_rules() {
+            rules = draft.rules()?;
+        }
         let ends = of_ranges.iter().map(|class| End { class: *class, owner: None });
         let mut addresses: BTreeMap<_, _> = ranges.into_iter().zip(ends).collect();
         let (mut macs, mut allocated) = (BTreeMap::new(), BTreeMap::new());
@@ -90,18 +108,34 @@ impl Table {
             }
         }
         addresses.extend(allocated);
-        let is_enforcing = policies.iter().any(|policy| policy.mode == Mode::Enforce);
-        let version = version(policies);
-        Ok(Self { version, is_enforcing, unknown, macs, addresses, rules, preferred: None })
+        let is_enforcing = policies.all().any(|policy| policy.mode == Mode::Enforce);
+        let (version, covers_all) = (version(policies), policies.engine_mode().is_some());
+        let preferred = None;
+        Ok(Self { version, is_enforcing, unknown, macs, addresses, rules, covers_all, preferred })
     }
 
     /// Returns a table that denies every connection, or in audit mode would deny it.
     pub fn closed(topology: &Topology, mode: Mode) -> Self {
+        Self::closed_on(topology, mode, None)
+    }
+
+    /// Like [`Self::closed`], and also for Docker's interfaces if they have a mode.
+    #[doc(hidden)]
+    pub fn closed_on(topology: &Topology, mode: Mode, engine_mode: Option<Mode>) -> Self {
         let isolate = Isolation { ingress: vec![Selector::All], egress: vec![Selector::All] };
         let hosts = BTreeSet::new();
         let bare = Topology { pools: topology.pools.clone(), hosts, ..Topology::default() };
-        Self::compile(&[&Policy { mode, isolate, ..Policy::default() }], &bare)
-            .expect("it has no rules")
+        let policy = |mode| Policy { mode, isolate: isolate.clone(), ..Policy::default() };
+        let (network, engine) = (policy(mode), engine_mode.map(policy));
+        let mut policies = PolicySet::unscoped(&[&network]);
+        policies.0.extend(engine.iter().map(|policy| (policy, Interfaces::All)));
+        Self::build(&policies, &bare, &Perimeter::default()).expect("it has no rules")
+    }
+
+    /// Whether Docker's interfaces need the filter too.
+    #[doc(hidden)]
+    pub const fn covers_all(&self) -> bool {
+        self.covers_all
     }
 
     /// Returns this table with some containers made unidentified, so that a container that reuses
@@ -120,7 +154,7 @@ impl Table {
     /// Makes this table a fallback for a data path that has no table of `policies`, unless it was
     /// itself compiled from them.
     #[doc(hidden)]
-    pub fn prefer_installed(&mut self, policies: &[&Policy], members: BTreeSet<Mac>) {
+    pub fn prefer_installed(&mut self, policies: &PolicySet<'_>, members: BTreeSet<Mac>) {
         let version = version(policies);
         self.preferred = (version != self.version).then_some(PreferredTable { version, members });
     }
@@ -143,14 +177,22 @@ impl Table {
 
     /// Looks up the verdict for a routed packet that opens a connection.
     pub fn verdict(&self, from: IpAddr, to: IpAddr, port: Port) -> Verdict {
-        self.rules.verdict(self.class_at(from), self.class_at(to), port)
+        self.rules.verdict(self.class_at(from), self.class_at(to), port, Scope::Network)
+    }
+
+    /// Like [`Self::verdict`], for a packet on `docker_gwbridge`.
+    #[doc(hidden)]
+    pub fn engine_verdict(&self, from: IpAddr, to: IpAddr, port: Port) -> Verdict {
+        self.rules.verdict(self.class_at(from), self.class_at(to), port, Scope::Engine)
     }
 
     /// Lists the verdicts for a container's connections to each range that is no known container.
     #[doc(hidden)]
     pub fn verdicts_from(&self, from: Class, port: Port) -> Vec<(IpNetwork, Verdict)> {
         let ranges = self.addresses.iter().filter(|(_, end)| end.owner.is_none());
-        ranges.map(|(range, end)| (*range, self.rules.verdict(from, end.class, port))).collect()
+        ranges
+            .map(|(range, end)| (*range, self.rules.verdict(from, end.class, port, Scope::Network)))
+            .collect()
     }
 
     fn class_at(&self, address: IpAddr) -> Class {
@@ -163,10 +205,10 @@ impl Table {
 }
 
 /// Returns the ranges at whose boundaries an address's class can change.
-fn ranges(policies: &[&Policy], topology: &Topology) -> BTreeSet<IpNetwork> {
+fn ranges(policies: &PolicySet<'_>, topology: &Topology) -> BTreeSet<IpNetwork> {
     let families = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
     let families = families.into_iter().filter_map(|ip| IpNetwork::new(ip, 0).ok());
-    let selectors = policies.iter().flat_map(|policy| policy.selectors());
+    let selectors = policies.all().flat_map(|policy| policy.selectors());
     let selected = selectors.filter_map(|selector| {
         let Selector::Cidr(range) = selector else { return None };
         Some(*range)
@@ -175,8 +217,13 @@ fn ranges(policies: &[&Policy], topology: &Topology) -> BTreeSet<IpNetwork> {
     families.chain(topology.pools.iter().copied()).chain(hosts).chain(selected).collect()
 }
 
-fn version(policies: &[&Policy]) -> u32 {
+fn version(policies: &PolicySet<'_>) -> u32 {
     let mut hash = Xxh3::new();
-    policies.iter().for_each(|policy| hash.update(&policy.to_json()));
+    for (policy, interfaces) in &policies.0 {
+        hash.update(&policy.to_json());
+        if *interfaces == Interfaces::All {
+            hash.update(b"all");
+        }
+    }
     (hash.digest() >> 32) as u32
 }

@@ -1,7 +1,7 @@
 //! The containers and hosts of a network, and how selectors match them.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -93,6 +93,20 @@ impl Party {
         self.zone == Zone::Container && self.identity.is_none()
     }
 
+    pub(crate) fn host_address(&self) -> Option<IpAddr> {
+        self.ranges.first().filter(|_| self.zone == Zone::Host).map(IpNetwork::ip)
+    }
+
+    /// Matches one end of a rule.
+    pub(crate) fn matches_end(&self, selected: &[Selector], excepted: &[Selector]) -> Match {
+        let remains = match self.matches_any(excepted) {
+            Match::No => Match::Yes,
+            Match::Maybe => Match::Maybe,
+            Match::Yes => Match::No,
+        };
+        self.matches_any(selected).min(remains)
+    }
+
     pub(crate) fn matches(&self, selector: &Selector) -> Match {
         let is = |holds| if holds { Match::Yes } else { Match::No };
         let by_identity = |test: &dyn Fn(&Identity) -> bool| match &self.identity {
@@ -128,7 +142,7 @@ impl Party {
     }
 }
 
-fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
+pub(crate) fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
 }
 
@@ -177,12 +191,14 @@ impl Topology {
         Party { zone: Zone::Container, identity: None, ranges: self.pools.clone(), is_exact: false }
     }
 
-    /// Returns the parties that a selector stands for, each with a name for messages. If no such
-    /// container runs, returns one that has only what the selector asks for.
-    pub(crate) fn parties(&self, selector: &Selector) -> Vec<(String, Party)> {
-        let members = self.members.iter().map(|member| (member.name.clone(), member.party()));
-        let mut all: Vec<_> =
-            members.filter(|(_, it)| it.matches(selector) == Match::Yes).collect();
+    /// Returns the party for the clients of Swarm's routing mesh, whose addresses are unknown.
+    pub(crate) fn mesh_client(&self) -> Party {
+        self.range(IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0).expect("a valid length"))
+    }
+
+    /// Returns what a selector stands for besides running containers, with names for messages. For
+    /// a selector of containers, that is one that has only what the selector asks for.
+    pub(crate) fn other_parties(&self, selector: &Selector) -> Vec<(String, Party)> {
         let bare = |zone, identity| Party { zone, identity, ranges: Vec::new(), is_exact: true };
         let container = |names: &[&str], labels| {
             let names = names.iter().map(ToString::to_string).collect();
@@ -191,11 +207,9 @@ impl Topology {
         let hosts = || self.hosts.iter().map(|ip| ("host".to_owned(), self.range((*ip).into())));
         let imagined = match selector {
             Selector::All => {
-                all.extend(hosts().chain(self.parties(&Selector::Outside)));
-                return all;
+                return hosts().chain(self.other_parties(&Selector::Outside)).collect();
             }
             Selector::Host => return hosts().collect(),
-            _ if !all.is_empty() => return all,
             Selector::Outside => bare(Zone::Outside, None),
             Selector::Cidr(range) => self.range(*range),
             Selector::Containers => container(&[], Labels::default()),

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 
 use crate::policy::{Expected, Policy, Rule, Test};
+use crate::scoped::{Interfaces, ScopedPolicy};
 
 /// Formats a text as a YAML scalar. A JSON string is also a YAML string.
 fn scalar(value: &impl Display) -> String {
@@ -55,8 +56,23 @@ fn section(f: &mut fmt::Formatter<'_>, key: &str, items: &[impl Display]) -> fmt
 
 impl Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(f, Interfaces::Network)
+    }
+}
+
+impl Display for ScopedPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.policy.write(f, self.interfaces)
+    }
+}
+
+impl Policy {
+    fn write(&self, f: &mut fmt::Formatter<'_>, interfaces: Interfaces) -> fmt::Result {
         writeln!(f, "name: {}\nnetwork: {}", scalar(&self.name), scalar(&self.network))?;
         writeln!(f, "mode: {}", self.mode.name())?;
+        if interfaces == Interfaces::All {
+            writeln!(f, "interfaces: all")?;
+        }
         let (ingress, egress) = (list(&self.isolate.ingress), list(&self.isolate.egress));
         writeln!(f, "isolate:\n  ingress: {ingress}\n  egress: {egress}")?;
         section(f, "allow", &self.allow)?;

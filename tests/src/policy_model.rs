@@ -139,7 +139,7 @@ pub async fn agrees(testbed: &Testbed, options: &[&str], seeds: Range<u64>) {
             let request =
                 CheckRequest { from, to, port: format!("{port}/udp").parse().expect("a port") };
             let checked = Policies(&host.client).check(network, &request).await.expect("a check");
-            let passes = checked[0].decision.verdict == Verdict::Allowed;
+            let passes = checked[0].checked.decision.verdict == Verdict::Allowed;
             assert_eq!(passes, allowed.contains(&flow), "{text}{request:?}: {checked:?}");
         }
         let what = format!("all allowed datagrams arrive under {text}");

@@ -4,7 +4,7 @@ pub mod file;
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_policy::{Checked, Mode, Policy, Port, Selector, Verdict};
+use weft_policy::{Interfaces, Mode, Port, Prediction, ScopedPolicy, Selector, Verdict};
 
 use crate::client::{Called, Client, Target, segment};
 
@@ -13,7 +13,7 @@ use crate::client::{Called, Client, Target, segment};
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
     /// Replaces the network's policy of the same name.
-    pub policy: Policy,
+    pub policy: ScopedPolicy,
     /// Changes nothing, and lists the flows that the policy would cut.
     #[serde(default)]
     pub dry_run: bool,
@@ -56,6 +56,9 @@ pub struct PolicySummary {
     pub network: String,
     /// Whether denied packets are dropped.
     pub mode: Mode,
+    /// Where the policy applies.
+    #[serde(default)]
+    pub interfaces: Interfaces,
     /// The number of allow rules.
     pub allow_rules: usize,
     /// The number of deny rules.
@@ -96,7 +99,10 @@ pub struct LearnRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Learned {
     /// The policy.
-    pub policy: Policy,
+    pub policy: ScopedPolicy,
+    /// Why the policy may be incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The nodes whose flows are missing.
     pub missing: Vec<MissingNode>,
 }
@@ -165,7 +171,7 @@ impl Policies<'_> {
     }
 
     /// Returns one policy.
-    pub async fn inspect(self, network: &str, name: &str) -> Called<Policy> {
+    pub async fn inspect(self, network: &str, name: &str) -> Called<ScopedPolicy> {
         self.0.get(policy(network, name)).await
     }
 
@@ -175,9 +181,15 @@ impl Policies<'_> {
     }
 
     /// Evaluates a network's policies for a connection, without sending packets.
-    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<Checked>> {
+    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<Prediction>> {
         let target = Target::new(format!("/networks/{}/policy-check", segment(network)));
         self.0.send(Method::POST, target, request).await
+    }
+
+    /// Adds a policy without rules, unless the network's flows are already recorded.
+    pub async fn audit(self, network: &str) -> Called<Applied> {
+        let target = Target::new(format!("/networks/{}/policy-audit", segment(network)));
+        self.0.send(Method::POST, target, &()).await
     }
 
     /// Writes a policy from a network's recorded flows.

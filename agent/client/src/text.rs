@@ -13,7 +13,7 @@ use std::path::Path;
 
 pub use address::{address, network, refuse_mapped};
 pub use encoding::{Decoded, EncodingError, Form, decode};
-pub use nearest::nearest;
+pub use nearest::{closest, nearest};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 

@@ -94,6 +94,7 @@ impl Controller {
             core.clone(),
             overlay.clone(),
             journal.clone(),
+            dns.clone(),
             &settings.run_dir,
         ));
         let third_party = Arc::new(ThirdParty::new(core.clone(), registry.clone(), tasks.clone()));

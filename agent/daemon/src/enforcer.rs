@@ -4,6 +4,7 @@ mod cache;
 mod dns;
 mod flow_log;
 mod network;
+mod own_perimeter;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,14 +21,17 @@ use weft_api::{NetworkId, Stamp};
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, Versions, waiting};
+use weft_overlay::netlink::watch::Changes;
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
-pub(crate) use self::flow_log::{now_ms, selector_at};
+pub(crate) use self::flow_log::{backends_at, now_ms, selector_at};
 pub(crate) use self::network::Enforced;
 use self::network::{Inherited, Inputs};
+use self::own_perimeter::OwnPerimeter;
 use crate::catalog::CatalogHandle;
 use crate::core::CoreHandle;
+use crate::dns_state::DnsState;
 use crate::journal::Journal;
 use crate::overlay_driver::OverlayDriver;
 
@@ -60,6 +64,7 @@ pub(crate) struct Enforcer {
     core: CoreHandle,
     overlay: OverlayDriver,
     journal: Journal,
+    pub(crate) perimeter: OwnPerimeter,
     /// `None` until the first update.
     applied: watch::Sender<Option<Applied>>,
     /// Locked during an update, so updates run in order.
@@ -88,14 +93,17 @@ impl Enforcer {
         core: CoreHandle,
         overlay: OverlayDriver,
         journal: Journal,
+        dns: Arc<DnsState>,
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
         let state = State { inherited: BTreeMap::new(), flows: FlowLog::new(cache.flows()), cache };
+        let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), dns);
         Self {
             core,
             overlay,
             journal,
+            perimeter,
             applied: watch::Sender::new(None),
             state: Mutex::new(state),
             resolver: Default::default(),
@@ -121,20 +129,35 @@ impl Enforcer {
 
     /// Follows `changes` and the catalog until the agent stops, which leaves the filters in force.
     pub(crate) async fn run(&self, mut changes: watch::Receiver<()>, mut catalog: CatalogHandle) {
+        let mut address_changes = None;
         loop {
             changes.mark_unchanged();
             catalog.mark_unchanged();
             let start = Instant::now();
             self.update().await;
             if self.networks().is_empty() {
+                address_changes = None;
                 drop(changes.changed().await);
                 continue;
             }
+            if address_changes.is_none() {
+                address_changes = Changes::of_addresses().ok();
+                self.perimeter.read_addresses().await;
+                changes.mark_changed();
+            }
+            for network in self.networks().into_keys() {
+                self.perimeter.publish(network).await;
+            }
+            let Some(address_changes) = &mut address_changes else {
+                sleep(COLLECT_INTERVAL).await;
+                continue;
+            };
             // During a burst of changes, use at most half a core.
             sleep(start.elapsed().min(COLLECT_INTERVAL)).await;
             tokio::select! {
                 _ = changes.changed() => {}
                 Ok(()) = catalog.changed() => {}
+                () = address_changes.next() => drop(self.perimeter.read_addresses().await),
                 () = self.collect_until(start + POLL_INTERVAL) => {}
             }
         }
@@ -177,7 +200,7 @@ impl Enforcer {
         let mut state = self.state.lock().await;
         let before = self.applied.borrow().clone();
         let known = before.as_ref().map(|one| one.networks.clone()).unwrap_or_default();
-        let current = known.clone();
+        let (current, own) = (known.clone(), self.perimeter.addresses().await);
         let read = self.core.with_core(move |core, _| {
             let Some(node) = core.node() else { return Default::default() };
             let versions = policies::versions(node);
@@ -186,7 +209,7 @@ impl Enforcer {
             deleted.retain(|id, _| {
                 node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_some()
             });
-            (Inputs::of_all(node, &versions, &current), versions, deleted)
+            (Inputs::of_all(node, &versions, &current, &own), versions, deleted)
         });
         // This fails only while the agent stops.
         let Ok((inputs, versions, mut networks)) = read.await else { return };
@@ -303,6 +326,13 @@ impl Enforcer {
         if self.networks().contains_key(&network) {
             tokio::join!(self.update(), sleep(PROPAGATION_DELAY));
             self.resolver.flush().await;
+        }
+    }
+
+    /// Waits until the veths that Docker has created so far have their filters.
+    pub(crate) async fn filter_engine_links(&self) {
+        if self.networks().values().any(|network| network.table.covers_all()) {
+            self.overlay.filter_engine_links().await;
         }
     }
 

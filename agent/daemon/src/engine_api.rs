@@ -110,6 +110,7 @@ struct NetworkSettings {
 #[serde(rename_all = "PascalCase", default)]
 struct PortBinding {
     host_ip: String,
+    host_port: String,
 }
 
 impl NetworkSettings {

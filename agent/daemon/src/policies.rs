@@ -1,6 +1,8 @@
 //! Serves the requests for network policies. [`crate::enforcer`] applies the stored policies.
 
+mod dry_run;
 mod editing;
+mod learning;
 mod waiting;
 
 use std::sync::Arc;
@@ -11,23 +13,19 @@ use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
 };
 use weft_agent_client::text::nearest;
-use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_node::Node;
 use weft_node::policies::{self, Version};
-use weft_policy::{Checked, Checker, Isolation, Mode, Policy, Selector, Table, TooLarge, Verdict};
+use weft_policy::{Prediction, ScopedPolicy, TooLarge};
 
 use crate::control::{Answer, NetworkRef, PolicyApi};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
-use crate::enforcer::{Enforced, Enforcer, selector_at};
+use crate::enforcer::{Enforced, Enforcer};
 use crate::settings::Settings;
 use crate::supervisor::RequestTasks;
-
-/// The maximum number of rows per verdict in the result of a check.
-const CHECKED_MAX: usize = 100;
 
 /// Serves the requests for network policies.
 #[derive(Debug)]
@@ -84,11 +82,12 @@ impl Policies {
     }
 }
 
-fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
+fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySummary {
     PolicySummary {
         name: policy.name.clone(),
         network: policy.network.clone(),
         mode: policy.mode,
+        interfaces: policy.interfaces,
         allow_rules: policy.allow.len(),
         deny_rules: policy.deny.len(),
         applied_on: node.member_name(version.stamp.node),
@@ -99,7 +98,7 @@ fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
 }
 
 /// Runs the compiler, which can take a while, off the runtime's threads.
-async fn compiling<T: Send + 'static>(
+pub(crate) async fn compiling<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
 ) -> Answer<T> {
     let done = tokio::task::spawn_blocking(work).await;
@@ -127,9 +126,7 @@ impl PolicyApi for Policies {
         let networks = self.enforcer.networks();
         let summaries = self.core.with_node(move |node, _| {
             let versions = policies::versions(node);
-            let all = networks
-                .iter()
-                .flat_map(|(id, it)| it.policies().into_iter().map(move |p| (id, p)));
+            let all = networks.iter().flat_map(|(id, it)| it.scoped().map(move |p| (id, p)));
             let summaries = all.filter_map(|(id, policy)| {
                 let version = versions.get(id)?.get(&policy.name)?;
                 let error = networks[id].error.clone();
@@ -147,68 +144,31 @@ impl PolicyApi for Policies {
         Ok(all)
     }
 
-    async fn inspect(&self, network: NetworkRef, name: String) -> Answer<Policy> {
+    async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy> {
         if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
             return waiting::decode(&unbound);
         }
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
-        let found =
-            current.and_then(|it| it.policies().into_iter().find(|p| p.name == name).cloned());
+        let found = current.and_then(|it| it.scoped().find(|p| p.name == name).cloned());
         match found {
             Some(policy) => Ok(policy),
             None => Err(self.no_such(&network, &name).await),
         }
     }
 
-    async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Checked>> {
+    async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Prediction>> {
         let network = self.definitions.resolve(&network).await?;
-        let current = self.current(network.id).await;
-        let topology = self.diagnostics.cluster_topology(&network).await?;
-        compiling(move || {
-            let CheckRequest { from, to, port } = request;
-            let policies = current.as_ref().map(|one| one.policies()).unwrap_or_default();
-            let checker = Checker::new(&policies, &topology, [&from, &to].into())?;
-            let verdicts = [Verdict::Denied, Verdict::WouldDeny, Verdict::Allowed].into_iter();
-            let rows =
-                |verdict| checker.with_verdict((&from, &to), port, verdict).take(CHECKED_MAX);
-            Ok(verdicts.flat_map(rows).collect())
-        })
-        .await
+        self.diagnostics.predict(&network, (request.from, request.to), request.port).await
+    }
+
+    async fn audit(self: Arc<Self>, network: NetworkRef) -> Answer<Applied> {
+        let tasks = self.tasks.clone();
+        tasks.run(async move { self.start_audit(network).await }).await?
     }
 
     async fn learn(&self, network: NetworkRef, request: LearnRequest) -> Answer<Learned> {
-        let network = self.definitions.resolve(&network).await?;
-        let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
-        let Flows { mut items, missing } = self.diagnostics.cluster_flows(query).await?;
-        items.retain(|flow| flow.key.verdict != Verdict::Denied);
-        let Some(current) = self.current(network.id).await.filter(|_| !items.is_empty()) else {
-            let error = format!("no flows of network `{}` have been recorded", network.name);
-            return Err(ControlError::not_found(error).with_hint(
-                "run `weft policy audit NETWORK`, and use the application for a while",
-            ));
-        };
-        let all = || vec![Selector::All];
-        let isolate =
-            Isolation { ingress: all(), egress: if request.egress { all() } else { Vec::new() } };
-        let flows = items.into_iter().map(|it| (it.key.source, it.key.destination, it.key.port));
-        // The filter does not record connections that are idle, or whose direction it cannot infer.
-        let survey = self.diagnostics.survey_cluster(&network, SurveyDepth::Connections).await?;
-        let enforced = current.clone();
-        let learned = compiling(move || {
-            let topology = &survey.topology;
-            let table = Table::compile(&enforced.policies(), topology)?;
-            let open = survey.connections.iter().filter_map(|&(from, to, port, _)| {
-                let is_allowed = table.verdict(from, to, port) != Verdict::Denied;
-                is_allowed.then(|| (selector_at(topology, from), selector_at(topology, to), port))
-            });
-            Ok(weft_policy::learn(isolate, topology, flows.chain(open)))
-        });
-        let learned = learned.await?;
-        // With the audited policy's name, applying the result replaces that policy.
-        let audited = current.policies().into_iter().find(|policy| policy.mode == Mode::Audit);
-        let name = audited.map_or("learned", |policy| &policy.name).to_owned();
-        Ok(Learned { policy: Policy { name, network: network.name, ..learned }, missing })
+        self.learn_policy(network, request).await
     }
 
     async fn flows(&self, mut query: FlowQuery) -> Answer<Flows> {

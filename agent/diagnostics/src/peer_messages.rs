@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Event;
 use weft_api::control::EventQuery;
 use weft_api::{EndpointId, NodeId};
-use weft_policy::{Member, Port};
+use weft_node::policies::perimeter::{ContainerPorts, HostAddresses};
+use weft_policy::{Interface, Member, Port, Via};
 
 use crate::doctor::policy::Bypass;
 
@@ -304,10 +305,35 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// Why the node cannot enforce policies.
     pub unavailable: Option<String>,
-    /// The containers' unfiltered interfaces.
+    /// The containers' unfiltered interfaces, for a caller of release 0.3.0.
     pub bypasses: Vec<Bypass>,
     /// The containers' open TCP connections.
     pub connections: Vec<Connections>,
+    /// `None` from release 0.3.0.
+    pub paths: Option<SurveyedPaths>,
+}
+
+/// The ways in which connections reach and leave one node's containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyedPaths {
+    /// The node.
+    pub node: weft_api::NodeId,
+    /// The host's addresses.
+    pub addresses: HostAddresses,
+    /// The containers' published ports.
+    pub ports: ContainerPorts,
+    /// The containers' other interfaces.
+    pub interfaces: Vec<(EndpointId, Vec<Interface>)>,
+    /// The virtual IPs that each container serves.
+    pub backends: Vec<(IpAddr, EndpointId)>,
+    /// The open TCP connections on Docker's interfaces. The container's end has its address in the
+    /// network.
+    pub connections: Vec<(Via, Connections)>,
+    /// Whether new containers get an interface on `docker_gwbridge`. `None` if this host's engine
+    /// does not have the network.
+    pub uses_bridge: Option<bool>,
+    /// Why the containers may not be filtered by the current policies.
+    pub fault: Option<String>,
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
 };
 use weft_agent_client::text;
-use weft_policy::{Checked, Mode, Policy, Verdict};
+use weft_policy::{Mode, Policy, Prediction, ScopedPolicy, Verdict};
 
 use crate::cli::{
     PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
@@ -32,7 +32,7 @@ pub(crate) async fn exec(args: PolicyArgs) -> Result<(), Failure> {
     }
 }
 
-fn read(path: &Path) -> Result<Policy, Failure> {
+fn read(path: &Path) -> Result<ScopedPolicy, Failure> {
     let is_stdin = path == Path::new("-");
     let shown = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
     let decoded = text::read(if is_stdin { Path::new("/dev/stdin") } else { path })
@@ -57,7 +57,7 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
         return output::json(&applied);
     }
     report(&applied);
-    let Policy { name, network, mode, .. } = &request.policy;
+    let Policy { name, network, mode, .. } = &*request.policy;
     let state = match (args.dry_run, mode) {
         (true, _) if applied.waiting => "would wait for the network",
         (false, _) if applied.waiting => "is waiting for the network",
@@ -70,10 +70,14 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     if applied.cut.is_empty() { Ok(()) } else { flows::table(&applied.cut) }
 }
 
-fn report(applied: &Applied) {
-    for warning in &applied.warnings {
+fn warn(warnings: &[String]) {
+    for warning in warnings {
         output::say(&format!("warning: {}", printable(warning)));
     }
+}
+
+fn report(applied: &Applied) {
+    warn(&applied.warnings);
     flows::warn_of(&applied.pending, "does not have the change yet");
 }
 
@@ -167,11 +171,13 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
         [first, rest @ ..] if rest.len() > 1 => format!("{first} and {} more", rest.len()),
         names => names.join(", "),
     };
-    output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &Checked| {
-        let verdict = row.decision.verdict.words().to_owned();
+    output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &Prediction| {
+        let doubt = if row.uncertain.is_some() { " (uncertain)" } else { "" };
+        let row = &row.checked;
+        let verdict = format!("{}{doubt}", row.decision.verdict.words());
         vec![few(&row.from), few(&row.to), verdict, row.decision.reason.clone()]
     })?;
-    if all.iter().any(|row| row.decision.verdict == Verdict::Denied) {
+    if all.iter().any(|row| row.checked.decision.verdict == Verdict::Denied) {
         let CheckRequest { from, to, port } = request;
         return Err(Failure::failed(format!("{port} from `{from}` to `{to}` is denied")));
     }
@@ -181,21 +187,10 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
 async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let network = client.network(&args.network, Detail::Plain).await?.name;
-    let mut applied = Applied::default();
-    // A learned policy inherits the audit's name, so a second audit must not replace it.
-    if let Some(policy) = Policies(&client).list().await?.iter().find(|it| it.network == network) {
-        let (name, mode) = (&policy.name, policy.mode.name());
-        output::say(&format!("policy `{name}` stays in {mode} mode"));
-    } else {
-        let (name, network) = (network.clone(), network.clone());
-        let mut policy = Policy { name, network, mode: Mode::Audit, ..Policy::default() };
-        // A network's name can be longer than a policy's.
-        if policy.check().is_err() {
-            "default".clone_into(&mut policy.name);
-        }
-        let request = ApplyRequest { policy, dry_run: false, before_network: false };
-        applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
+    for policy in Policies(&client).list().await?.iter().filter(|it| it.network == network) {
+        output::say(&format!("policy `{}` stays in {} mode", policy.name, policy.mode.name()));
     }
+    let applied = with_progress("waiting for all nodes", Policies(&client).audit(&network)).await?;
     if args.output.json {
         return output::json(&applied);
     }
@@ -209,6 +204,7 @@ async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
         (Client::new(args.connection.socket), LearnRequest { egress: args.egress });
     let learning = Policies(&client).learn(&args.network, request);
     let learned = with_progress("querying all nodes", learning).await?;
+    warn(&learned.warnings);
     flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");
     if args.output.json {
         return output::json(&learned.policy);

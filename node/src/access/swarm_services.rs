@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 use weft_names::{TASKS, service_of_task};
 use weft_networkdb::FactError;
+use weft_policy::Binding;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{records, write};
+use super::{read, records, write};
 use crate::Node;
 use crate::endpoints::Endpoint;
 use crate::hostnames::usable;
@@ -41,6 +42,9 @@ pub struct SwarmService {
     pub replicas: u64,
     /// The `weft.*` keys of `deploy.labels`.
     pub labels: BTreeMap<String, String>,
+    /// The ports in the routing mesh.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mesh_ports: Vec<Binding>,
 }
 
 /// Services by network and name.
@@ -52,6 +56,12 @@ pub fn all(node: &Node) -> SwarmServices {
         services.into_iter().map(move |service| ((network, service.name.clone()), service))
     });
     services.collect()
+}
+
+/// Lists the services of one network.
+pub(crate) fn of_network(node: &Node, network: NetworkId) -> Vec<SwarmService> {
+    let bucket = |number| read::<Vec<SwarmService>>(node, (network, TAG, &[number]));
+    (0..BUCKETS).filter_map(bucket).flatten().collect()
 }
 
 /// Adds a service's aliases to the `names` that the engine reports for one of its tasks, so that

@@ -3,6 +3,8 @@
 //! A program's failure fails no kernel operation, unless a new link must stay down. It shows in the
 //! program's health, and each scan retries it.
 
+mod engine_bridges;
+mod engine_links;
 mod fast_path;
 mod operations;
 mod status;
@@ -20,6 +22,9 @@ use weft_planner::op::{FdbEntry, Neighbour, Vxlan};
 use weft_planner::{Planner, names};
 use weft_policy::Table;
 
+pub use self::engine_bridges::{GATEWAY_BRIDGE, engine_interfaces};
+use self::engine_links::EngineLinks;
+pub use self::engine_links::{EngineSandboxes, Trigger};
 pub use self::status::{BalancerStatus, PolicyStatus, ProgramStatus};
 use crate::bpf::attachments::{self, LinkRole, Placement, Target, Wanted};
 use crate::bpf::desired::{Desired, DesiredServices, Devices, FastPathMode};
@@ -48,6 +53,7 @@ pub struct Filters {
     networks: BTreeMap<String, Devices>,
     /// The addresses behind the ports of the next `EnsureHanded` operations, which lack them.
     engine_addresses: BTreeMap<(String, String), Vec<IpAddr>>,
+    engine_links: EngineLinks,
     /// The previous agent's filters have been read. No program loads before that, because it would
     /// start with empty connection tables.
     has_inherited: bool,
@@ -70,6 +76,7 @@ impl Filters {
             desired: Arc::default(),
             networks: BTreeMap::new(),
             engine_addresses: BTreeMap::new(),
+            engine_links: EngineLinks::default(),
             has_inherited: false,
             awaiting_planner: BTreeSet::new(),
             is_outdated: true,

@@ -16,6 +16,8 @@ use crate::kernel::message::DRAIN_MAX;
 /// Groups of changes (linux/rtnetlink.h): RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_ROUTE,
 /// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, and the routing rules of both families.
 const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400 | 0x80 | 0x4_0000;
+const LINK_GROUP: u32 = 0x1;
+const ADDRESS_GROUPS: u32 = 0x10 | 0x100;
 
 /// Changes of the addresses, routes and rules of one namespace: `ip monitor address route rule`.
 pub struct Changes(TokioSocket);
@@ -26,9 +28,25 @@ impl Changes {
     /// # Errors
     /// When the socket cannot be opened.
     pub fn listen() -> Result<Self, NetlinkError> {
+        Self::of_groups(GROUPS)
+    }
+
+    /// Like [`Self::listen`], for changes of links: `ip monitor link`.
+    #[doc(hidden)]
+    pub fn of_links() -> Result<Self, NetlinkError> {
+        Self::of_groups(LINK_GROUP)
+    }
+
+    /// Like [`Self::listen`], for changes of addresses: `ip monitor address`.
+    #[doc(hidden)]
+    pub fn of_addresses() -> Result<Self, NetlinkError> {
+        Self::of_groups(ADDRESS_GROUPS)
+    }
+
+    fn of_groups(groups: u32) -> Result<Self, NetlinkError> {
         let failed = |error| NetlinkError::io("subscribe to route changes", error);
         let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(failed)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, GROUPS)).map_err(failed)?;
+        socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(failed)?;
         Ok(Self(socket))
     }
 

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Class;
 use crate::labels;
+use crate::perimeter::Perimeter;
 use crate::policy::Policy;
 use crate::selector::Selector;
 use crate::topology::{Identity, Match, Party, Zone};
@@ -71,28 +72,36 @@ pub(super) struct Classes<'a> {
     certain: Vec<Vec<u64>>,
     /// The classes of unidentified containers, each with one of its parties.
     unidentified: Vec<(u64, &'a Party)>,
+    /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
+    secondary: Vec<(u64, &'a Party, Party)>,
 }
 
 impl<'a> Classes<'a> {
-    pub(super) fn new(policies: &[&'a Policy], parties: &'a [Party]) -> Self {
+    pub(super) fn new(
+        policies: &[&'a Policy],
+        perimeter: &Perimeter,
+        parties: &'a [Party],
+    ) -> Self {
         let index = Index::new(policies);
         let certain = vec![Vec::new(); index.numbers.len()];
-        let (classes, ids, unidentified) = Default::default();
-        let mut all = Self { index, classes, ids, certain, unidentified };
-        parties.iter().for_each(|party| all.add(party));
+        let (classes, ids, unidentified, secondary) = Default::default();
+        let mut all = Self { index, classes, ids, certain, unidentified, secondary };
+        parties.iter().for_each(|party| all.add(party, perimeter));
         all
     }
 
-    fn add(&mut self, party: &'a Party) {
+    fn add(&mut self, party: &'a Party, perimeter: &Perimeter) {
         let numbers = self.index.certain(party);
         let mut hash = Xxh3::new();
         hash.update(&[party.zone as u8, party.is_unidentified().into(), party.is_exact.into()]);
         numbers.iter().for_each(|number| hash.update(&(*number as u64).to_le_bytes()));
+        hash.update(&perimeter.distinction(party));
         let id = hash.digest() | 1 << 63;
         self.ids.push(id);
         if self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 }).is_none() {
             numbers.iter().for_each(|number| self.certain[*number].push(id));
             self.unidentified.extend(party.is_unidentified().then_some((id, party)));
+            self.secondary.extend(perimeter.former(party).map(|former| (id, party, former)));
         }
     }
 
@@ -123,6 +132,17 @@ impl<'a> Classes<'a> {
             ids.remove(&id);
         }
         ids
+    }
+
+    /// Returns the classes that one end of a rule matched in release 0.3.0, and no longer matches.
+    pub(super) fn formerly_selected(
+        &self,
+        selected: &[Selector],
+        excepted: &[Selector],
+    ) -> impl Iterator<Item = u64> {
+        let matches = |party: &Party| party.matches_end(selected, excepted);
+        let lost = self.secondary.iter().filter(move |(_, now, then)| matches(then) > matches(now));
+        lost.map(|(id, ..)| *id)
     }
 
     /// Sets an isolation bit in the container classes that may match.

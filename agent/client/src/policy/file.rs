@@ -4,12 +4,16 @@ mod tree;
 
 use std::collections::BTreeMap;
 
-use weft_policy::{Expected, Isolation, Mode, Policy, Rule, Selector, SelectorError, Test};
+use weft_policy::{
+    Expected, Interfaces, Isolation, Mode, Policy, Rule, ScopedPolicy, Selector, SelectorError,
+    Test,
+};
 
 use self::tree::{Node, Value};
 use crate::text::nearest;
 
-const POLICY_KEYS: [&str; 7] = ["name", "network", "mode", "isolate", "allow", "deny", "tests"];
+const POLICY_KEYS: [&str; 8] =
+    ["name", "network", "mode", "interfaces", "isolate", "allow", "deny", "tests"];
 const ISOLATE_KEYS: [&str; 2] = ["ingress", "egress"];
 const RULE_KEYS: [&str; 5] = ["from", "except_from", "to", "except_to", "ports"];
 const TEST_KEYS: [&str; 4] = ["from", "to", "port", "is"];
@@ -227,7 +231,7 @@ fn test(node: &Node) -> Parsed<Test> {
 ///
 /// # Errors
 /// The first mistake in the file, or a limit that the policy exceeds.
-pub fn parse(source: &str, default_name: Option<&str>) -> Result<Policy, FileError> {
+pub fn parse(source: &str, default_name: Option<&str>) -> Result<ScopedPolicy, FileError> {
     let root = tree::parse(source)?;
     let fields = Fields::of(&root, &POLICY_KEYS)?;
     let optional = |key| fields.values.get(key).copied();
@@ -254,7 +258,9 @@ pub fn parse(source: &str, default_name: Option<&str>) -> Result<Policy, FileErr
         ));
     }
     policy.check().map_err(|error| FileError::at(optional("name").unwrap_or(&root).line, error))?;
-    Ok(policy)
+    let scopes = [("all", Interfaces::All), ("network", Interfaces::Network)];
+    let interfaces = optional("interfaces").map(|node| choice(node, scopes)).transpose()?;
+    Ok(ScopedPolicy { policy, interfaces: interfaces.unwrap_or_default() })
 }
 
 #[cfg(test)]

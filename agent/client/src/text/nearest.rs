@@ -25,6 +25,12 @@ pub fn nearest<'a>(
     close.map(|(_, candidate)| candidate).or_else(|| known.into_iter().find(related))
 }
 
+/// Returns the known word with the smallest edit distance, however large that is.
+#[doc(hidden)]
+pub fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    known.into_iter().min_by_key(|candidate| strsim::osa_distance(word, candidate))
+}
+
 fn plain(word: &str) -> String {
     word.chars().filter(|letter| !"-_ ".contains(*letter)).flat_map(char::to_lowercase).collect()
 }

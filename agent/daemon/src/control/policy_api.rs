@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
 };
-use weft_policy::{Checked, Policy};
+use weft_policy::{Prediction, ScopedPolicy};
 
 use super::{Answer, NetworkRef};
 
@@ -18,11 +18,13 @@ pub trait PolicyApi: Send + Sync + 'static {
 
     async fn list(&self) -> Answer<Vec<PolicySummary>>;
 
-    async fn inspect(&self, network: NetworkRef, name: String) -> Answer<Policy>;
+    async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy>;
 
     async fn remove(self: Arc<Self>, network: NetworkRef, name: String) -> Answer<Applied>;
 
-    async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Checked>>;
+    async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Prediction>>;
+
+    async fn audit(self: Arc<Self>, network: NetworkRef) -> Answer<Applied>;
 
     async fn learn(&self, network: NetworkRef, request: LearnRequest) -> Answer<Learned>;
 

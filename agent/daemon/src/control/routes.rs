@@ -82,6 +82,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/policies", get(policy::list).post(policy::apply))
         .route("/networks/{network}/policies/{name}", get(policy::inspect).delete(policy::remove))
         .route("/networks/{network}/policy-check", post(policy::check))
+        .route("/networks/{network}/policy-audit", post(policy::audit))
         .route("/networks/{network}/policy-learn", post(policy::learn))
         .route("/flows", get(policy::flows))
         .route("/endpoints", get(endpoint::list))

@@ -1,28 +1,35 @@
 //! Collects from all nodes what policy requests need: containers, flows, and whether a policy is in
 //! force.
 
+mod containers;
 mod local;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
-use weft_agent_diagnostics::doctor::policy::describe_bypasses;
+use weft_agent_diagnostics::doctor::policy::Unmatched;
 use weft_agent_diagnostics::peer_messages::{Call, Connections, Survey, SurveyDepth};
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
+use weft_node::access::exposures;
 use weft_node::policies::TopologySource;
-use weft_policy::Topology;
+use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
+use weft_policy::{Port, Prediction, Predictor, Selector, Site, Topology, Verdict, Via};
 
 use super::Diagnostics;
 use super::peer_client::Timeouts;
 use crate::control::Answer;
+use crate::policies::compiling;
 
 /// They leave time for a node to load its eBPF program, or to compile large policies.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
 const CONCURRENT_CALLS: usize = 64;
 const NODES_LISTED_MAX: usize = 5;
+/// The maximum number of predictions per verdict.
+const PREDICTIONS_MAX: usize = 100;
 
 /// The responses of all nodes to one call, by node name.
 struct Responses<T> {
@@ -41,12 +48,14 @@ impl<T> Responses<T> {
 }
 
 /// What all nodes report about one network.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClusterSurvey {
-    pub(crate) topology: Topology,
-    /// The traffic that policies cannot filter.
+    pub(crate) site: Site,
+    /// Whether new containers get an interface on `docker_gwbridge`, if any engine has the network.
+    pub(crate) uses_bridge: Option<bool>,
+    /// The nodes that cannot enforce policies.
     pub(crate) warnings: Vec<String>,
-    pub(crate) connections: Vec<Connections>,
+    pub(crate) connections: Vec<(Via, Connections)>,
     errors: Vec<(String, ControlError)>,
 }
 
@@ -110,7 +119,7 @@ impl Diagnostics {
         if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
             return self.local_topology(id).await;
         }
-        Ok(self.survey_cluster(network, SurveyDepth::Members).await?.topology)
+        Ok(self.survey_cluster(network, SurveyDepth::Members).await?.site.topology)
     }
 
     pub(crate) async fn survey_cluster(
@@ -119,24 +128,87 @@ impl Diagnostics {
         depth: SurveyDepth,
     ) -> Answer<ClusterSurvey> {
         let responses = self.call_all::<Survey>(Call::Survey(network.id, depth)).await?;
-        let mut topology = self.local_topology(network.id).await?;
+        let survey = self.assemble(network.id, responses.received).await?;
+        Ok(ClusterSurvey { errors: responses.errors, ..survey })
+    }
+
+    /// Combines the replicated records with the more recent surveys of some nodes.
+    async fn assemble(
+        &self,
+        network: NetworkId,
+        surveys: Vec<(String, Survey)>,
+    ) -> Answer<ClusterSurvey> {
+        let read = self.core.with_node(move |node, _| {
+            let mut site = Site::default();
+            for member in node.db().members() {
+                let name = node.member_name(member.id);
+                let doubt =
+                    format!("node `{name}` did not report its containers' other interfaces");
+                site.doubts.insert(member.id, doubt);
+            }
+            let own = exposures(node).into_iter().filter(|((id, _), _)| *id == network);
+            site.exposed.extend(own.filter_map(|((_, id), exposure)| {
+                exposure.local_address.or(Some(node.db().member(id)?.addr.ip()))
+            }));
+            let topology = node.db().definition(network).map(|it| TopologySource::of(node, it));
+            (site, topology, PerimeterSource::of(node, network, &HostAddresses::default()))
+        });
+        let (mut site, topology, mut perimeter) = read.await?;
+        site.topology = topology.map(|source| source.build()).unwrap_or_default();
         let mut members: BTreeMap<_, _> =
-            topology.members.into_iter().map(|it| (it.endpoint, it)).collect();
-        let (mut warnings, mut bypasses, mut connections) = (Vec::new(), Vec::new(), Vec::new());
-        for (node, survey) in responses.received {
-            warnings.extend(survey.unavailable.map(|cause| {
+            site.topology.members.drain(..).map(|it| (it.endpoint, it)).collect();
+        let mut all = ClusterSurvey::default();
+        for (name, survey) in surveys {
+            let unprotected = survey.unavailable.map(|cause| {
                 format!(
-                    "node `{node}` cannot enforce policies, so its containers are unprotected: \
+                    "node `{name}` cannot enforce policies, so its containers are unprotected: \
                      {cause}"
                 )
-            }));
+            });
+            all.warnings.extend(unprotected.clone());
             members.extend(survey.members.into_iter().map(|member| (member.endpoint, member)));
-            bypasses.extend(survey.bypasses);
-            connections.extend(survey.connections);
+            all.connections.extend(survey.connections.into_iter().map(|it| (Via::Network, it)));
+            let Some(paths) = survey.paths else { continue };
+            let fault = paths.fault.map(|it| format!("the filter of `{name}` is outdated: {it}"));
+            site.doubts.remove(&paths.node);
+            site.doubts.extend(unprotected.or(fault).map(|doubt| (paths.node, doubt)));
+            site.interfaces.extend(paths.interfaces);
+            site.host_local.extend(&paths.addresses.local);
+            for (ip, backend) in paths.backends {
+                site.virtual_ips.entry(ip).or_default().insert(backend);
+            }
+            perimeter.addresses.insert(paths.node, paths.addresses);
+            perimeter.ports.insert(paths.node, paths.ports);
+            all.connections.extend(paths.connections);
+            all.uses_bridge = all.uses_bridge.max(paths.uses_bridge);
         }
-        warnings.extend(describe_bypasses(&bypasses));
-        topology.members = members.into_values().collect();
-        Ok(ClusterSurvey { topology, warnings, connections, errors: responses.errors })
+        site.topology.members = members.into_values().collect();
+        site.perimeter = perimeter.build(&mut site.topology);
+        Ok(ClusterSurvey { site, ..all })
+    }
+
+    /// Evaluates a network's policies for the connections between two selectors, denied ones first.
+    pub(crate) async fn predict(
+        &self,
+        network: &Definition,
+        (from, to): (Selector, Selector),
+        port: Port,
+    ) -> Answer<Vec<Prediction>> {
+        self.enforcer.update().await;
+        let current = self.enforcer.networks().remove(&network.id);
+        let site = self.survey_cluster(network, SurveyDepth::Members).await?.site;
+        compiling(move || {
+            let policies = current.iter().flat_map(|it| it.scoped()).collect();
+            let predictor = Predictor::new(policies, Cow::Borrowed(&site), [&from, &to].into())?;
+            let verdicts = [Verdict::Denied, Verdict::WouldDeny, Verdict::Allowed].into_iter();
+            let rows = |it| predictor.with_verdict((&from, &to), port, it).take(PREDICTIONS_MAX);
+            let mut rows = Vec::from_iter(verdicts.flat_map(rows));
+            for unmatched in Unmatched::among([&from, &to], &site.topology) {
+                rows.iter_mut().for_each(|row| row.add_doubt(&unmatched.text));
+            }
+            Ok(rows)
+        })
+        .await
     }
 
     /// Waits until an edit is in force on all live nodes, and returns the nodes where it is not.

@@ -88,6 +88,9 @@ impl Plugin {
         request: &EndpointRequest,
     ) -> Answer<EndpointOperInfoResponse> {
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
+        // Engine 28 makes this call after it adds the container to `docker_gwbridge`, and before it
+        // starts the container's process.
+        self.engine_endpoints.filter_other_interfaces().await;
         let mut value = Options::new();
         if let Some(mac) = endpoint.mac {
             value.insert(format!("{LABELS}endpoint.macaddress"), Value::String(mac.to_string()));

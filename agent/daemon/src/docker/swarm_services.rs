@@ -17,6 +17,7 @@ use weft_api::NetworkId;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::swarm::swarm_network_id;
+use weft_policy::{Binding, Publisher};
 
 use super::{Plugin, vips};
 
@@ -169,9 +170,18 @@ fn records(
             is_dnsrr: spec["EndpointSpec"]["Mode"] == "dnsrr",
             replicas: spec["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or_default(),
             labels: labels(service),
+            mesh_ports: mesh_ports(service),
         };
         Some((network, record))
     })
+}
+
+fn mesh_ports(service: &Value) -> Vec<Binding> {
+    let ports = items(&service["Endpoint"]["Ports"]).filter(|it| it["PublishMode"] != "host");
+    Binding::merged(ports.filter_map(|it| {
+        let port = format!("{}/{}", it["PublishedPort"], text(&it["Protocol"])).parse().ok()?;
+        Binding::new(Publisher::Mesh, None, port, it["TargetPort"].as_u64()?.try_into().ok()?)
+    }))
 }
 
 /// Returns the labels that are meant for Weft, including those with wrong capitalisation.

@@ -62,7 +62,8 @@ impl Cache {
                 return true;
             }
             let inputs = tables.iter().map(|(id, one)| {
-                (id, (Vec::from_iter(one.policies.iter().map(Arc::as_ref)), &*one.topology))
+                let policies = Vec::from_iter(one.policies.iter().map(Arc::as_ref));
+                (id, (policies, &*one.topology, &*one.perimeter))
             });
             let is_stored = store(&path, &inputs.collect::<BTreeMap<_, _>>());
             if !is_stored {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
 use weft_api::{Mac, NetworkId};
 use weft_overlay::netlink::executor::{FlowEnd, FlowRecord};
-use weft_policy::{Selector, Topology, Verdict, Zone};
+use weft_policy::{MESH_MAC, Perimeter, Port, Publisher, Selector, Topology, Verdict, Zone};
 
 use super::Networks;
 
@@ -35,6 +35,27 @@ pub(crate) fn selector_at(topology: &Topology, address: IpAddr) -> Selector {
     named.or(host).unwrap_or(Selector::Cidr(address.into()))
 }
 
+/// Returns the backends that a container's connection to a host's port reaches, with their ports.
+pub(crate) fn backends_at(
+    (topology, perimeter): (&Topology, &Perimeter),
+    (address, port): (IpAddr, Port),
+) -> BTreeSet<(Selector, Port)> {
+    let published = perimeter.ports_at(address);
+    let published = published.filter_map(|(_, it)| Some((it, it.binding.target_of(port)?)));
+    let backends = published.flat_map(|(published, target)| {
+        let members =
+            topology.members.iter().filter(|it| published.backends.contains(&it.endpoint));
+        members.filter_map(move |member| Some((topology.selector_of(member)?, target)))
+    });
+    backends.collect()
+}
+
+/// Returns the task's port for a port of the routing mesh.
+fn mesh_target(perimeter: &Perimeter, port: Port) -> Port {
+    let mut mesh = perimeter.ports.iter().filter(|it| it.binding.publisher == Publisher::Mesh);
+    mesh.find_map(|it| it.binding.target_of(port)).unwrap_or(port)
+}
+
 /// The selectors of the containers, from the current topologies and then from earlier ones.
 fn selectors(network: NetworkId, all: [&Networks; 2]) -> BTreeMap<Mac, Selector> {
     let topologies = all.into_iter().rev().filter_map(|all| Some(&all.get(&network)?.topology));
@@ -60,6 +81,7 @@ impl FlowLog {
             let (id, topology) = (record.network, &network.topology);
             let containers = by_network.entry(id).or_insert_with(|| selectors(id, networks));
             let name = |FlowEnd { address, owner, .. }| match owner {
+                Some(MESH_MAC) => Selector::Outside,
                 Some(mac) if !mac.is_unicast() => Selector::Containers,
                 Some(mac) => {
                     containers.get(&mac).cloned().unwrap_or(Selector::Cidr(address.into()))
@@ -68,7 +90,13 @@ impl FlowLog {
                 None => Selector::Cidr(address.into()),
             };
             let (source, destination) = (name(record.from), name(record.to));
-            let FlowRecord { port, verdict, from, .. } = *record;
+            let FlowRecord { mut port, verdict, from, to, .. } = *record;
+            if from.owner == Some(MESH_MAC) {
+                port = mesh_target(&network.perimeter, port);
+            } else if to.owner == Some(MESH_MAC) {
+                // No rule can allow this, and `learn` would open all egress on the port.
+                continue;
+            }
             let mut key =
                 FlowKey { network: network.name.clone(), source, destination, port, verdict };
             if self.flows.len() >= OUTSIDE_CLIENTS_MAX
@@ -78,8 +106,14 @@ impl FlowLog {
             {
                 key.source = Selector::Outside;
             }
-            let (count, last_ms) = self.flows.entry(key).or_default();
-            (*count, *last_ms, self.is_saved) = (count.saturating_add(record.count), now_ms, false);
+            let backends = backends_at((topology, &network.perimeter), (to.address, port));
+            let servers = backends.into_iter().chain([(key.destination.clone(), port)]);
+            for (destination, port) in servers {
+                let flow = self.flows.entry(FlowKey { destination, port, ..key.clone() });
+                let (count, last_ms) = flow.or_default();
+                (*count, *last_ms) = (count.saturating_add(record.count), now_ms);
+            }
+            self.is_saved = false;
         }
         if self.flows.len() > FLOWS_MAX {
             self.shrink();
@@ -132,7 +166,7 @@ impl FlowLog {
 
 #[cfg(test)]
 mod tests {
-    use weft_policy::{Port, Protocol};
+    use weft_policy::Protocol;
 
     use super::*;
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_node::Node;
+use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
-use weft_policy::{Member, Mode, Policy, Table, Topology};
+use weft_policy::{Member, Mode, Perimeter, Policy, PolicySet, ScopedPolicy, Table, Topology};
 
 use super::Networks;
 
 /// A decoded policy or the decoding error, with the hash of its JSON.
-type Decoded = (u64, Result<Arc<Policy>, String>);
+type Decoded = (u64, Result<Arc<ScopedPolicy>, String>);
 
 /// The policies of one network, as this host enforces them.
 #[derive(Debug, Clone)]
@@ -19,6 +20,7 @@ pub(crate) struct Enforced {
     /// The network's name.
     pub(crate) name: String,
     pub(crate) topology: Arc<Topology>,
+    pub(super) perimeter: Arc<Perimeter>,
     /// Why `table` is not the current policies' table. It is then the last good one, or closed.
     pub(crate) error: Option<String>,
     pub(super) table: Arc<Table>,
@@ -26,23 +28,29 @@ pub(crate) struct Enforced {
     /// Until this agent first compiles the policies: the containers that have not changed since
     /// the previous agent stopped. Its table in the kernel stays valid for them.
     unchanged: Option<BTreeSet<Mac>>,
-    source: TopologySource,
+    source: (TopologySource, PerimeterSource),
     decoded: BTreeMap<String, Decoded>,
 }
 
 /// A table, and what it was compiled from.
 #[derive(Debug)]
 pub(super) struct Compiled {
-    pub(super) policies: Vec<Arc<Policy>>,
+    pub(super) policies: Vec<Arc<ScopedPolicy>>,
     pub(super) topology: Arc<Topology>,
+    pub(super) perimeter: Arc<Perimeter>,
     pub(super) table: Arc<Table>,
 }
 
 impl Compiled {
-    fn new(policies: Vec<Arc<Policy>>, topology: Arc<Topology>) -> Result<Arc<Self>, String> {
-        let table = Table::build(&Vec::from_iter(policies.iter().map(Arc::as_ref)), &topology);
+    fn new(
+        policies: Vec<Arc<ScopedPolicy>>,
+        topology: Arc<Topology>,
+        perimeter: Arc<Perimeter>,
+    ) -> Result<Arc<Self>, String> {
+        let table =
+            Table::build(&policies.iter().map(Arc::as_ref).collect(), &topology, &perimeter);
         let table = Arc::new(table.map_err(|error| error.to_string())?);
-        Ok(Arc::new(Self { policies, topology, table }))
+        Ok(Arc::new(Self { policies, topology, perimeter, table }))
     }
 
     /// Returns the table without the containers that have since left or changed.
@@ -54,7 +62,7 @@ impl Compiled {
 }
 
 /// The inputs of a network's last good table, as the previous agent stored them.
-pub(super) type StoredInputs = (Vec<Policy>, Topology);
+pub(super) type StoredInputs = (Vec<ScopedPolicy>, Topology, Perimeter);
 
 /// What the previous agent left for one network.
 #[derive(Debug, Clone, Default)]
@@ -74,7 +82,11 @@ impl Enforced {
     }
 
     pub(crate) fn policies(&self) -> Vec<&Policy> {
-        self.decoded.values().filter_map(|(_, policy)| policy.as_deref().ok()).collect()
+        self.scoped().map(|it| &it.policy).collect()
+    }
+
+    pub(crate) fn scoped(&self) -> impl Iterator<Item = &ScopedPolicy> {
+        self.decoded.values().filter_map(|(_, policy)| policy.as_deref().ok())
     }
 }
 
@@ -89,7 +101,7 @@ fn macs_of(topology: &Topology, selects: impl Fn(&Member) -> bool) -> BTreeSet<M
 #[derive(Debug)]
 pub(super) struct Inputs {
     name: String,
-    source: TopologySource,
+    source: (TopologySource, PerimeterSource),
     /// Each policy's hash, and its JSON unless it is already decoded.
     policies: BTreeMap<String, (u64, Option<Vec<u8>>)>,
 }
@@ -100,6 +112,7 @@ impl Inputs {
         node: &Node,
         versions: &Versions,
         known: &Networks,
+        own: &HostAddresses,
     ) -> BTreeMap<NetworkId, Self> {
         let inputs = versions.iter().filter_map(|(id, versions)| {
             let present = versions.iter().filter_map(|(name, version)| {
@@ -110,7 +123,7 @@ impl Inputs {
             });
             let present: BTreeMap<_, _> = present.collect();
             let network = node.db().definition(*id).filter(|_| !present.is_empty())?;
-            let source = TopologySource::of(node, network);
+            let source = (TopologySource::of(node, network), PerimeterSource::of(node, *id, own));
             Some((*id, Self { name: network.name.clone(), source, policies: present }))
         });
         inputs.collect()
@@ -140,9 +153,12 @@ impl Inputs {
     }
 
     fn build(self, before: Option<&Enforced>, inherited: Inherited) -> Enforced {
-        let topology = Arc::new(self.source.build());
-        if let Some(same) = before.filter(|it| self.has_policies_of(it) && it.topology == topology)
-        {
+        let mut topology = self.source.0.build();
+        let perimeter = Arc::new(self.source.1.build(&mut topology));
+        let topology = Arc::new(topology);
+        if let Some(same) = before.filter(|it| {
+            self.has_policies_of(it) && it.topology == topology && it.perimeter == perimeter
+        }) {
             return Enforced { source: self.source, ..same.clone() };
         }
         let decode = |(name, (digest, json)): (String, (u64, Option<Vec<u8>>))| {
@@ -158,11 +174,18 @@ impl Inputs {
         let decoded: BTreeMap<String, Decoded> = self.policies.into_iter().map(decode).collect();
         let policies: Result<Vec<_>, _> =
             decoded.values().map(|(_, policy)| policy.clone()).collect();
-        let compiled = policies.clone().and_then(|all| Compiled::new(all, topology.clone()));
+        let compiled = policies
+            .clone()
+            .and_then(|all| Compiled::new(all, topology.clone(), perimeter.clone()));
         let error = compiled.as_ref().err().cloned();
         let last_good = compiled.ok().or_else(|| before?.last_good.clone()).or_else(|| {
-            let (policies, topology) = inherited.table?;
-            Compiled::new(policies.into_iter().map(Arc::new).collect(), Arc::new(topology)).ok()
+            let (policies, topology, perimeter) = inherited.table?;
+            Compiled::new(
+                policies.into_iter().map(Arc::new).collect(),
+                Arc::new(topology),
+                Arc::new(perimeter),
+            )
+            .ok()
         });
         let mut table = match &last_good {
             Some(current) if error.is_none() => current.table.clone(),
@@ -171,7 +194,9 @@ impl Inputs {
                 let is_audit =
                     |(_, one): &Decoded| one.as_ref().is_ok_and(|it| it.mode == Mode::Audit);
                 let mode = if decoded.values().all(is_audit) { Mode::Audit } else { Mode::Enforce };
-                Arc::new(Table::closed(&topology, mode))
+                let readable = decoded.values().filter_map(|(_, policy)| policy.as_deref().ok());
+                let engine_mode = PolicySet::from_iter(readable).engine_mode();
+                Arc::new(Table::closed_on(&topology, mode, engine_mode))
             }
         };
         let unchanged = error.as_ref().and_then(|_| match before {
@@ -179,12 +204,13 @@ impl Inputs {
             None => Some(macs_of(&topology, |one| inherited.endpoints.contains(&one.endpoint))),
         });
         if let (Ok(policies), Some(members)) = (&policies, &unchanged) {
-            let policies = Vec::from_iter(policies.iter().map(Arc::as_ref));
+            let policies = PolicySet::from_iter(policies.iter().map(Arc::as_ref));
             Arc::make_mut(&mut table).prefer_installed(&policies, members.clone());
         }
         Enforced {
             name: self.name,
             topology,
+            perimeter,
             error,
             table,
             last_good,

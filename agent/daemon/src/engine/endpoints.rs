@@ -180,6 +180,11 @@ impl EngineEndpoints {
         Ok(engine_interface(definition, &joined, sandbox, egress))
     }
 
+    /// Waits until policies apply to the interfaces that the engine has added to its containers.
+    pub(crate) async fn filter_other_interfaces(&self) {
+        self.enforcer.filter_engine_links().await;
+    }
+
     /// Removes an endpoint from its sandbox, if it has one.
     pub(crate) async fn leave(&self, endpoint: EndpointId) -> Answer<()> {
         requests::command(&self.core, endpoint, EndpointCommand::Leave(Leave::Any)).await.map(drop)

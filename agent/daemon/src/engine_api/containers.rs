@@ -4,6 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_policy::Binding;
+
 use super::Details;
 
 /// Docker's default network, which has no DNS names.
@@ -123,6 +125,11 @@ impl Containers {
         if let Some(details) = self.details.get_mut(id) {
             details.note_signal(signal);
         }
+    }
+
+    /// Returns the published ports of an endpoint's container, once it has been inspected.
+    pub(crate) fn ports(&self, endpoint: &str) -> Option<&[Binding]> {
+        Some(&self.details.get(self.by_endpoint.get(endpoint)?)?.ports)
     }
 
     /// Whether an endpoint's container has received its stop signal.

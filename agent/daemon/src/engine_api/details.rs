@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use weft_policy::{Binding, Port, Publisher};
 
 use super::{Container, SERVICE, SERVICE_ID};
 
@@ -30,6 +31,8 @@ pub(crate) struct Details {
     pub(crate) is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
     pub(crate) network_labels: BTreeMap<String, Labels>,
+    /// The published ports, except those of Swarm's routing mesh.
+    pub(super) ports: Vec<Binding>,
     /// The engine's timestamp, which identifies one run of the container.
     pub(super) started_at: String,
     stop_signal: Option<i32>,
@@ -56,6 +59,7 @@ impl Details {
             labels: weft_labels(labels),
             is_one_off,
             network_labels: BTreeMap::new(),
+            ports: ports_of(container),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
             signalled_at: None,
@@ -72,6 +76,17 @@ impl Details {
             self.signalled_at = Some(Instant::now());
         }
     }
+}
+
+fn ports_of(container: &Container) -> Vec<Binding> {
+    let all = container.network_settings.ports.iter().flatten();
+    Binding::merged(all.flat_map(|(target, hosts)| {
+        hosts.iter().flatten().filter_map(|host| {
+            let target: Port = target.parse().ok()?;
+            let port = Port { number: host.host_port.parse().ok()?, ..target };
+            Binding::new(Publisher::Engine, host.host_ip.parse().ok(), port, target.number)
+        })
+    }))
 }
 
 /// Keeps the labels that are meant for Weft, including those with wrong capitalisation.

@@ -5,18 +5,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
+use weft_api::{EndpointId, NetworkId};
 use weft_overlay::FailedHosts;
 use weft_overlay::access::Access;
 use weft_overlay::netlink::executor::{
     AccessStatus, BalancerStatus, DesiredServices, Eviction, FlowRecord, PolicyStatus, TableKind,
 };
-use weft_overlay::netlink::filters::{FlowReader, ProgramStatus};
+use weft_overlay::netlink::filters::{FlowReader, ProgramStatus, Trigger};
 use weft_overlay::netlink::{Executor, NetlinkError};
-use weft_overlay::publish::Protocol;
+use weft_overlay::publish::{Protocol, PublishedPort};
 use weft_policy::Table;
 
 use super::{OverlayDriver, Request};
@@ -76,6 +76,33 @@ impl OverlayDriver {
         });
         // This fails only if the agent is stopping.
         drop(planned.await);
+    }
+
+    /// Returns once the veths that Docker has created so far have their policy filters.
+    pub(crate) async fn filter_engine_links(&self) {
+        let planned = self.plan(|task| {
+            task.engine_trigger = Trigger::LinkEvent;
+            Ok(())
+        });
+        // This fails only if the agent is stopping.
+        drop(planned.await);
+    }
+
+    /// Returns the ports that Weft publishes for those of these endpoints that it has restored.
+    pub(crate) async fn ports_of(
+        &self,
+        network: NetworkId,
+        endpoints: Vec<EndpointId>,
+    ) -> BTreeMap<EndpointId, Vec<PublishedPort>> {
+        let (answer, result) = oneshot::channel();
+        self.submit(move |task| {
+            let ports = endpoints.into_iter().filter_map(|id| {
+                Some((id, task.planner.published(network, id).ok()?.iter().copied().collect()))
+            });
+            drop(answer.send(ports.collect()));
+        })
+        .await;
+        result.await.unwrap_or_default()
     }
 
     /// Checks that this host can load the policy filter, unless it has no eBPF at all.

@@ -1,5 +1,6 @@
 //! The task that owns the data path. It turns requests into kernel operations and repairs drift.
 
+mod engine_links;
 mod inspect;
 mod peer_counters;
 mod ports;
@@ -18,6 +19,8 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
+use weft_overlay::netlink::filters::Trigger;
+use weft_overlay::netlink::watch::Changes;
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
@@ -103,6 +106,10 @@ pub struct OverlayTask {
     /// Whether the kernel state for exposed networks and published services must be updated,
     /// because their settings or the networks' interfaces have changed.
     pub(super) is_access_outdated: bool,
+    /// Subscribed while a Docker container has a policy with `interfaces: all`.
+    link_events: Option<Changes>,
+    /// How thoroughly the current round compares the filters on Docker's veths.
+    pub(super) engine_trigger: Trigger,
 }
 
 /// A request whose kernel operations are planned but not applied yet. `operations` is their index
@@ -187,6 +194,8 @@ impl OverlayTask {
             claimed: BTreeSet::new(),
             repairs_noted: BTreeMap::new(),
             is_access_outdated: true,
+            link_events: None,
+            engine_trigger: Trigger::Request,
         }
     }
 
@@ -234,6 +243,9 @@ impl OverlayTask {
                         schedule.request(Instant::now() + delay);
                     }
                 }
+                () = engine_links::link_event(&mut self.link_events) => {
+                    self.filter_engine_links(Trigger::LinkEvent).await;
+                }
                 () = sleep_until(refresh.due()) => {
                     let start = Instant::now();
                     self.executor.adapt_to_host().await;
@@ -276,6 +288,8 @@ impl OverlayTask {
         }
         let failures = self.apply(operations).await;
         self.executor.sync_filters(&self.planner).await;
+        let trigger = std::mem::replace(&mut self.engine_trigger, Trigger::Request);
+        self.filter_engine_links(trigger).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
         // A network's gateway also accepts the source addresses that its containers have in other

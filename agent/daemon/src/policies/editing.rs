@@ -1,81 +1,39 @@
 //! Applies and removes policies.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
+use weft_agent_client::policy::{Applied, ApplyRequest, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
+use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, waiting};
+use weft_node::swarm::swarm_network_id;
 use weft_policy::{
-    Checker, Mode, POLICIES_MAX, Policy, Protocol, Review, Table, TooLarge, Topology, Verdict,
-    review,
+    Gaps, Mode, POLICIES_MAX, Policy, Protocol, Review, ScopedPolicy, Site, Verdict, run_tests,
 };
 
-use super::{Policies, compiling};
+use super::{Policies, compiling, dry_run};
 use crate::control::{Answer, NetworkRef};
-use crate::diagnostics::ClusterSurvey;
-use crate::enforcer::{Enforced, now_ms, selector_at};
 
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;
-
-/// A policy that is about to be applied, with the policies that it joins.
-#[derive(Clone)]
-struct Candidate {
-    policy: Arc<Policy>,
-    current: Option<Arc<Enforced>>,
-}
-
-impl Candidate {
-    fn current(&self) -> Vec<&Policy> {
-        self.current.as_ref().map(|one| one.policies()).unwrap_or_default()
-    }
-
-    fn others(&self) -> Vec<&Policy> {
-        self.current().into_iter().filter(|other| other.name != self.policy.name).collect()
-    }
-
-    /// Returns the open TCP connections and the `recent` other flows that the policy would deny.
-    fn cut(&self, survey: &ClusterSurvey, recent: Vec<Flow>) -> Result<Vec<Flow>, TooLarge> {
-        let enforced = Policy { mode: Mode::Enforce, ..(*self.policy).clone() };
-        let (topology, after): (&Topology, _) =
-            (&survey.topology, [self.others(), vec![&enforced]].concat());
-        let (old, new) =
-            (Table::compile(&self.current(), topology)?, Table::compile(&after, topology)?);
-        let mut cut = BTreeMap::<FlowKey, u64>::new();
-        let key = |source, destination, port| {
-            let network = enforced.network.clone();
-            FlowKey { network, source, destination, port, verdict: Verdict::WouldDeny }
-        };
-        for &(from, to, port, count) in &survey.connections {
-            let is_denied = |table: &Table| table.verdict(from, to, port) == Verdict::Denied;
-            if is_denied(&new) && !is_denied(&old) {
-                let (source, destination) =
-                    (selector_at(topology, from), selector_at(topology, to));
-                *cut.entry(key(source, destination, port)).or_default() += count;
-            }
-        }
-        let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
-        let checker = Checker::new(&after, topology, ends.collect())?;
-        for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in &recent {
-            if checker.with_verdict((source, destination), *port, Verdict::Denied).next().is_some()
-            {
-                *cut.entry(key(source.clone(), destination.clone(), *port)).or_default() += count;
-            }
-        }
-        Ok(cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() }).collect())
-    }
-}
 
 impl Policies {
     pub(super) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run, before_network } = request;
         policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
+        if let Some(member) = self.older_member().await?.filter(|_| policy.covers_all()) {
+            return Err(ControlError::forbidden(format!(
+                "policy `{}` has `interfaces: all`, but node `{member}` runs release 0.3.0 or \
+                 earlier",
+                policy.name
+            ))
+            .with_hint("upgrade that node, or remove the key until then"));
+        }
         let network = match self.definitions.resolve(&NetworkRef::new(&policy.network)).await {
             _ if before_network && self.definitions.named(&policy.network).await?.is_none() => {
                 if dry_run {
@@ -91,18 +49,27 @@ impl Policies {
         let mut survey = self.diagnostics.survey_cluster(&network, depth).await?;
         survey.check_complete()?;
         let editing = self.editing.lock().await;
-        let candidate =
-            Candidate { policy: Arc::new(policy), current: self.current(network.id).await };
-        let others = candidate.others().into_iter().cloned().collect();
-        let mut warnings =
-            review_beside(Policy::clone(&candidate.policy), others, survey.topology.clone())
-                .await?;
+        let current = self.current(network.id).await;
+        let current = Vec::from_iter(current.iter().flat_map(|it| it.scoped()).cloned());
+        let others = Vec::from_iter(current.iter().filter(|it| it.name != policy.name).cloned());
+        let may_use_bridge =
+            !network.internal && survey.uses_bridge.unwrap_or(swarm_network_id(&network).is_some());
+        let site = (survey.site.clone(), may_use_bridge);
+        let mut warnings = review_beside(policy.clone(), others.clone(), site).await?;
+        let unmatched = Unmatched::among(policy.all_selectors(), &survey.site.topology);
+        warnings.extend(unmatched.into_iter().map(|it| it.text));
         warnings.append(&mut survey.warnings);
-        let changed = !candidate.current().contains(&&*candidate.policy);
+        let changed = !current.contains(&policy);
         if dry_run {
-            if candidate.current.is_none() {
+            if current.is_empty() {
                 let text = "only TCP connections were examined; other flows are recorded while \
                             the network has a policy, which can be in audit mode";
+                warnings.push(text.to_owned());
+            } else if may_use_bridge
+                && policy.covers_all() != current.iter().any(|it| it.covers_all())
+            {
+                let text = "on Docker's published ports and egress, only the result for TCP \
+                            connections is exact, because the policy changes `interfaces`";
                 warnings.push(text.to_owned());
             }
             let (network, within_s) = (Some(network.name), Some(DATAGRAM_FLOW_S));
@@ -111,12 +78,17 @@ impl Policies {
             recent.retain(|it| {
                 it.key.port.protocol != Protocol::TCP && it.key.verdict != Verdict::Denied
             });
-            let cut = compiling(move || candidate.cut(&survey, recent)).await?;
+            policy.mode = Mode::Enforce;
+            let cut = compiling(move || {
+                let sets = (current.iter().collect(), others.iter().chain([&policy]).collect());
+                dry_run::cut(sets, (&policy.network, &survey), &recent)
+            });
+            let cut = cut.await?;
             return Ok(Applied { changed, warnings, cut, ..Applied::default() });
         }
-        let name = candidate.policy.name.clone();
+        let name = policy.name.clone();
         let (key, stamp) =
-            self.store((network.id, &network.name), &name, Some(candidate.policy)).await?;
+            self.store((network.id, &network.name), &name, Some(Arc::new(policy))).await?;
         drop(editing);
         let waiting = key.0 == BY_NAME;
         let pending = self.diagnostics.await_edit(key, stamp).await?;
@@ -148,7 +120,7 @@ impl Policies {
         &self,
         (id, network): (NetworkId, &str),
         name: &str,
-        policy: Option<Arc<Policy>>,
+        policy: Option<Arc<ScopedPolicy>>,
     ) -> Answer<((NetworkId, String), Stamp)> {
         let text = policy.as_ref().map_or_else(
             || "was removed".to_owned(),
@@ -173,16 +145,30 @@ impl Policies {
 
 /// Runs a policy's tests beside the network's other policies, and returns the warnings.
 pub(super) async fn review_beside(
-    policy: Policy,
-    others: Vec<Policy>,
-    topology: Topology,
+    policy: ScopedPolicy,
+    others: Vec<ScopedPolicy>,
+    (site, may_use_bridge): (Site, bool),
 ) -> Answer<Vec<String>> {
     let (name, network) = (policy.name.clone(), &policy.network);
     if others.len() >= POLICIES_MAX {
         let error = format!("network `{network}` has {POLICIES_MAX} policies, which is the limit");
         return Err(ControlError::invalid(error).with_hint("merge some of the policies"));
     }
-    let reviewed = compiling(move || review(&policy, &Vec::from_iter(&others), &topology));
+    let reviewed = compiling(move || {
+        let mut review = run_tests((&policy, policy.interfaces), &others.iter().collect(), &site)?;
+        let gaps = Gaps::find(&others.iter().chain([&policy]).collect(), &site)?;
+        let described = describe_gaps(&gaps).into_iter();
+        review.warnings.extend(described.map(|(detail, hint)| format!("{detail}; {hint}")));
+        if may_use_bridge
+            && gaps.uncovered.is_empty()
+            && gaps.partial_policies.contains(&policy.name)
+        {
+            let text = "without `interfaces: all`, the policy will not filter the published ports \
+                        and the egress of containers that use Docker's gateway";
+            review.warnings.push(text.to_owned());
+        }
+        Ok(review)
+    });
     let Review { failures, warnings } = reviewed.await?;
     if failures.is_empty() {
         return Ok(warnings);

@@ -7,14 +7,14 @@ use weft_api::control::ControlError;
 use weft_node::access::BY_NAME;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::release::older_members;
-use weft_policy::{Policy, Topology};
+use weft_policy::{Policy, ScopedPolicy, Site};
 
 use super::Policies;
 use super::editing::{check_name, review_beside};
 use crate::control::Answer;
 use crate::networks::check_network_name;
 
-pub(super) fn decode(policy: &Unbound) -> Answer<Policy> {
+pub(super) fn decode(policy: &Unbound) -> Answer<ScopedPolicy> {
     serde_json::from_slice(&policy.json).map_err(|error| {
         let name = &policy.name;
         ControlError::internal(format!("this release cannot read policy `{name}`: {error}"))
@@ -23,7 +23,7 @@ pub(super) fn decode(policy: &Unbound) -> Answer<Policy> {
 
 impl Policies {
     /// Lists the waiting and the lost policies of a network name.
-    async fn unbound(&self, network: &str) -> Answer<Vec<Unbound>> {
+    pub(super) async fn unbound(&self, network: &str) -> Answer<Vec<Unbound>> {
         let mut all = self.core.with_node(|node, _| waiting::unbound(node)).await?;
         all.retain(|one| one.network == network);
         Ok(all)
@@ -33,14 +33,13 @@ impl Policies {
         Ok(self.unbound(network).await?.into_iter().find(|one| one.name == name))
     }
 
-    async fn older_member(&self) -> Answer<Option<String>> {
+    pub(super) async fn older_member(&self) -> Answer<Option<String>> {
         self.core.with_node(|node, _| older_members(node).next().map(|one| one.name.clone())).await
     }
 
-    /// Runs the checks for a policy that is to wait. Its selectors cannot match a container yet,
-    /// so there are no warnings.
-    pub(super) async fn review_waiting(&self, policy: &Policy) -> Answer<Applied> {
-        let Policy { name, network, .. } = policy;
+    /// Runs the checks for a policy that is to wait.
+    pub(super) async fn review_waiting(&self, policy: &ScopedPolicy) -> Answer<Applied> {
+        let Policy { name, network, .. } = &policy.policy;
         check_network_name(network)?;
         check_name(name)?;
         if let Some(member) = self.older_member().await? {
@@ -55,11 +54,11 @@ impl Policies {
         let mut others = current.collect::<Answer<Vec<_>>>()?;
         let changed = !others.contains(policy);
         others.retain(|other| other.name != *name);
-        review_beside(policy.clone(), others, Topology::default()).await?;
-        Ok(Applied { changed, waiting: true, ..Applied::default() })
+        let warnings = review_beside(policy.clone(), others, (Site::default(), true)).await?;
+        Ok(Applied { changed, warnings, waiting: true, ..Applied::default() })
     }
 
-    pub(super) async fn apply_waiting(&self, policy: Policy) -> Answer<Applied> {
+    pub(super) async fn apply_waiting(&self, policy: ScopedPolicy) -> Answer<Applied> {
         let editing = self.editing.lock().await;
         let applied = self.review_waiting(&policy).await?;
         let (network, name) = (policy.network.clone(), policy.name.clone());

@@ -1,10 +1,13 @@
 //! The checks of network policies.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weft_agent_client::text::{closest, nearest};
 use weft_api::control::Check;
 use weft_overlay::netlink::executor::PolicyStatus;
+use weft_policy::{Gaps, Selector, Topology};
 
 const LISTED_MAX: usize = 4;
 
@@ -32,8 +35,45 @@ pub struct NetworkObservation {
     pub containers: Vec<String>,
     /// The node and name of each container whose names and labels are unknown or untrusted.
     pub unidentified: Vec<(String, String)>,
-    /// The unfiltered interfaces of this node's containers.
-    pub bypasses: Vec<Bypass>,
+    /// The traffic of this node's containers that evades the policies.
+    pub gaps: Gaps,
+    /// The selectors that match no running container.
+    pub unmatched: Vec<Unmatched>,
+}
+
+/// A selector that matches no running container.
+#[derive(Debug, Clone)]
+pub struct Unmatched {
+    /// A sentence with the selector and the closest name.
+    pub text: String,
+    /// A running container has a similar name.
+    pub is_typo: bool,
+}
+
+impl Unmatched {
+    /// Finds such selectors.
+    pub fn among<'a>(
+        all: impl IntoIterator<Item = &'a Selector>,
+        topology: &Topology,
+    ) -> Vec<Self> {
+        let identities = topology.members.iter().filter_map(|member| member.identity.as_ref());
+        let names = identities.flat_map(|it| &it.names).map(String::as_str);
+        let names: BTreeSet<_> = names.filter(|name| !name.starts_with('.')).collect();
+        let describe = |selector: &Selector| {
+            let mut text = format!("`{selector}` matches no running container");
+            let (Selector::Name(name) | Selector::Service(name)) = selector else {
+                return Self { text, is_typo: false };
+            };
+            let similar = nearest(name, names.iter().copied());
+            if let Some(meant) = similar {
+                text += &format!("; did you mean `service:{meant}`?");
+            } else if let Some(other) = closest(name, names.iter().copied()) {
+                text += &format!("; the closest name is `{other}`");
+            }
+            Self { text, is_typo: similar.is_some() }
+        };
+        weft_policy::unmatched(all, topology).into_iter().map(describe).collect()
+    }
 }
 
 /// Why a policy does not apply to its network's successor.
@@ -77,16 +117,19 @@ fn short_list(items: impl ExactSizeIterator<Item = String>) -> String {
     items.take(LISTED_MAX).chain(rest).collect::<Vec<_>>().join(", ")
 }
 
-/// Describes the interfaces that policies cannot filter, if there are any.
-pub fn describe_bypasses(all: &[Bypass]) -> Option<String> {
-    let each =
-        all.iter().map(|it| format!("{} of `{}` ({})", it.interface, it.container, it.address));
-    (!all.is_empty()).then(|| {
-        format!(
-            "policies do not filter the interfaces of `docker_gwbridge` or of other networks: {}",
-            short_list(each)
-        )
-    })
+/// Describes the traffic that evades policies. Returns each finding with its remedy.
+pub fn describe_gaps(gaps: &Gaps) -> Vec<(String, String)> {
+    let partial = short_list(gaps.partial_policies.iter().map(|name| format!("`{name}`")));
+    let lists = [
+        (&gaps.uncovered, format!("add `interfaces: all` to policy {partial}")),
+        (&gaps.foreign, "disconnect the other network, or use a Weft network with a policy".into()),
+    ];
+    let unfiltered = lists.into_iter().filter(|(all, _)| !all.is_empty()).map(|(all, hint)| {
+        (format!("policies do not filter {}", short_list(all.iter().cloned())), hint)
+    });
+    let hint = "the label `weft.publish` opens a port that keeps the client's address";
+    let masqueraded = gaps.masqueraded.iter().take(LISTED_MAX);
+    unfiltered.chain(masqueraded.map(|text| (text.clone(), hint.to_owned()))).collect()
 }
 
 /// Reports where policies are not in force. `conflicts` describe concurrent edits.
@@ -105,7 +148,9 @@ pub fn checks(
     if checks.is_empty() && !networks.is_empty() {
         let mode = |one: &NetworkObservation| if one.is_enforced { "enforced" } else { "audited" };
         let modes = networks.iter().map(|one| format!("{} in `{}`", mode(one), one.name));
-        checks.push(Check::ok("policy", format!("policies are {}", short_list(modes))));
+        let unmatched = networks.iter().flat_map(|one| &one.unmatched).take(LISTED_MAX);
+        let notes: String = unmatched.flat_map(|one| ["; ", one.text.as_str()]).collect();
+        checks.push(Check::ok("policy", format!("policies are {}{notes}", short_list(modes))));
     }
     checks
 }
@@ -148,10 +193,11 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
              until then, no allow rule matches them by name or label",
         ));
     }
-    checks.extend(describe_bypasses(&network.bypasses).map(|detail| {
-        let hint = "create Docker networks with `-o gateway=weft` or `--internal`, and give the \
-                    containers' other Weft networks a policy too";
-        Check::warn("policy", format!("in `{name}`, {detail}"), hint)
-    }));
+    let typos = network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX);
+    let hint = "correct the selector and apply the policy again, or start the container";
+    let typos = typos.map(|one| (one.text.clone(), hint.to_owned()));
+    for (detail, hint) in describe_gaps(&network.gaps).into_iter().chain(typos) {
+        checks.push(Check::warn("policy", format!("in `{name}`, {detail}"), hint));
+    }
     checks
 }

@@ -8,7 +8,7 @@ use weft_planner::op::KernelOp;
 
 use super::{AccessStatus, Executor, PolicyStatus};
 use crate::bpf::desired::LocalVtep;
-use crate::filters::Filters;
+use crate::filters::{EngineSandboxes, Filters, Trigger};
 use crate::kernel::error::NetlinkError;
 use crate::programs::policy;
 use crate::programs::return_path::{self, ReturnPath};
@@ -39,6 +39,12 @@ impl Executor {
     #[doc(hidden)]
     pub async fn sync_filters(&mut self, planner: &Planner) {
         self.filters.sync(&mut self.connections, planner).await;
+    }
+
+    /// Updates the policy filters on Docker's veths. Call it after [`Self::sync_filters`].
+    #[doc(hidden)]
+    pub async fn sync_engine_links(&mut self, sandboxes: &EngineSandboxes<'_>, trigger: Trigger) {
+        self.filters.sync_engine_links(&mut self.connections, sandboxes, trigger).await;
     }
 
     /// Keeps room in the connection tables, and ends the connections to backends that no longer

@@ -77,7 +77,7 @@ impl Filters {
         let is_used = self.desired.policies.as_ref().is_some_and(|all| !all.is_empty());
         PolicyStatus {
             unavailable: program.unsupported().filter(|_| is_used).cloned(),
-            error: program.error().cloned(),
+            error: program.error().or(self.engine_links.error.as_ref()).cloned(),
             denials: self.program().map(PolicyFilter::denials).unwrap_or_default(),
         }
     }

@@ -53,6 +53,11 @@ const fn ingress(priority: u16, handle: u16) -> Slot {
     Slot { priority, handle, parent: FILTERS }
 }
 
+/// The slot of one network's policy filter on one of Docker's veths.
+pub(crate) const fn engine_policy(to_container: bool, number: u16) -> Slot {
+    Slot { handle: number, parent: if to_container { EGRESS_FILTERS } else { FILTERS }, ..POLICY }
+}
+
 /// The slot that release 0.2.0 used for the [`LIMIT`] filter.
 pub(crate) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(crate) const PORT_FILTER: Slot = ingress(7900, 1);
@@ -207,6 +212,17 @@ pub(crate) async fn programs_in(
         }
     }
     Ok(found)
+}
+
+/// Returns the programs that have a slot's priority, by handle.
+pub(crate) async fn programs_beside(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<BTreeMap<u16, Attached>, NetlinkError> {
+    let filters = filters_below(connection, link, slot.parent).await?;
+    let found = filters.iter().filter(|filter| is_in(filter, slot)).filter_map(program_of);
+    Ok(found.map(|((_, handle), program)| (handle, program)).collect())
 }
 
 fn program_of(filter: &TcMessage) -> Option<((u16, u16), Attached)> {

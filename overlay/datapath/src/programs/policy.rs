@@ -21,6 +21,7 @@ use weft_policy::Table;
 use self::records::Records;
 pub use self::records::{Denials, FlowEnd, FlowReader, FlowRecord};
 use self::tables::Tables;
+pub(crate) use self::tables::{EngineBridge, EnginePorts};
 use super::connection_table::{ConnectionTable, Eviction, User};
 use crate::bpf::Maps;
 use crate::bpf::attachments::{LinkRole, Placement, Target};
@@ -87,7 +88,7 @@ fn table<'a>(desired: &'a Desired, namespace: &str) -> Option<&'a (NetworkId, Ar
 
 #[derive(Debug)]
 pub(crate) struct PolicyFilter {
-    tables: Tables,
+    pub(crate) tables: Tables,
     records: Records,
     connections: ConnectionTable<flows::Established>,
     /// What this agent last wrote for each network. The others have the previous agent's entries.

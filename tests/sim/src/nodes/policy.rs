@@ -15,7 +15,8 @@ impl Nodes {
         self.note_on(host, format!("apply policy {}", policy.name));
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
-        policies::write(node, (network, &policy.name), Some(policy), now).expect("a small policy");
+        policies::write(node, (network, &policy.name), Some(&policy.clone().into()), now)
+            .expect("a small policy");
         self.drain(host);
     }
 

@@ -49,6 +49,13 @@ pub(crate) async fn check(
     found(&context, policies(&context)?.check(NetworkRef::new(network), request)).await
 }
 
+pub(crate) async fn audit(
+    State(context): State<Context>,
+    PathParams(network): PathParams<String>,
+) -> Reply {
+    found(&context, policies(&context)?.audit(NetworkRef::new(network))).await
+}
+
 pub(crate) async fn learn(
     State(context): State<Context>,
     PathParams(network): PathParams<String>,

@@ -1,66 +1,19 @@
 //! Inspects this host's containers for policy requests and for `weft doctor`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation};
-use weft_agent_diagnostics::peer_messages::{Survey, SurveyDepth};
-use weft_agent_diagnostics::probe::sockets::tcp_connections;
+use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
+use weft_agent_diagnostics::peer_messages::{Survey, SurveyDepth, SurveyedPaths};
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::access::is_docker_id;
-use weft_node::endpoints::Endpoint;
-use weft_node::{Node, policies};
-use weft_overlay::netlink::{Connection, Namespace, address, link};
-use weft_policy::{Mode, Port, Protocol, Topology, Zone};
+use weft_node::endpoints::EgressProvider;
+use weft_node::{Node, policies, release};
+use weft_policy::{Gaps, Mode, Via};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-
-/// A local container of a network.
-struct Container {
-    endpoint: Endpoint,
-    namespace: Namespace,
-    /// The MAC addresses of its interfaces that a policy filters.
-    filtered: BTreeSet<weft_api::Mac>,
-}
-
-impl Container {
-    /// Lists the interfaces with a global address, other than the filtered ones.
-    async fn bypasses(&self) -> Vec<Bypass> {
-        let read = async {
-            let mut connection = Connection::open(&self.namespace).await.ok()?;
-            link::list(&mut connection).await.ok().zip(address::list(&mut connection).await.ok())
-        };
-        let (links, addresses) = read.await.unwrap_or_default();
-        let is_filtered =
-            |link: &link::Link| link.mac.is_some_and(|mac| self.filtered.contains(&mac));
-        let others = links.into_iter().filter(|it| it.up && it.name != "lo" && !is_filtered(it));
-        let bypasses = others.filter_map(|link| {
-            let (_, address) = addresses.iter().find(|(index, _)| *index == link.index)?;
-            Some(Bypass {
-                container: self.endpoint.called(),
-                interface: link.name,
-                address: address.ip(),
-            })
-        });
-        bypasses.collect()
-    }
-
-    /// Lists the open TCP connections in the network. A connection between two containers is listed
-    /// only by its server, which sees the real client and not a virtual IP.
-    fn connections(&self, topology: &Topology) -> Vec<(std::net::IpAddr, std::net::IpAddr, Port)> {
-        let mut all = tcp_connections(&self.namespace);
-        all.retain(|(client, server)| {
-            let is_outbound = topology.zone_of(server.ip().into()) != Zone::Container;
-            let own = if is_outbound { client.ip() } else { server.ip() };
-            client.ip() != server.ip() && self.endpoint.has(own)
-        });
-        let port = |number| Port { protocol: Protocol::TCP, number };
-        all.into_iter()
-            .map(|(client, server)| (client.ip(), server.ip(), port(server.port())))
-            .collect()
-    }
-}
+use crate::policies::compiling;
 
 /// Reports the policies that no later network will receive.
 fn unbound_checks(node: &Node) -> Vec<Check> {
@@ -78,29 +31,6 @@ fn unbound_checks(node: &Node) -> Vec<Check> {
 }
 
 impl Diagnostics {
-    async fn local_containers(&self, network: NetworkId) -> Answer<Vec<Container>> {
-        let protected = self.enforcer.networks();
-        let found = self.core.with_endpoints(move |all| {
-            let is_filtered =
-                |one: &Endpoint| one.network == network || protected.contains_key(&one.network);
-            let mut filtered = BTreeMap::<&str, BTreeSet<_>>::new();
-            for one in all.all().filter(|one| is_filtered(one)) {
-                one.sandbox
-                    .iter()
-                    .for_each(|it| filtered.entry(&it.key).or_default().extend(one.mac));
-            }
-            let joined = all.of(network).filter_map(|one| {
-                let key = &one.sandbox.as_ref()?.key;
-                Some((one.clone(), key.clone(), filtered.get(key.as_str())?.clone()))
-            });
-            joined.collect::<Vec<_>>()
-        });
-        let containers = found.await?.into_iter().filter_map(|(endpoint, key, filtered)| {
-            Some(Container { endpoint, namespace: weft_agent_dns::namespace(&key)?, filtered })
-        });
-        Ok(containers.collect())
-    }
-
     /// Reports this node's containers in a network.
     pub(in crate::diagnostics) async fn survey(
         &self,
@@ -108,42 +38,86 @@ impl Diagnostics {
         depth: SurveyDepth,
     ) -> Answer<Survey> {
         let mut topology = self.local_topology(network).await?;
-        let own = self.core.with_node(|node, _| node.id()).await?;
-        topology.members.retain(|member| member.node == own);
+        let read = self.core.with_node(move |node, _| {
+            let catalog = node.catalog().network(network);
+            let own = catalog.records().filter(|(_, it)| it.node == node.id());
+            let backends = own.flat_map(|(id, it)| it.serves.iter().map(move |ip| (*ip, id)));
+            let holds = node.endpoints().holds().filter(|hold| hold.network == network);
+            let uses_bridge = holds.map(|hold| hold.way_out == EgressProvider::Engine).max();
+            let is_mixed = release::older_members(node).next().is_some();
+            (node.id(), Vec::from_iter(backends), uses_bridge, is_mixed)
+        });
+        let (node, backends, uses_bridge, is_mixed) = read.await?;
+        topology.members.retain(|member| member.node == node);
         let mut survey = Survey { members: topology.members.clone(), ..Survey::default() };
-        if depth == SurveyDepth::Members {
-            return Ok(survey);
-        }
-        survey.unavailable = self.overlay.check_policies().await?.unavailable;
+        let status = match depth {
+            SurveyDepth::Members => self.overlay.policy_status().await,
+            SurveyDepth::Enforcement | SurveyDepth::Connections => {
+                self.overlay.check_policies().await?
+            }
+        };
+        survey.unavailable = status.unavailable;
         if survey.unavailable.is_some() {
             survey.members.iter_mut().for_each(|member| member.identity = None);
         }
-        let mut counts = BTreeMap::<_, u64>::new();
-        for container in self.local_containers(network).await? {
-            survey.bypasses.extend(container.bypasses().await);
-            if depth == SurveyDepth::Connections {
-                container
-                    .connections(&topology)
-                    .into_iter()
-                    .for_each(|it| *counts.entry(it).or_default() += 1);
-            }
+        let addresses = self.enforcer.perimeter.read_addresses().await;
+        // A policy is about to be applied, and the peers need these records to compile it. Release
+        // 0.2.0 cannot store them.
+        if depth == SurveyDepth::Enforcement && !is_mixed {
+            self.enforcer.perimeter.publish(network).await;
         }
-        survey.connections =
-            counts.into_iter().map(|((from, to, port), n)| (from, to, port, n)).collect();
+        let inspection = self.inspect_containers(network).await?;
+        let (mut counts, mut interfaces) = (BTreeMap::<_, u64>::new(), Vec::new());
+        for container in inspection.containers {
+            survey.bypasses.extend(container.bypasses());
+            if depth == SurveyDepth::Connections {
+                for connection in container.connections(&topology) {
+                    *counts.entry(connection).or_default() += 1;
+                }
+            }
+            interfaces.push((container.endpoint.id, container.interfaces.into_values().collect()));
+        }
+        let all = counts.into_iter().map(|((via, from, to, port), n)| (via, (from, to, port, n)));
+        let (inside, connections): (Vec<_>, _) = all.partition(|(via, _)| *via == Via::Network);
+        survey.connections = inside.into_iter().map(|(_, it)| it).collect();
+        let outdated = self.enforcer.networks().get(&network).and_then(|it| it.error.clone());
+        survey.paths = Some(SurveyedPaths {
+            node,
+            addresses,
+            ports: self.enforcer.perimeter.ports(network).await?,
+            interfaces,
+            backends,
+            connections,
+            uses_bridge,
+            fault: outdated.or(status.error).or(inspection.error),
+        });
         Ok(survey)
     }
 
     /// Returns the `weft doctor` checks of the network policies.
     pub(in crate::diagnostics) async fn policy_checks(&self) -> Answer<Vec<Check>> {
-        let mut observations = Vec::new();
+        let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
         for (id, network) in self.enforcer.networks() {
             if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
                 continue;
             }
-            let mut bypasses = Vec::new();
-            for container in self.local_containers(id).await? {
-                bypasses.extend(container.bypasses().await);
+            let survey = self.survey(id, SurveyDepth::Members).await?;
+            let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
+            if network.error.is_none() && network.scoped().any(|it| it.covers_all()) {
+                status.error = status.error.take().or(fault);
             }
+            // A starting container may be the one that a selector is meant for.
+            let is_running = !survey.members.is_empty()
+                && network.topology.members.iter().all(|it| it.identity.is_some());
+            let site = self.assemble(id, vec![(String::new(), survey)]).await?.site;
+            let enforced = network.clone();
+            let examined = compiling(move || {
+                let selectors = enforced.scoped().flat_map(|it| it.all_selectors());
+                let unmatched = Unmatched::among(selectors.filter(|_| is_running), &site.topology);
+                // The network's error reports tables that are too large.
+                Ok((Gaps::find(&enforced.scoped().collect(), &site).unwrap_or_default(), unmatched))
+            });
+            let (gaps, unmatched) = examined.await?;
             let members = network.topology.members.clone();
             let named = self.core.with_node(move |node, _| {
                 let own =
@@ -160,7 +134,8 @@ impl Diagnostics {
                 error: network.error.clone(),
                 containers,
                 unidentified,
-                bypasses,
+                gaps,
+                unmatched,
             });
         }
         let conflicts = self.core.with_node(|node, _| {
@@ -173,7 +148,6 @@ impl Diagnostics {
             };
             conflicts.map(describe).collect::<Vec<_>>()
         });
-        let status = self.overlay.policy_status().await;
         let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
         checks.extend(policy::checks(&status, &observations, &conflicts.await?));
         Ok(checks)

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
+use weft_overlay::netlink::filters::Trigger;
 use weft_overlay::netlink::watch::Notification;
 use weft_overlay::{Drift, SyncState, names};
 
@@ -82,6 +83,7 @@ impl OverlayTask {
         let failed = !self.apply(operations).await.is_empty();
         self.allow_multihoming().await;
         self.executor.sync_access(&self.planner, true).await;
+        self.filter_engine_links(Trigger::Scan).await;
         self.note_conflicts();
         Scan { took, failed }
     }

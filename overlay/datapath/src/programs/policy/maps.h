@@ -13,6 +13,8 @@
 enum rule_flags { ALLOW = 1, DENY = 2, NAMED = 16 };
 enum isolation { INGRESS = 1, EGRESS = 2 };
 #define AUDIT_SHIFT 2
+// A policy with `interfaces: all` repeats its DENY and isolation bits, shifted by this many.
+#define ENGINE_SHIFT 4
 
 enum verdict { ALLOWED, WOULD_DENY, DENIED };
 
@@ -31,6 +33,10 @@ struct network {
   struct mac gateway;
   __u16 is_enforcing;
 };
+
+// The key of one of Docker's veths has these bits, and its hook's MESH_HOOK bit, above the number.
+// ENGINE_LINK has the container's MAC address in the network, and ENGINE_PEER the interface's.
+enum link_kind { ENGINE_LINK = 4, ENGINE_PEER = 8 };
 
 struct link_key {
   __u32 network, index;

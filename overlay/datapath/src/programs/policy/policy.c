@@ -6,6 +6,7 @@
 //   container ─ port ▸ BEFORE_BALANCER ▸ load balancer ▸ AFTER_BALANCER ─ bridge or fast path
 //   other host ─ VXLAN device or transit veth ▸ TUNNEL ▸ load balancer ─ port
 //   own host ─ egress link ▸ GATEWAY ─ bridge
+//   container ─ Docker's veth ▸ ENGINE_HOOK, in both directions ─ Docker's bridge (ADR 53)
 //
 // Flows are stored with a backend's address, not with its virtual IP. So a port needs two hooks:
 // replies have that address before the load balancer, and requests after it.
@@ -20,6 +21,10 @@
 static __u64 (*const jiffies)(void) = (void *)BPF_FUNC_jiffies64;
 
 enum hook { BEFORE_BALANCER, AFTER_BALANCER, TUNNEL, GATEWAY };
+// The hooks on Docker's veths combine these bits.
+enum engine_hook { TO_CONTAINER = 1, MESH_HOOK = 2, ENGINE_HOOK = ENGINE_SHIFT };
+// The first two bytes of the MAC address that stands for the clients of Swarm's routing mesh.
+#define MESH_MAC_PREFIX BIG16(0x0f77)
 
 // A flow of a protocol without connections accepts replies for this long after its last packet.
 #define IDLE_TIMEOUT (180 * SECOND)
@@ -39,6 +44,7 @@ struct context {
   struct circumstances now;
   struct case_file file;
   __u32 hook, role;
+  __u32 is_flooded; // Docker's bridge has copied the frame to all its ports
 };
 
 INLINE void *lru_table(const struct flow_key *key) {
@@ -185,8 +191,9 @@ INLINE __u32 decide(struct context *c) {
   result = c->role == MIDSTREAM ? judge_midstream(c, &client)
                                 : judge(&c->file, key, client) & VERDICT_BITS;
   if (is_outdated(c)) return OUTDATED;
-  record(c, client, result, 1);
   verdict = result & VERDICT_BITS;
+  if (c->is_flooded) return verdict;
+  record(c, client, result, 1);
   if (verdict != DENIED && c->role != ERROR) add_flow(c, client, verdict);
   return verdict;
 }
@@ -238,15 +245,41 @@ FUNCTION void track_connection(struct __sk_buff *skb) {
         user_of(&view.key, flow));
 }
 
+// Gives a frame on one of Docker's veths the MAC addresses that it would have in the network.
+// Returns 0 if the veth needs no filter any more.
+FUNCTION int translate_macs(struct __sk_buff *skb, struct context *c) {
+  __u32 number = c->file.number | (c->hook & MESH_HOOK) << NETWORK_BITS;
+  struct link_key link = {number | ENGINE_LINK << NETWORK_BITS, skb->ifindex};
+  const struct mac *own = lookup(&links_v1, &link);
+  if (!own) return 0;
+  struct mac other = {{MESH_MAC_PREFIX}};
+  if (!(c->hook & MESH_HOOK)) other = c->file.network->gateway;
+  if (!(c->hook & TO_CONTAINER)) {
+    c->now.from = *own, c->now.to = other;
+    return 1;
+  }
+  link.network = number | ENGINE_PEER << NETWORK_BITS;
+  const struct mac *peer = lookup(&links_v1, &link), *to = &c->now.to;
+  if (peer)
+    c->is_flooded = (peer->words[0] ^ to->words[0]) | (peer->words[1] ^ to->words[1]) |
+                    (peer->words[2] ^ to->words[2]);
+  c->now.from = other, c->now.to = *own;
+  return 1;
+}
+
 SECTION("classifier") int policy(struct __sk_buff *skb) {
   __u32 class = (__u16)skb->tc_classid, hook = class >> NETWORK_BITS;
   if (hook == AFTER_BALANCER && skb->cb[POLICY_MARK_WORD] == POLICY_PASSED) return CONTINUE;
   skb->cb[POLICY_MARK_WORD] = POLICY_PASSED;
   if (skb->protocol == BIG16(ETH_P_ARP)) return CONTINUE;
   struct context c = {.hook = hook, .file.number = class & ((1 << NETWORK_BITS) - 1)};
-  if (!(c.file.network = lookup(&networks_v1, &c.file.number))) return TC_ACT_SHOT;
+  c.file.shift = hook & ENGINE_HOOK;
+  // After a rollback, release 0.3.0 removes this entry but not the filters on Docker's veths.
+  if (!(c.file.network = lookup(&networks_v1, &c.file.number)))
+    return c.file.shift ? CONTINUE : TC_ACT_SHOT;
   c.view.key.network = c.file.number;
   c.role = load(skb, 0, &c.now, 2 * ETH_ALEN) ? MALFORMED : parse(skb, ETH_HLEN, &c.view);
+  if (c.file.shift && !translate_macs(skb, &c)) return CONTINUE;
   c.now.port = hook <= AFTER_BALANCER ? skb->ifindex : 0;
   if (c.role == EXEMPT || (c.role == ERROR && !is_forged(&c) && is_related(skb, &c)))
     return CONTINUE;
@@ -255,7 +288,8 @@ SECTION("classifier") int policy(struct __sk_buff *skb) {
     verdict = c.file.network->is_enforcing ? DENIED : ALLOWED;
   } else {
     c.now.generation = c.file.network->generation;
-    c.now.epoch = jiffies() >> 8; // 0.25 to 2.56 s, depending on the kernel's tick rate
+    // 0.25 to 2.56 s, depending on the kernel's tick rate. Docker's veths have their own epochs.
+    c.now.epoch = (jiffies() >> 8) ^ c.file.shift << 29;
     int is_established = 0;
     struct flow *flow = may_continue(&c) ? find(&c.view.key, &is_established) : 0;
     if (has_passed(&c, flow)) {

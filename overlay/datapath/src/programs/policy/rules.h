@@ -13,6 +13,7 @@ struct case_file {
   struct party parties[2]; // in the order of the flow's key
   const struct network *network;
   __u32 number;
+  __u32 shift; // ENGINE_SHIFT on Docker's interfaces, and otherwise 0
 };
 
 // Finds the party behind one end of a frame. That is the container with this MAC address, whatever
@@ -63,9 +64,11 @@ FUNCTION __u32 judge(const struct case_file *file, const struct flow_key *key, _
   flags |= flags_of(&ends, key->protocol, port);
   ends.to = to->class;
   flags |= flags_of(&ends, key->protocol, port);
-  if (is_denied(flags, from->isolation, to->isolation)) return DENIED;
+  const __u32 denials = DENY | DENY << AUDIT_SHIFT;
+  flags = (flags & ~denials) | (flags >> file->shift & denials);
+  __u32 of_client = from->isolation >> file->shift, of_server = to->isolation >> file->shift;
+  if (is_denied(flags, of_client, of_server)) return DENIED;
 #define WITH_AUDIT(bits) ((bits) | (bits) >> AUDIT_SHIFT)
-  if (is_denied(WITH_AUDIT(flags & ~NAMED), WITH_AUDIT(from->isolation), WITH_AUDIT(to->isolation)))
-    return WOULD_DENY;
+  if (is_denied(WITH_AUDIT(flags), WITH_AUDIT(of_client), WITH_AUDIT(of_server))) return WOULD_DENY;
   return ALLOWED | (flags & NAMED);
 }

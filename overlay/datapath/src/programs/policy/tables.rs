@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::Mac;
-use weft_policy::{Class, Table};
+use weft_policy::{Class, MESH_CLASS, MESH_MAC, Table};
 
+use super::NETWORKS;
 use super::mirror::Mirror;
 use crate::bpf::Maps;
 use crate::bpf::map::{Address, MacAddress, Port, c_struct};
@@ -27,8 +28,36 @@ c_struct! {
     struct PortKey { length: u32, network: u32, set: u64, protocol: u16, port: Port, padding: u32 }
 }
 
+/// `enum link_kind` in `maps.h`.
+const ENGINE_LINK: u16 = 4;
+const ENGINE_PEER: u16 = 8;
+
+/// One of Docker's bridges. The number is its bit in hooks and keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EngineBridge {
+    /// `docker_gwbridge`.
+    Gateway = 0,
+    /// The bridge of Swarm's ingress network.
+    Mesh = 2,
+}
+
+impl EngineBridge {
+    fn key(self, kind: u16, number: u16) -> u32 {
+        ((kind | self as u16) * NETWORKS + number).into()
+    }
+
+    /// The class id of a filter, with `enum engine_hook` of `policy.c`.
+    pub(crate) const fn class(self, to_container: bool, number: u16) -> u16 {
+        (ENGINE_LINK | self as u16 | to_container as u16) * NETWORKS + number
+    }
+}
+
+/// The container behind each filtered port of a bridge, by network number and link index. It is
+/// given by its MAC address in that network.
+pub(crate) type EnginePorts = BTreeMap<(u16, u32), Mac>;
+
 #[derive(Debug)]
-pub(super) struct Tables {
+pub(crate) struct Tables {
     networks: Mirror<u32, Network>,
     links: Mirror<LinkKey, MacAddress>,
     macs: Mirror<MacKey, Party>,
@@ -41,7 +70,7 @@ impl Tables {
     pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
         Ok(Self {
             networks: Mirror::new(maps.take("networks_v1")?, |key| *key),
-            links: Mirror::new(maps.take("links_v1")?, |key| key.network),
+            links: Mirror::new(maps.take("links_v1")?, |key| key.network % u32::from(NETWORKS)),
             macs: Mirror::new(maps.take("macs_v1")?, |key| key.network),
             addresses: Mirror::new(maps.take("addresses_v1")?, |key| key.network),
             pairs: Mirror::new(maps.take("pairs_v1")?, |key| key.network),
@@ -104,7 +133,7 @@ impl Tables {
         let left =
             left.map(|(key, party)| (*key, Party { owner: party.owner, ..unknown })).collect();
         self.addresses.insert(number, &left)?;
-        self.macs.retain(number, |key| !has_left(key.mac))
+        self.macs.retain(number, |key| !has_left(key.mac) || key.mac.get() == Some(MESH_MAC))
     }
 
     /// Deletes a partly written version, which would keep a map full for all networks.
@@ -148,7 +177,41 @@ impl Tables {
         number: u16,
         links: &BTreeSet<u32>,
     ) -> Result<(), NetlinkError> {
-        self.links.retain(number, |key| links.contains(&key.index))
+        self.links
+            .retain(number, |key| key.network != u32::from(number) || links.contains(&key.index))
+    }
+
+    pub(crate) fn engine_ports(&self, bridge: EngineBridge) -> EnginePorts {
+        let ports = self.links.numbers().flat_map(|number| {
+            let own = self.links.entries(number);
+            let own = own.filter(move |(key, _)| key.network == bridge.key(ENGINE_LINK, number));
+            own.filter_map(move |(key, mac)| Some(((number, key.index), mac.get()?)))
+        });
+        ports.collect()
+    }
+
+    /// Replaces a bridge's entries. `peers` has the MAC addresses of the containers' interfaces.
+    pub(crate) fn set_engine_ports(
+        &mut self,
+        bridge: EngineBridge,
+        ports: &EnginePorts,
+        peers: &BTreeMap<u32, Mac>,
+    ) -> Result<(), NetlinkError> {
+        for (&(number, index), mac) in ports {
+            let entry = |kind, mac: &Mac| {
+                (LinkKey { network: bridge.key(kind, number), index }, MacAddress::from(*mac))
+            };
+            let peer = peers.get(&index).map(|peer| entry(ENGINE_PEER, peer));
+            self.links
+                .insert(number, &peer.into_iter().chain([entry(ENGINE_LINK, mac)]).collect())?;
+        }
+        for number in Vec::from_iter(self.links.numbers()) {
+            let own = [ENGINE_LINK, ENGINE_PEER].map(|kind| bridge.key(kind, number));
+            self.links.retain(number, |key| {
+                !own.contains(&key.network) || ports.contains_key(&(number, key.index))
+            })?;
+        }
+        Ok(())
     }
 
     pub(super) fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
@@ -169,7 +232,9 @@ fn party(class: Class, owner: Option<Mac>) -> Party {
 fn macs(number: u16, table: &Table) -> BTreeMap<MacKey, Party> {
     let (network, version) = (number.into(), table.version);
     let key = |mac: Mac| MacKey { network, version, mac: mac.into(), padding: 0 };
-    table.macs.iter().map(|(mac, class)| (key(*mac), party(*class, None))).collect()
+    let mesh = Party { class: MESH_CLASS, zone: 0, isolation: 0, ..party(table.unknown, None) };
+    let containers = table.macs.iter().map(|(mac, class)| (key(*mac), party(*class, None)));
+    containers.chain(table.covers_all().then(|| (key(MESH_MAC), mesh))).collect()
 }
 
 fn addresses(number: u16, table: &Table) -> BTreeMap<AddressKey, Party> {

@@ -1,0 +1,62 @@
+//! Finds the live flows that a change of policies would cut.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_agent_client::policy::{Flow, FlowKey};
+use weft_agent_diagnostics::peer_messages::Connections;
+use weft_policy::{PolicySet, Predictor, Selector, Site, TooLarge, Verdict, Via, Zone};
+
+use crate::diagnostics::ClusterSurvey;
+use crate::enforcer::{now_ms, selector_at};
+
+/// Returns the selectors under which an open connection is listed.
+pub(super) fn ends_of(
+    site: &Site,
+    &(via, (from, to, ..)): &(Via, Connections),
+) -> (Selector, Selector) {
+    let client =
+        if via == Via::Mesh { Selector::Outside } else { selector_at(&site.topology, from) };
+    (client, selector_at(&site.topology, to))
+}
+
+/// Returns the open TCP connections that these policies do not deny.
+pub(super) fn open_under<'a>(
+    policies: PolicySet<'_>,
+    survey: &'a ClusterSurvey,
+) -> Result<BTreeSet<&'a (Via, Connections)>, TooLarge> {
+    let ClusterSurvey { site, connections, .. } = survey;
+    let ends = connections.iter().map(|(_, it)| [it.0, it.1].map(|ip| Selector::Cidr(ip.into())));
+    let ends = Vec::from_iter(ends);
+    let predictor = Predictor::new(policies, Cow::Borrowed(site), ends.iter().flatten().collect())?;
+    let open = connections.iter().zip(&ends).filter(|((via, (_, server, port, _)), [from, to])| {
+        let is_inbound = site.topology.zone_of((*server).into()) == Zone::Container;
+        predictor.strictest((from, to), *port, is_inbound.then_some(*via)) != Verdict::Denied
+    });
+    Ok(open.map(|(connection, _)| connection).collect())
+}
+
+/// Returns the open TCP connections and the `recent` other flows that only `after` denies.
+pub(super) fn cut(
+    (before, after): (PolicySet<'_>, PolicySet<'_>),
+    (network, survey): (&str, &ClusterSurvey),
+    recent: &[Flow],
+) -> Result<Vec<Flow>, TooLarge> {
+    let mut cut = BTreeMap::<FlowKey, u64>::new();
+    let mut add = |(source, destination), port, count: u64| {
+        let (network, verdict) = (network.to_owned(), Verdict::WouldDeny);
+        *cut.entry(FlowKey { network, source, destination, port, verdict }).or_default() += count;
+    };
+    let (old, new) = (open_under(before, survey)?, open_under(after.clone(), survey)?);
+    for connection @ (_, (_, _, port, count)) in old.difference(&new) {
+        add(ends_of(&survey.site, connection), *port, *count);
+    }
+    let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
+    let predictor = Predictor::new(after, Cow::Borrowed(&survey.site), ends.collect())?;
+    for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
+        if predictor.strictest((source, destination), *port, None) == Verdict::Denied {
+            add((source.clone(), destination.clone()), *port, *count);
+        }
+    }
+    Ok(cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() }).collect())
+}

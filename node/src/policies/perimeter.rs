@@ -1,0 +1,169 @@
+//! The cluster-wide records of each node's addresses and of its containers' published ports
+//! (ADR 53). Unlike entries, they remain while the node's agent is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_names::TASKS;
+use weft_networkdb::FactError;
+use weft_policy::{Binding, Member, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
+
+use crate::Node;
+use crate::access::{self, BY_NAME, swarm_services};
+
+/// The key of a node's addresses is [`BY_NAME`], this byte, and the node's id.
+const ADDRESSES: u8 = b'a';
+/// The key of published ports is the network's id, this byte, the node's id and a part number.
+const PORTS: u8 = b'p';
+/// The number of addresses that a node shares with its peers.
+pub const ADDRESSES_MAX: usize = 256;
+/// The number of port ranges that fit into one record.
+const PART_LENGTH: usize = 64;
+
+/// The addresses of one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostAddresses {
+    /// The addresses that other hosts can reach.
+    pub shared: BTreeSet<IpAddr>,
+    /// The addresses of host-local bridges and of Weft's own links.
+    pub local: BTreeSet<IpAddr>,
+    /// The subnets of `docker_gwbridge`.
+    pub bridge_subnets: BTreeSet<IpNetwork>,
+}
+
+impl HostAddresses {
+    /// Makes these addresses of a node match `host`, except those in the network's subnets.
+    pub fn add_to(&self, node: NodeId, topology: &mut Topology, perimeter: &mut Perimeter) {
+        let all = self.shared.iter().chain(&self.local);
+        for ip in all.filter(|ip| !topology.pools.iter().any(|pool| pool.contains(**ip))) {
+            perimeter.owners.entry(*ip).or_default().insert(node);
+            if topology.hosts.insert(*ip) {
+                perimeter.secondary.insert(*ip);
+            }
+        }
+        perimeter.bridge_subnets.extend(&self.bridge_subnets);
+    }
+}
+
+/// Published ports, each with its container.
+pub type ContainerPorts = Vec<(EndpointId, Binding)>;
+
+fn addresses_of(node: &Node, id: NodeId) -> BTreeSet<IpAddr> {
+    access::read(node, (BY_NAME, ADDRESSES, id.as_bytes())).unwrap_or_default()
+}
+
+/// Publishes this node's addresses if they have changed.
+///
+/// # Errors
+/// The replicated database refused the record.
+pub fn set_addresses(node: &mut Node, own: &HostAddresses, now: Instant) -> Result<(), FactError> {
+    let (id, shared) = (node.id(), own.shared.iter().take(ADDRESSES_MAX).copied().collect());
+    if addresses_of(node, id) == shared {
+        return Ok(());
+    }
+    access::write(node, (BY_NAME, ADDRESSES, id.as_bytes()), Some(shared), now)
+}
+
+fn part_key(id: NodeId, part: u16) -> Vec<u8> {
+    [&id.as_bytes()[..], &part.to_be_bytes()].concat()
+}
+
+fn parts(node: &Node, network: NetworkId, id: NodeId) -> Vec<ContainerPorts> {
+    (0..u16::MAX)
+        .map_while(|part| access::read(node, (network, PORTS, &part_key(id, part))))
+        .collect()
+}
+
+/// Returns the ports that a node has published for its containers in a network.
+pub fn ports_of(node: &Node, network: NetworkId, id: NodeId) -> ContainerPorts {
+    parts(node, network, id).concat()
+}
+
+/// Publishes the ports of this node's containers. Writes only the records that change.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn set_ports(
+    node: &mut Node,
+    network: NetworkId,
+    ports: &ContainerPorts,
+    now: Instant,
+) -> Result<(), FactError> {
+    let id = node.id();
+    let (stored, wanted) = (parts(node, network, id), Vec::from_iter(ports.chunks(PART_LENGTH)));
+    for (part, index) in (0..u16::MAX).zip(0..stored.len().max(wanted.len())) {
+        let value = wanted.get(index).copied();
+        if value != stored.get(index).map(Vec::as_slice) {
+            access::write(node, (network, PORTS, &part_key(id, part)), value, now)?;
+        }
+    }
+    Ok(())
+}
+
+/// What a network's [`Perimeter`] is built from.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PerimeterSource {
+    advertised: BTreeMap<NodeId, IpAddr>,
+    /// Each node's addresses.
+    pub addresses: BTreeMap<NodeId, HostAddresses>,
+    /// The ports of each node's containers.
+    pub ports: BTreeMap<NodeId, ContainerPorts>,
+    /// The ports that are open on all nodes, each with the DNS name of its backends.
+    services: Vec<(String, Binding)>,
+}
+
+impl PerimeterSource {
+    /// Reads a network's records. `own` has this node's addresses.
+    pub fn of(node: &Node, network: NetworkId, own: &HostAddresses) -> Self {
+        let mut source = Self::default();
+        for member in node.db().members().filter(|one| !one.state.is_gone()) {
+            let shared = addresses_of(node, member.id);
+            source.advertised.insert(member.id, member.addr.ip());
+            source.addresses.insert(member.id, HostAddresses { shared, ..Default::default() });
+            source.ports.insert(member.id, ports_of(node, network, member.id));
+        }
+        source.addresses.insert(node.id(), own.clone());
+        let pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
+        let has_ipv6 = pools.into_iter().any(|subnet| subnet.pool.is_ipv6());
+        let any = (!has_ipv6).then_some(IpAddr::from([0; 4]));
+        for ((_, name), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
+            source.services.extend(it.publication.ports.iter().filter_map(|mapping| {
+                let protocol = if mapping.is_udp { Protocol::UDP } else { Protocol::TCP };
+                let (port, at) = (Port { protocol, number: mapping.port }, mapping.address.or(any));
+                Some((name.clone(), Binding::new(Publisher::Weft, at, port, mapping.target)?))
+            }));
+        }
+        for service in swarm_services::of_network(node, network) {
+            let name = format!("{TASKS}{}", service.name.to_ascii_lowercase());
+            source.services.extend(service.mesh_ports.iter().map(|port| (name.clone(), *port)));
+        }
+        source
+    }
+
+    /// Returns the perimeter, and adds the nodes' addresses to the topology's hosts.
+    pub fn build(&self, topology: &mut Topology) -> Perimeter {
+        let mut perimeter = Perimeter::default();
+        for (node, ip) in &self.advertised {
+            perimeter.owners.entry(*ip).or_default().insert(*node);
+        }
+        self.addresses.iter().for_each(|(node, it)| it.add_to(*node, topology, &mut perimeter));
+        let running: BTreeSet<_> = topology.members.iter().map(|member| member.endpoint).collect();
+        for (node, ports) in &self.ports {
+            for &(endpoint, binding) in ports.iter().filter(|it| running.contains(&it.0)) {
+                let (node, backends) = (Some(*node), vec![endpoint]);
+                perimeter.ports.push(PublishedPort { node, binding, backends });
+            }
+        }
+        for (name, binding) in &self.services {
+            let has_name = |it: &&Member| it.identity.iter().any(|it| it.names.contains(name));
+            let backends = topology.members.iter().filter(has_name).map(|it| it.endpoint).collect();
+            perimeter.ports.push(PublishedPort { node: None, binding: *binding, backends });
+        }
+        perimeter
+    }
+}

@@ -1,0 +1,109 @@
+//! Finds the veths that connect containers to Docker's own bridges.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use weft_policy::Via;
+
+use crate::kernel::connection::Connection;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::link::{self, Link};
+use crate::kernel::namespace::Namespace;
+use crate::programs::policy::EngineBridge;
+
+/// The bridge through which Docker provides egress and published ports.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// The bridge in the namespace of each of Docker's overlay networks.
+const OVERLAY_BRIDGE: &str = "br0";
+/// The namespace of the routing mesh's load balancer.
+const MESH_SANDBOX: &str = "ingress_sbox";
+
+/// A bridge's veths whose peers are in other namespaces.
+#[derive(Debug)]
+pub(super) struct Ports(pub(super) Vec<Link>);
+
+impl Ports {
+    pub(super) async fn list(
+        connection: &mut Connection,
+        bridge: EngineBridge,
+    ) -> Result<Self, NetlinkError> {
+        let name = match bridge {
+            EngineBridge::Gateway => GATEWAY_BRIDGE,
+            EngineBridge::Mesh => OVERLAY_BRIDGE,
+        };
+        let Some(bridge) = link::find(connection, name).await? else { return Ok(Self(Vec::new())) };
+        let mut links = link::list(connection).await?;
+        links.retain(|it| {
+            it.master == Some(bridge.index) && it.kind == "veth" && it.peer_namespace.is_some()
+        });
+        Ok(Self(links))
+    }
+
+    /// Returns the ports that lead into a sandbox.
+    pub(super) async fn to(
+        &self,
+        connection: &mut Connection,
+        sandbox: &Namespace,
+    ) -> Result<Vec<&Link>, NetlinkError> {
+        let id = link::number_of(connection, sandbox).await?;
+        Ok(self.0.iter().filter(|port| port.peer_namespace == id).collect())
+    }
+}
+
+/// Opens the namespace of Swarm's ingress network: the overlay that has the mesh's load balancer.
+/// `directory` has Docker's namespaces, and `known` is the result of an earlier call.
+pub(super) async fn open_mesh(
+    directory: &Path,
+    known: Option<&Path>,
+) -> Result<Option<(PathBuf, Connection)>, NetlinkError> {
+    let Some(balancer) = open(&directory.join(MESH_SANDBOX))? else { return Ok(None) };
+    if let Some(namespace) = known.map(open).transpose()?.flatten() {
+        return Ok(Some((namespace.path().to_owned(), Connection::open(&namespace).await?)));
+    }
+    let entries = fs::read_dir(directory)
+        .map_err(|error| NetlinkError::io("list Docker's network namespaces", error))?;
+    // An overlay's namespace is named `EPOCH-ID`, and a container's only has an id.
+    for entry in entries.flatten().filter(|it| it.file_name().to_string_lossy().contains('-')) {
+        let Some(namespace) = open(&entry.path())? else { continue };
+        let mut connection = Connection::open(&namespace).await?;
+        let ports = Ports::list(&mut connection, EngineBridge::Mesh).await?;
+        if !ports.to(&mut connection, &balancer).await?.is_empty() {
+            return Ok(Some((entry.path(), connection)));
+        }
+    }
+    Ok(None)
+}
+
+fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
+    match Namespace::open(path) {
+        Ok(namespace) => Ok(Some(namespace)),
+        Err(error) => crate::connections::ignore_missing_namespace(error).map(|()| None),
+    }
+}
+
+/// Lists the interfaces of Docker's sandboxes that are on Docker's bridges. The key is the inode of
+/// the sandbox, and the interface's index in it.
+///
+/// # Errors
+/// The kernel refuses a request.
+pub async fn engine_interfaces(
+    sandboxes: &[&Namespace],
+) -> Result<BTreeMap<(u64, u32), Via>, NetlinkError> {
+    let mut found = BTreeMap::new();
+    let Some(directory) = sandboxes.first().and_then(|it| it.path().parent()) else {
+        return Ok(found);
+    };
+    let host =
+        (EngineBridge::Gateway, Via::Bridge, Connection::open(&Namespace::current()?).await?);
+    let mesh = open_mesh(directory, None).await?.map(|it| (EngineBridge::Mesh, Via::Mesh, it.1));
+    for (bridge, via, mut connection) in mesh.into_iter().chain([host]) {
+        let ports = Ports::list(&mut connection, bridge).await?;
+        for sandbox in sandboxes {
+            for port in ports.to(&mut connection, sandbox).await? {
+                found.extend(port.peer.map(|index| ((sandbox.inode(), index), via)));
+            }
+        }
+    }
+    Ok(found)
+}

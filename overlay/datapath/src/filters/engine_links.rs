@@ -1,0 +1,224 @@
+//! Attaches the policy filter to the veths that Docker gives containers (ADR 53).
+//!
+//! A veth has one filter per direction for each of its container's networks that has a policy with
+//! `interfaces: all`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use nix::errno::Errno;
+use weft_api::{EndpointId, Mac, NetworkId};
+use weft_planner::names;
+
+use super::Filters;
+use super::engine_bridges::{Ports, open_mesh};
+use crate::connections::Connections;
+use crate::kernel::connection::Connection;
+use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::link;
+use crate::kernel::namespace::Namespace;
+use crate::kernel::tc::{self, Attached, Qdisc};
+use crate::programs::policy::{EngineBridge, EnginePorts, PolicyFilter, SPEC};
+
+/// The endpoints of the Docker Engine.
+#[derive(Debug)]
+pub struct EngineSandboxes<'a> {
+    /// Each endpoint with its network and its sandbox's key.
+    pub endpoints: Vec<(NetworkId, EndpointId, &'a str)>,
+    /// Opens a sandbox, if it exists yet.
+    pub open: fn(&str) -> Option<Namespace>,
+}
+
+/// The sandboxes that need filters, by network number and the container's MAC address there.
+type Covered = BTreeMap<(u16, Mac), String>;
+
+/// What the last pass has found.
+#[derive(Debug, Default)]
+pub(super) struct EngineLinks {
+    /// `None` unless that pass succeeded.
+    covered: Option<Covered>,
+    /// Each port's index, the id of its peer's namespace, and its carrier.
+    ports: BTreeMap<EngineBridge, BTreeSet<(u32, Option<i32>, bool)>>,
+    /// The namespace of the ingress network.
+    mesh: Option<PathBuf>,
+    pub(super) error: Option<String>,
+}
+
+/// Why the filters are compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trigger {
+    /// The endpoints or the policies may have changed.
+    Request,
+    /// The engine may have added a veth.
+    LinkEvent,
+    /// Another program may have removed a filter.
+    Scan,
+}
+
+impl Filters {
+    /// Whether changes of the host's links can need a new filter.
+    pub fn follows_engine_links(&self) -> bool {
+        self.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
+    }
+
+    fn covers_all(&self, namespace: &str) -> bool {
+        let tables = self.desired.policies.as_ref();
+        tables.and_then(|all| all.get(namespace)).is_some_and(|(_, table)| table.covers_all())
+    }
+
+    pub(crate) async fn sync_engine_links(
+        &mut self,
+        sockets: &mut Connections,
+        sandboxes: &EngineSandboxes<'_>,
+        trigger: Trigger,
+    ) {
+        let Some(tables) = &self.desired.policies else { return };
+        let mut networks = BTreeMap::new();
+        for (namespace, (id, _)) in tables.iter().filter(|(name, _)| self.covers_all(name)) {
+            let number = self.lifecycle(&SPEC).number(namespace);
+            networks.extend(number.zip(self.networks.get(namespace)).map(|it| (*id, it)));
+        }
+        // The previous agent's filters stay while the program cannot be loaded.
+        if !networks.is_empty() && self.program::<PolicyFilter>().is_none() {
+            return;
+        }
+        let covered = sandboxes.endpoints.iter().filter_map(|(network, endpoint, key)| {
+            let (number, devices) = networks.get(network)?;
+            let mac = devices.ports.get(&names::port(*endpoint))?.container.mac;
+            Some(((*number, mac), (*key).to_owned()))
+        });
+        let covered: Covered = covered.collect();
+        let is_same = self.engine_links.covered.as_ref() == Some(&covered);
+        if is_same && (covered.is_empty() || trigger == Trigger::Request) {
+            return;
+        }
+        if self.engine_links.covered.is_none() || trigger == Trigger::Scan {
+            self.engine_links.ports.clear();
+        }
+        let host = async {
+            let bridge = (EngineBridge::Gateway, sockets.host().await?);
+            self.sync_bridge(bridge, &covered, sandboxes).await
+        };
+        let done = host.await.and(self.sync_mesh(&covered, sandboxes).await);
+        if done.as_ref().is_err_and(NetlinkError::lost_responses) {
+            sockets.reset();
+        }
+        let error = done.err().map(|error| format!("cannot filter Docker's interfaces: {error}"));
+        if error.is_some() && error != self.engine_links.error {
+            tracing::warn!(error, "a container can bypass its policy; retrying");
+        }
+        self.engine_links.covered = error.is_none().then_some(covered);
+        self.engine_links.error = error;
+    }
+
+    async fn sync_mesh(
+        &mut self,
+        covered: &Covered,
+        sandboxes: &EngineSandboxes<'_>,
+    ) -> Result<(), NetlinkError> {
+        let any = sandboxes.endpoints.iter().find_map(|(.., key)| (sandboxes.open)(key));
+        let known = self.engine_links.mesh.clone();
+        let sibling = any.as_ref().map(Namespace::path).or(known.as_deref());
+        let Some(directory) = sibling.and_then(|path| path.parent()) else { return Ok(()) };
+        let Some((path, mut mesh)) = open_mesh(directory, known.as_deref()).await? else {
+            return Ok(());
+        };
+        self.engine_links.mesh = Some(path);
+        self.sync_bridge((EngineBridge::Mesh, &mut mesh), covered, sandboxes).await
+    }
+
+    async fn sync_bridge(
+        &mut self,
+        (bridge, connection): (EngineBridge, &mut Connection),
+        covered: &Covered,
+        sandboxes: &EngineSandboxes<'_>,
+    ) -> Result<(), NetlinkError> {
+        let ports = Ports::list(connection, bridge).await?;
+        let states = ports.0.iter().map(|port| (port.index, port.peer_namespace, port.carrier));
+        let states: BTreeSet<_> = states.collect();
+        let seen = self.engine_links.ports.insert(bridge, states.clone()).unwrap_or_default();
+        if seen == states && self.engine_links.covered.as_ref() == Some(covered) {
+            return Ok(());
+        }
+        let filter = self.program::<PolicyFilter>();
+        let before = filter.map(|it| it.tables.engine_ports(bridge)).unwrap_or_default();
+        let mut wanted = self.still_wanted(before.clone(), &ports, covered);
+        let found: BTreeSet<_> = wanted.iter().map(|((number, _), mac)| (*number, *mac)).collect();
+        for (&(number, mac), key) in covered.iter().filter(|(it, _)| !found.contains(it)) {
+            let Some(sandbox) = (sandboxes.open)(key).filter(|_| !ports.0.is_empty()) else {
+                continue;
+            };
+            let own = ports.to(connection, &sandbox).await?;
+            wanted.extend(own.iter().map(|port| ((number, port.index), mac)));
+        }
+        let mut changed: BTreeSet<_> = states.difference(&seen).map(|state| state.0).collect();
+        let keys = before.keys().chain(wanted.keys());
+        changed.extend(keys.filter(|key| before.get(key) != wanted.get(key)).map(|key| key.1));
+        let changed: Vec<_> = ports.0.iter().filter(|it| changed.contains(&it.index)).collect();
+        let mut numbers = BTreeMap::<u32, Vec<u16>>::new();
+        wanted.keys().for_each(|(number, index)| numbers.entry(*index).or_default().push(*number));
+        let mut peers = BTreeMap::new();
+        for port in changed.iter().filter(|it| it.carrier && numbers.contains_key(&it.index)) {
+            let mac = link::peer_of(connection, port).await.ok().and_then(|peer| peer.mac);
+            peers.extend(mac.map(|mac| (port.index, mac)));
+        }
+        if let Some(filter) = self.program_mut::<PolicyFilter>() {
+            filter.tables.set_engine_ports(bridge, &wanted, &peers)?;
+        }
+        let mut outcome = Ok(());
+        for port in changed {
+            let numbers = numbers.remove(&port.index).unwrap_or_default();
+            let done = self.set_filters((bridge, connection), port.index, &numbers).await;
+            outcome = outcome.and(done.tolerate(&[Errno::ENODEV]));
+        }
+        outcome
+    }
+
+    /// Drops the entries of deleted veths, and of containers that need no filter. A network whose
+    /// endpoints are not all restored keeps its entries.
+    fn still_wanted(&self, mut all: EnginePorts, ports: &Ports, covered: &Covered) -> EnginePorts {
+        let restoring = self.networks.iter().filter(|(name, devices)| {
+            !devices.unrestored.is_empty() && (devices.bridges.is_empty() || self.covers_all(name))
+        });
+        let restoring: BTreeSet<_> =
+            restoring.filter_map(|(name, _)| self.lifecycle(&SPEC).number(name)).collect();
+        let indexes: BTreeSet<_> = ports.0.iter().map(|port| port.index).collect();
+        all.retain(|(number, index), mac| {
+            indexes.contains(index)
+                && (covered.contains_key(&(*number, *mac)) || restoring.contains(number))
+        });
+        all
+    }
+
+    /// Gives a veth the filters of exactly these networks.
+    async fn set_filters(
+        &self,
+        (bridge, connection): (EngineBridge, &mut Connection),
+        link: u32,
+        numbers: &[u16],
+    ) -> Result<(), NetlinkError> {
+        let hook = &SPEC.hooks[0];
+        for to_container in [true, false] {
+            let slot = |number| tc::engine_policy(to_container, number);
+            let mut present = tc::programs_beside(connection, link, slot(0)).await?;
+            for &number in numbers {
+                let (class, found) = (bridge.class(to_container, number), present.remove(&number));
+                let Some(entry) = self.lifecycle(&SPEC).entry(hook) else { continue };
+                if found == Some(Attached { id: entry.id, class }) {
+                    continue;
+                }
+                if tc::ensure_qdisc(connection, link, Qdisc::Clsact).await? != Qdisc::Clsact {
+                    let doing =
+                        format!("add `clsact` to link {link}, which has an `ingress` qdisc");
+                    return Err(NetlinkError::io(doing, Errno::EEXIST));
+                }
+                let program = tc::Program { name: hook.name, program: &entry.fd, class };
+                tc::attach(connection, link, slot(number), &program).await?;
+            }
+            for number in present.into_keys() {
+                tc::detach(connection, link, slot(number)).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! Predicts what real clients observe, on every path between two selectors (ADR 53).
+
+mod ends;
+mod paths;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use self::ends::{End, Ends};
+use self::paths::{Cause, Outcome};
+use crate::check::Checked;
+use crate::compile::{Rules, TooLarge};
+use crate::decide::{Decision, Verdict, decide_in};
+use crate::ports::Port;
+use crate::scoped::PolicySet;
+use crate::selector::Selector;
+use crate::site::{Site, Via};
+
+/// The result for some clients and servers. It is `denied` only if every path is.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Prediction {
+    /// The ends and the verdict.
+    #[serde(flatten)]
+    pub checked: Checked,
+    /// The open path, if the direct one is denied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bypass: Option<String>,
+    /// Why a real client may see another result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncertain: Option<String>,
+    #[serde(skip)]
+    direct: Option<Decision>,
+}
+
+impl Prediction {
+    /// The decision for the path to exactly the given destination. It is not serialised.
+    pub fn direct(&self) -> &Decision {
+        self.direct.as_ref().unwrap_or(&self.checked.decision)
+    }
+
+    /// Records why a real client may see another result.
+    pub fn add_doubt(&mut self, doubt: &str) {
+        self.checked.decision.reason += &format!("; {doubt}");
+        let earlier = self.uncertain.take().map(|it| it + "; ").unwrap_or_default();
+        self.uncertain = Some(earlier + doubt);
+    }
+}
+
+/// The verdicts of a prediction, which are cheaper to compute than its reason.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Summary {
+    pub(crate) direct: Verdict,
+    pub(crate) overall: Verdict,
+    pub(crate) bypass: Option<String>,
+    pub(crate) doubt: Option<String>,
+}
+
+impl Summary {
+    /// Whether the direct path is open, or another path without a doubt.
+    pub(crate) fn is_certainly_open(&self) -> bool {
+        self.direct != Verdict::Denied || (self.bypass.is_some() && self.doubt.is_none())
+    }
+}
+
+/// Compiled policies, with the containers and addresses that some selectors stand for.
+#[doc(hidden)]
+pub struct Predictor<'a> {
+    policies: PolicySet<'a>,
+    site: Cow<'a, Site>,
+    rules: Rules,
+    ends: Ends,
+}
+
+impl<'a> Predictor<'a> {
+    /// Prepares predictions between these selectors.
+    ///
+    /// # Errors
+    /// The tables would be too large.
+    pub fn new(
+        policies: PolicySet<'a>,
+        site: Cow<'a, Site>,
+        selectors: BTreeSet<&Selector>,
+    ) -> Result<Self, TooLarge> {
+        let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLarge)?;
+        Ok(Self { policies, site, rules, ends })
+    }
+
+    /// Returns the connections from `from` to `to` that have this verdict.
+    pub fn with_verdict(
+        &self,
+        ends: (&Selector, &Selector),
+        port: Port,
+        verdict: Verdict,
+    ) -> impl Iterator<Item = Prediction> {
+        self.select(ends, port, move |summary| summary.overall == verdict)
+    }
+
+    /// Returns the strictest verdict for connections on the direct path. `via` is the server's
+    /// interface, if the connections were seen there.
+    pub fn strictest(&self, ends: (&Selector, &Selector), port: Port, via: Option<Via>) -> Verdict {
+        let verdict = |(from, to): (&End, &End)| match via {
+            Some(via) => self.arrival(from.class, to, port, via).verdict,
+            None => self.direct(from, to, port).verdict,
+        };
+        self.pairs(ends, port).into_iter().map(verdict).max().unwrap_or(Verdict::Allowed)
+    }
+
+    pub(crate) fn select(
+        &self,
+        ends: (&Selector, &Selector),
+        port: Port,
+        is_wanted: impl Fn(&Summary) -> bool,
+    ) -> impl Iterator<Item = Prediction> {
+        let mut rows = BTreeMap::<_, [BTreeSet<&String>; 2]>::new();
+        for (from, to) in self.pairs(ends, port) {
+            let outcome = self.direct(from, to, port);
+            let summary = self.summary(from, to, port, &outcome);
+            if is_wanted(&summary) {
+                let [clients, servers] = rows.entry((outcome, summary)).or_default();
+                clients.extend(&from.names);
+                servers.extend(&to.names);
+            }
+        }
+        // Hosts have several classes under one name.
+        let mut seen = BTreeSet::new();
+        rows.into_iter().filter_map(move |((outcome, summary), names)| {
+            let row = self.describe(&outcome, summary, &names);
+            seen.insert((names, row.checked.decision.reason.clone())).then_some(row)
+        })
+    }
+
+    /// Pairs the ends. Omits the pairs that no policy can affect, unless there are no others.
+    fn pairs(&self, (from, to): (&Selector, &Selector), port: Port) -> Vec<(&End, &End)> {
+        let (clients, servers) = (self.ends.of(from), self.ends.of(to));
+        let all = clients.iter().flat_map(|client| servers.iter().map(move |it| (client, it)));
+        let (exempt, judged): (Vec<_>, Vec<_>) =
+            all.partition(|(from, to)| self.exemption(from, to, port).is_some());
+        if judged.is_empty() { exempt } else { judged }
+    }
+
+    fn describe(
+        &self,
+        outcome: &Outcome,
+        Summary { overall, bypass, doubt, .. }: Summary,
+        names: &[BTreeSet<&String>; 2],
+    ) -> Prediction {
+        let mut reason = match outcome.cause {
+            Cause::Fixed(text) => text.to_owned(),
+            Cause::Rules { from, to, port, scope } => {
+                let ends = (&self.ends.samples[&from], &self.ends.samples[&to]);
+                decide_in((&self.policies, scope), &self.site.perimeter, ends, port).reason
+            }
+        };
+        reason.extend(outcome.note.iter().flat_map(|note| ["; ", note]));
+        let direct = Some(Decision { verdict: outcome.verdict, reason: reason.clone() });
+        reason.extend(bypass.iter().flat_map(|path| ["; but ", path.as_str()]));
+        let [from, to] = names.each_ref().map(|all| all.iter().copied().cloned().collect());
+        let checked = Checked { from, to, decision: Decision { verdict: overall, reason } };
+        let mut row = Prediction { checked, bypass, uncertain: None, direct };
+        if let Some(doubt) = doubt {
+            row.add_doubt(&doubt);
+        }
+        row
+    }
+}

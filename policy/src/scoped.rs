@@ -1,0 +1,129 @@
+//! A policy with the keys that release 0.3.0 lacks. [`Policy`] is released and cannot gain fields.
+
+use std::ops::{Deref, DerefMut};
+
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value, from_value};
+
+use crate::policy::{Mode, Policy};
+
+/// The interfaces on which a policy isolates and denies.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Interfaces {
+    /// The containers' interfaces in the policy's network.
+    #[default]
+    Network,
+    /// Also their interfaces on `docker_gwbridge` and in Swarm's ingress network.
+    All,
+}
+
+/// A policy and its interfaces. With the default interfaces, its JSON is that of release 0.3.0.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct ScopedPolicy {
+    /// The rules.
+    #[serde(flatten)]
+    pub policy: Policy,
+    /// Where the rules apply.
+    #[serde(skip_serializing_if = "is_default")]
+    pub interfaces: Interfaces,
+}
+
+fn is_default(interfaces: &Interfaces) -> bool {
+    *interfaces == Interfaces::default()
+}
+
+impl ScopedPolicy {
+    /// Whether the policy has `interfaces: all`.
+    pub fn covers_all(&self) -> bool {
+        self.interfaces == Interfaces::All
+    }
+
+    /// Returns the replicated form.
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a policy has text keys only")
+    }
+}
+
+/// A derived implementation with `flatten` would ignore unknown fields.
+impl<'de> Deserialize<'de> for ScopedPolicy {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut fields = Map::deserialize(deserializer)?;
+        let interfaces = fields.remove("interfaces").map(from_value).transpose();
+        Ok(Self {
+            interfaces: interfaces.map_err(D::Error::custom)?.unwrap_or_default(),
+            policy: from_value(Value::Object(fields)).map_err(D::Error::custom)?,
+        })
+    }
+}
+
+impl From<Policy> for ScopedPolicy {
+    fn from(policy: Policy) -> Self {
+        Self { policy, interfaces: Interfaces::Network }
+    }
+}
+
+impl Deref for ScopedPolicy {
+    type Target = Policy;
+
+    fn deref(&self) -> &Policy {
+        &self.policy
+    }
+}
+
+impl DerefMut for ScopedPolicy {
+    fn deref_mut(&mut self) -> &mut Policy {
+        &mut self.policy
+    }
+}
+
+/// Selects the restrictions that apply to a connection. Allow rules always apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// On the network's interface: all of them.
+    Network,
+    /// From that interface to a published port's backend: all deny rules, and the isolation of the
+    /// policies with `interfaces: all`.
+    Detour,
+    /// On one of Docker's interfaces: those of the policies with `interfaces: all`.
+    Engine,
+}
+
+/// The policies of one network.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default)]
+pub struct PolicySet<'a>(pub(crate) Vec<(&'a Policy, Interfaces)>);
+
+impl<'a> PolicySet<'a> {
+    pub(crate) fn unscoped(policies: &[&'a Policy]) -> Self {
+        Self(policies.iter().map(|policy| (*policy, Interfaces::Network)).collect())
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &'a Policy> {
+        self.0.iter().map(|(policy, _)| *policy)
+    }
+
+    pub(crate) fn enforced(&self) -> Self {
+        Self(self.0.iter().filter(|(policy, _)| policy.mode == Mode::Enforce).copied().collect())
+    }
+
+    /// The stricter mode of the policies with `interfaces: all`, or `None` without such a policy.
+    pub fn engine_mode(&self) -> Option<Mode> {
+        let covering = self.0.iter().filter(|(_, interfaces)| *interfaces == Interfaces::All);
+        covering.map(|(policy, _)| policy.mode).max_by_key(|mode| *mode == Mode::Enforce)
+    }
+
+    /// With `enable_icc=false`, published ports stay open to containers, as on Docker's bridges.
+    pub(crate) fn detour_scope(&self) -> Scope {
+        if self.all().any(|it| it.name == Policy::ICC) { Scope::Engine } else { Scope::Detour }
+    }
+}
+
+impl<'a> FromIterator<&'a ScopedPolicy> for PolicySet<'a> {
+    fn from_iter<T: IntoIterator<Item = &'a ScopedPolicy>>(all: T) -> Self {
+        Self(all.into_iter().map(|one| (&one.policy, one.interfaces)).collect())
+    }
+}
