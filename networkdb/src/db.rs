@@ -55,6 +55,8 @@ pub struct NetworkDb {
     /// The address of the peer that reported that this node was removed with `weft forget`, or that
     /// this node's disk was rolled back.
     told_by: Option<SocketAddr>,
+    /// See [`NetworkDb::second_cluster`].
+    second_cluster: Option<(SocketAddr, Instant)>,
     streams: Streams,
     channels: BTreeMap<NodeId, Channel>,
     outbox: Outbox,
@@ -178,6 +180,7 @@ impl NetworkDb {
             fence: Fence::restore(&restored)?,
             asked_to_join: false,
             told_by: None,
+            second_cluster: None,
             streams: Streams::new(
                 timing.stream_patience,
                 timing.stream_idle,

@@ -9,6 +9,8 @@ pub mod declarations;
 mod desired;
 mod entries;
 #[doc(hidden)]
+pub mod port_conflicts;
+#[doc(hidden)]
 pub mod stopping;
 pub mod swarm_services;
 pub mod waiting;

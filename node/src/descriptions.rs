@@ -28,7 +28,7 @@ impl Node {
     /// Describes which node has outdated keys and must rejoin.
     pub(crate) fn outdated(&self, who: Outdated) -> String {
         let rejoin =
-            "run `weft token -o FILE` on a live member, then `weft join --token-file FILE ADDR`";
+            "run `weft invite -o FILE` on a live member, then `weft join --token-file FILE`";
         match who {
             Outdated::This(node) => format!(
                 "member `{}` accepts none of this node's keys: the cluster key was rotated while \

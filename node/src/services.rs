@@ -82,12 +82,22 @@ pub fn here(node: &Node) -> Vec<Service> {
     definitions.flat_map(|definition| of_network(node, definition)).collect()
 }
 
-/// Returns the services of a network.
+/// Returns the services of a network. If a service was created more than once, it has all of the
+/// virtual IPs, and the highest of the health check ports.
 pub fn of_network(node: &Node, definition: &Definition) -> Vec<Service> {
-    group(node, definition, |ServiceName { name, port }| {
+    let mut services = group(node, definition, |ServiceName { name, port }| {
         let port = declarations::settings(node, definition.id, &name).map_or(port, |it| it.port);
         ServiceName { name, port }
-    })
+    });
+    services.dedup_by(|next, kept| {
+        let is_same = next.name.name == kept.name.name;
+        if is_same {
+            kept.name.port = next.name.port;
+            kept.addresses.append(&mut next.addresses);
+        }
+        is_same
+    });
+    services
 }
 
 /// Like [`of_network`], with the health check ports under which the virtual IPs are reserved.

@@ -169,9 +169,13 @@ impl Definitions {
     }
 }
 
-/// Finds a known network by id, prefix or name.
+/// Finds a known network by id, prefix or name. If both sides of a partition created the name, it
+/// refers to the network that has kept it.
 pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
-    resolve("network", network.as_str(), node.db().definitions(), |definition| {
+    let winner = node.db().definition_by_name(network.as_str()).map(|winner| winner.id);
+    let all = node.db().definitions();
+    let candidates = all.filter(|one| one.name != network.as_str() || Some(one.id) == winner);
+    resolve("network", network.as_str(), candidates, |definition| {
         (definition.id.to_string(), definition.name.clone())
     })
     .cloned()

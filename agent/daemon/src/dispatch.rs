@@ -8,6 +8,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::NetworkId;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_networkdb::{Cause, MemberEvent, TableEvent};
+use weft_node::NAMES_TABLE;
 use weft_node::endpoints::Endpoint;
 
 use crate::addresses::Addresses;
@@ -112,10 +113,27 @@ impl EventRouter {
     async fn table(&self, event: TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,
+            Cause::Superseded if &*event.table == NAMES_TABLE => self.note_lost_name(&event).await,
             Cause::Written | Cause::Left | Cause::Superseded | Cause::Detached => {}
         }
         let TableEvent { change, network, table, key, value, .. } = event;
         self.subscriptions.notify(change, network, &table, &key, &value).await;
+    }
+
+    /// Reports a local endpoint whose name a peer gave to another endpoint during a partition.
+    async fn note_lost_name(&self, event: &TableEvent) {
+        let TableEvent { prev, owner, .. } = event.clone();
+        let lost = self.core.with_node(move |node, _| {
+            let endpoint = node.endpoints().get(std::str::from_utf8(&prev?).ok()?.parse().ok()?)?;
+            Some((endpoint.network_name.clone(), node.member_name(owner)))
+        });
+        if let Ok(Some((network, winner))) = lost.await {
+            let text = format!(
+                "also exists on `{winner}`, which owns the name; both endpoints keep running"
+            );
+            let class = (Severity::Warning, Topic::Conflict);
+            self.journal.record(class, Some(&network), &format!("endpoint {}", event.key), &text);
+        }
     }
 
     async fn vanished(&self, Vanished { endpoint, sandbox_key, .. }: Vanished) {

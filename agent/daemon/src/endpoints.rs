@@ -105,7 +105,7 @@ impl Endpoints {
             Some(network) => Some(self.definitions.resolve(network).await?.id),
             None => None,
         };
-        let name = name.to_owned();
+        let (name, network) = (name.to_owned(), network.cloned().or(in_text));
         self.core
             .with_endpoints(move |all| {
                 let here = || all.all().filter(|e| only.is_none_or(|network| e.network == network));
@@ -119,7 +119,17 @@ impl Endpoints {
                     }
                     named => named,
                 };
-                found.cloned()
+                // An endpoint keeps its `NETWORK/NAME` when its network loses that name to another.
+                let is_meant = |e: &&Endpoint| {
+                    network.as_ref().is_some_and(|network| e.network_name == network.as_str())
+                        && (e.name == name || e.id.to_string() == name)
+                };
+                match found {
+                    Err(error) if error.kind == ErrorKind::NotFound => {
+                        all.all().find(is_meant).cloned().ok_or(error)
+                    }
+                    found => found.cloned(),
+                }
             })
             .await?
     }

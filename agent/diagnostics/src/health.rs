@@ -1,6 +1,7 @@
 //! Evaluates the health of services and address pools, and creates events when it changes. This
 //! module does no I/O.
 
+pub mod conflicts;
 pub mod pools;
 pub mod services;
 pub mod tracker;

@@ -150,10 +150,20 @@ impl NetworkDb {
             return self.put_frame(stream, &Message::Join(JoinMessage::Refused(refusal)));
         }
         let forgot_it = members.iter().chain([&by.node]).any(|node| self.is_forgotten(*node));
+        if forgot_it {
+            self.second_cluster = Some((by.addr, now));
+        }
         if self.join == Joining::Idle && !forgot_it && !self.is_fenced(by.node) {
             self.told_by = Some(by.addr);
             self.roll_back(RolledBackBy::Forgotten);
         }
+    }
+
+    /// Returns the address and time of the last contact from a group of nodes that has removed this
+    /// node, and of which this node has removed a member.
+    #[doc(hidden)]
+    pub fn second_cluster(&self) -> Option<(SocketAddr, Instant)> {
+        self.second_cluster
     }
 
     fn is_forgotten(&self, node: NodeId) -> bool {

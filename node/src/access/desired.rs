@@ -8,6 +8,7 @@ use weft_api::{NetworkId, NodeId};
 use weft_names::TASKS;
 use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
+use super::port_conflicts::remove_losers;
 use super::{declarations, exposures, published};
 use crate::Node;
 use crate::catalog::{Container, Network, select_backends};
@@ -26,7 +27,9 @@ pub fn desired(node: &Node) -> Access {
             (access.is_exposed, access.is_kubernetes) = (true, exposure.kubernetes);
         }
     }
-    for ((network, name), published) in published(node) {
+    let mut services = published(node);
+    remove_losers(&mut services);
+    for ((network, name), published) in services {
         let access = networks.entry(network).or_default();
         access.hosts.clone_from(&peers);
         let mut service = PublishedService::default();

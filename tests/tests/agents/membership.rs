@@ -6,4 +6,5 @@ mod eviction;
 mod fixture;
 mod invitations;
 mod panics;
+mod partitions;
 mod replacement;

@@ -4,6 +4,7 @@ mod cluster;
 mod compose;
 mod conflicts;
 mod engine;
+mod gossip;
 mod host_paths;
 mod swarm;
 
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
+use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{Check, CheckStatus, ListFilter};
 use weft_node::endpoints::Endpoint;
@@ -87,20 +89,28 @@ impl Diagnostics {
         let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
         checks.extend(doctor::peer_checks(&members, &foreign));
         checks.extend(membership::other_clusters(&foreign, &members));
+        if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
+            checks.extend(membership::second_cluster(from, at.elapsed(), &members));
+        }
         let eviction =
             self.core.with_node(|node, _| node.db().unfinished_eviction().cloned()).await?;
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Skip the tunnel checks if this host has lost its underlay address. Every probe would
         // fail, and the hint would wrongly blame the firewall.
         if !SystemHost::lacks_address(self.settings.local_address) {
-            checks.extend(self.tunnel_checks(&members, &networks, depth).await?);
+            let (gossip, tunnels) = tokio::join!(
+                self.gossip_checks(depth),
+                self.tunnel_checks(&members, &networks, depth)
+            );
+            checks.extend([gossip?, tunnels?].concat());
         }
         checks.extend(self.wireguard.checks(&networks, depth).await);
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         let failed = self.core.with_node(|node, _| crate::failed_nodes::all(node)).await?;
         checks.extend(membership::failed_nodes(&failed));
-        checks.extend(doctor::frozen(&networks));
+        let conflicts = self.core.with_node(|node, _| open(node)).await?;
+        checks.extend(conflicts.into_iter().map(OpenConflict::into_check));
         let endpoints =
             self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));

@@ -24,14 +24,14 @@ use crate::control::{Answer, ErrorKind, resolve};
 use crate::diagnostics::Diagnostics;
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
-const CONCURRENT_PROBES_MAX: usize = 64;
+pub(super) const CONCURRENT_PROBES_MAX: usize = 64;
 /// The number of peers that each node probes for `weft doctor --cluster`. For its remaining peers,
 /// a node reports the results of its background checks.
-const QUICK_PROBES_MAX: usize = 12;
+pub(super) const QUICK_PROBES_MAX: usize = 12;
 /// Maximum probe size in bytes. It leaves room for the encapsulation.
 const SIZE_MAX: u32 = 65_000;
 /// Time limit for the doctor's probes. Peers that were not probed by then are reported.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Diagnostics {
     /// Responds to peers' probes until `stop`.

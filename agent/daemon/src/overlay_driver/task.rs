@@ -508,7 +508,10 @@ impl OverlayTask {
             };
             let hosts = std::iter::once(&conflict.winner).chain(&conflict.losers);
             let hosts: Vec<_> = hosts.map(|claimant| claimant.vtep.to_string()).collect();
-            let said = format!("is claimed by several endpoints, on hosts {}", hosts.join(", "));
+            let said = format!(
+                "is claimed by several endpoints, on hosts {}; the first receives the traffic",
+                hosts.join(", ")
+            );
             self.journal.record((Severity::Error, Topic::Conflict), None, &subject, &said);
         }
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();

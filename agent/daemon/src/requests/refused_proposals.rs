@@ -2,12 +2,12 @@
 //! a hint.
 
 use weft_api::control::ControlError;
-use weft_api::{Definition, NetworkId};
+use weft_api::{Definition, NetworkId, NodeId};
 use weft_networkdb::ClaimError;
 
 use crate::control::ErrorKind;
 use crate::core::CoreHandle;
-use crate::errors::listed;
+use crate::errors::{Names, listed};
 
 /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
 async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
@@ -19,6 +19,17 @@ async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
     let internal = internal.then(|| "--internal".to_owned());
     let mtu = mtu.map(|mtu| format!("--mtu {mtu}"));
     format!(": {}", subnets.chain(internal).chain(mtu).collect::<Vec<_>>().join(", "))
+}
+
+async fn unanswered(core: &CoreHandle, members: &[NodeId], names: &Names) -> ControlError {
+    let first = members.first().copied();
+    let port = core.with_node(move |node, _| Some(node.db().member(first?)?.addr.port())).await;
+    let port = port.ok().flatten().unwrap_or(weft_agent_client::seed::DEFAULT_PORT);
+    ControlError::new(ErrorKind::Timeout, format!("no answer from {}", listed(members, names)))
+        .with_hint(format!(
+            "try again when those nodes respond, or when `weft members` lists them as failed; if \
+             they stay alive, allow TCP and UDP port {port} between them and this host"
+        ))
 }
 
 pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> ControlError {
@@ -54,13 +65,7 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
                      network rm` if Docker uses the network"
             })
         }
-        ClaimError::Unanswered { members } => ControlError::new(
-            ErrorKind::Timeout,
-            format!("no answer from {}", listed(&members, &names)),
-        )
-        .with_hint(
-            "try again when those nodes respond, or when `weft members` lists them as failed",
-        ),
+        ClaimError::Unanswered { members } => unanswered(core, &members, &names).await,
         ClaimError::NoSuchNetwork(id) => {
             ControlError::not_found(format!("network `{id}` no longer exists"))
         }

@@ -2,13 +2,17 @@
 //! with the same name, and an unfinished `weft evict`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use weft_agent_client::failed_nodes::{FailedNodes, needs_force, remedy};
 use weft_api::control::{Check, MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 
 use crate::other_clusters::ForeignHost;
+
+/// How long a second cluster is reported after its last contact. It calls about every 20 s.
+const SECOND_CLUSTER_RETENTION: Duration = Duration::from_secs(180);
 
 /// Reports that no interface has the node's address.
 pub fn lost_address(address: IpAddr) -> Check {
@@ -93,6 +97,42 @@ pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Ve
         Check::warn("cluster", detail, hint)
     };
     clusters.into_iter().map(describe).collect()
+}
+
+/// Reports a contact from the other side of a permanent split, unless that host has since rejoined.
+pub fn second_cluster(
+    from: SocketAddr,
+    age: Duration,
+    members: &[MemberResource],
+) -> Option<Check> {
+    let has_rejoined = members.iter().any(|one| one.address == from && one.state.is_live());
+    (age < SECOND_CLUSTER_RETENTION && !has_rejoined).then(|| {
+        Check::fail(
+            "cluster",
+            format!(
+                "a second cluster has this cluster's ID and includes {from}: the two have removed \
+                 each other's nodes, and can assign the same addresses"
+            ),
+            "on each node of one cluster, run `weft leave --force`, then `weft join` with an \
+             invitation from the other cluster",
+        )
+    })
+}
+
+/// Reports a live peer that does not answer this node on the gossip port.
+pub fn indirect_peer(name: &str, address: SocketAddr, protocols: &str) -> Check {
+    let (ip, port) = (address.ip(), address.port());
+    Check::fail(
+        format!("peer {name}"),
+        format!(
+            "{ip} is listed as alive, but this node cannot reach it directly on {protocols} port \
+             {port}; creating networks and attaching containers can fail"
+        ),
+        format!(
+            "if its agent is running, allow TCP and UDP port {port} between the two hosts in both \
+             directions; hosts behind the same NAT need hairpinning"
+        ),
+    )
 }
 
 pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Check> {

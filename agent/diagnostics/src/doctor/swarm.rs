@@ -114,9 +114,10 @@ pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
     checks.collect()
 }
 
-/// Reports services with several virtual IPs of one address family.
+/// Reports Swarm services with several virtual IPs of one address family.
 pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
     let checks = services.iter().filter_map(|service| {
+        service.containers.first().and_then(crate::health::services::swarm_service)?;
         let vips = service.addresses.iter().filter(|address| address.is_ipv4());
         let vips: Vec<String> = vips.map(ToString::to_string).collect();
         let ServiceResource { name, network, .. } = service;

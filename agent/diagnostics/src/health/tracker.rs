@@ -8,6 +8,7 @@ use weft_agent_client::views::{ContainerView, ServiceView, Severity, Topic};
 use weft_api::EndpointId;
 use weft_api::control::ContainerResource;
 
+use super::conflicts::Conflict;
 use super::pools::PoolUsage;
 use super::services::swarm_service;
 
@@ -72,6 +73,17 @@ impl Condition {
             grace: GRACE,
         };
         service.containers.iter().map(|one| backend(one, None)).chain(down).chain([whole]).collect()
+    }
+
+    /// The condition of an object in a conflict. It exists only while the conflict does.
+    pub fn of_conflict(network: &str, conflict: Conflict) -> Self {
+        let (network, name) = (network.to_owned(), conflict.subject);
+        Self {
+            subject: Subject { topic: Topic::Conflict, network, name, endpoint: None },
+            problem: Some((conflict.severity, conflict.text)),
+            recovery: "",
+            grace: [GRACE[0]; 2],
+        }
     }
 
     /// The condition of a pool. `all` includes the other pools of its network.

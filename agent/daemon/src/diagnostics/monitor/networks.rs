@@ -1,4 +1,4 @@
-//! Background checks of services and address pools.
+//! Background checks of services, address pools and conflicts.
 //!
 //! Only one node checks each network, so that a change causes only one event. That node is the one
 //! with the lowest id among the live nodes that are attached to the network.
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::views::ContainerView;
 use weft_agent_diagnostics::health::pools::PoolUsage;
-use weft_agent_diagnostics::health::services;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
+use weft_agent_diagnostics::health::{conflicts, services};
 use weft_api::{Definition, NodeId};
 use weft_ipam::Space;
 use weft_networkdb::MemberState;
@@ -99,6 +99,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
     let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
     let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
     let swarm = swarm_services::all(node);
+    let open = conflicts::open(node);
     for network in db.definitions() {
         let attached = db.attached(network.id);
         let reporter = attached.iter().copied().find(|id| is_live(node, *id));
@@ -110,6 +111,10 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         if db.is_fetching(network.id, now) {
             return None;
         }
+        let lost = open.iter().filter(|one| one.network == network.id);
+        let all =
+            lost.map(|one| one.conflict.clone()).chain(conflicts::merged_services(node, network));
+        conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
         let containers = container_views(node, network);
         let own = weft_node::services::of_network(node, network);
         for view in services::of_network(network, own, Some(&containers)) {

@@ -1,0 +1,74 @@
+//! Tests the direct path to each live peer's gossip port. Indirect probes keep a peer alive without
+//! that path, but proposals and address requests need it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use futures_util::{StreamExt, stream};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use weft_agent_diagnostics::doctor::membership;
+use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
+use weft_api::control::Check;
+use weft_networkdb::{Member, MemberState};
+use weft_node::release::is_older;
+
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+use crate::diagnostics::peer_client::{RequestError, Timeouts};
+use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
+
+const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
+/// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.
+const CONNECTIONS: u32 = 6;
+
+impl Diagnostics {
+    pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
+        let peers = self.core.with_node(|node, _| {
+            let mut peers: Vec<Member> = node.db().members().cloned().collect();
+            peers.retain(|peer| peer.id != node.id() && peer.state == MemberState::Alive);
+            // Each node begins at its successor, so that the quick checks cover all peers.
+            peers.sort_by_key(|peer| (peer.id < node.id(), peer.id));
+            peers
+        });
+        let mut peers = peers.await?;
+        if depth == DoctorDepth::Quick {
+            peers.truncate(QUICK_PROBES_MAX);
+        }
+        let probes = stream::iter(peers).map(|peer| async move {
+            let (tcp, udp) = tokio::join!(connects(peer.addr), self.answers_datagrams(&peer));
+            let blocked = match (tcp, udp) {
+                (true, true) => return None,
+                (true, false) => "UDP",
+                (false, true) => "TCP",
+                (false, false) => "TCP and UDP",
+            };
+            Some((peer.id, membership::indirect_peer(&peer.name, peer.addr, blocked)))
+        });
+        let probes = probes.buffer_unordered(CONCURRENT_PROBES_MAX);
+        let found: Vec<_> = probes.take_until(sleep(PROBE_TIMEOUT)).collect().await;
+        // A peer that has stopped during the probes is no evidence of a firewall.
+        let alive = self.others().await;
+        let found = found.into_iter().flatten().filter(|(id, _)| alive.contains(id));
+        Ok(found.map(|(_, check)| check).collect())
+    }
+
+    /// Skips the peers of earlier releases, some of which ignore the request.
+    async fn answers_datagrams(&self, peer: &Member) -> bool {
+        let message = |request_id| PeerMessage::Call { request_id, call: Call::ProbeStatus };
+        is_older(peer.boot.nonce)
+            || self.request::<serde_json::Value>(peer.id, TIMEOUTS, message).await
+                != Err(RequestError::Silent)
+    }
+}
+
+async fn connects(address: SocketAddr) -> bool {
+    let attempts = (0..CONNECTIONS).map(|attempt| {
+        Box::pin(async move {
+            sleep(TIMEOUTS.ack * attempt / CONNECTIONS).await;
+            TcpStream::connect(address).await
+        })
+    });
+    matches!(timeout(TIMEOUTS.ack, select_ok(attempts)).await, Ok(Ok(_)))
+}

@@ -1,0 +1,109 @@
+//! Finds the networks, services and published ports that both sides of a partition created.
+
+use weft_agent_client::views::Severity;
+use weft_api::control::Check;
+use weft_api::{Definition, NetworkId};
+use weft_node::access::port_conflicts::{LostPort, remove_losers};
+use weft_node::access::{self, declarations};
+use weft_node::{Node, services};
+
+/// A conflict and its outcome.
+#[derive(Debug, Clone)]
+pub struct Conflict {
+    /// The object that lost or was merged.
+    pub subject: String,
+    /// The rest of the sentence, which names the winner.
+    pub text: String,
+    /// `Info` if nothing was lost.
+    pub severity: Severity,
+}
+
+/// A conflict that lasts until an operator ends it.
+#[derive(Debug)]
+pub struct OpenConflict {
+    /// The loser's network.
+    pub network: NetworkId,
+    /// The description.
+    pub conflict: Conflict,
+    check: String,
+    hint: String,
+}
+
+impl OpenConflict {
+    /// Returns the warning of `weft doctor`.
+    pub fn into_check(self) -> Check {
+        let Conflict { subject, text, .. } = self.conflict;
+        Check::warn(self.check, format!("{subject} {text}"), self.hint)
+    }
+}
+
+/// Lists the frozen networks, and the ports that two services publish.
+pub fn open(node: &Node) -> Vec<OpenConflict> {
+    let networks = node.db().definitions().filter_map(|network| frozen(node, network));
+    let ports = remove_losers(&mut access::published(node)).into_iter();
+    networks.chain(ports.map(|port| closed(node, port))).collect()
+}
+
+fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
+    let (winner, id) = (node.db().frozen_by(network.id)?, network.id.short());
+    let kept = if winner.name == network.name { "name" } else { "subnet or VNI" };
+    let text = format!(
+        "is frozen and accepts no new containers: `{}` ({}) keeps the {kept}",
+        winner.name,
+        winner.id.short()
+    );
+    Some(OpenConflict {
+        network: network.id,
+        conflict: Conflict { subject: format!("network {id}"), text, severity: Severity::Warning },
+        check: format!("network {}", network.name),
+        hint: format!(
+            "detach its containers (`weft ps --network {id}`), run `weft network rm {id}`, and \
+             attach them again; with Docker, recreate the network on their hosts"
+        ),
+    })
+}
+
+fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConflict {
+    let (network, name) = loser;
+    let subject = format!("port {port} of service {name}");
+    let text = format!(
+        "is closed: service `{}` in `{}` keeps the port",
+        winner.1,
+        node.network_name(winner.0)
+    );
+    OpenConflict {
+        network,
+        conflict: Conflict { subject, text, severity: Severity::Warning },
+        check: "conflict".to_owned(),
+        hint: format!(
+            "publish another port, or run `weft service rm {name} --network {}`",
+            network.short()
+        ),
+    }
+}
+
+/// Lists a network's services that were created more than once. They need no operator.
+pub fn merged_services(node: &Node, network: &Definition) -> Vec<Conflict> {
+    let merged = services::of_network(node, network).into_iter().filter(|service| {
+        let ipv4 = service.addresses.iter().filter(|address| address.is_ipv4()).count();
+        ipv4 > 1 || service.addresses.len() - ipv4 > 1
+    });
+    let describe = |services::Service { name, addresses, .. }| {
+        let mut versions = services::reservations(node, network);
+        versions.retain(|version| version.name.name == name.name);
+        let has_loser =
+            versions.len() > 1 && declarations::settings(node, network.id, &name.name).is_none();
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let mut kept = vec![format!("the virtual IPs {}", addresses.join(", "))];
+        kept.extend(name.port.map(|port| format!("the health check on port {port}")));
+        let published = access::published(node).remove(&(network.id, name.name.clone()));
+        let ports = published.into_iter().flat_map(|record| record.publication.ports);
+        kept.extend(ports.map(|port| format!("the published port {port}")));
+        Conflict {
+            subject: format!("service {}", name.name),
+            text: format!("was created more than once, and keeps {}", kept.join("; ")),
+            severity: if has_loser { Severity::Warning } else { Severity::Info },
+        }
+    };
+    merged.map(describe).collect()
+}
