@@ -85,5 +85,9 @@ async fn a_disposable_host_leaves_at_power_off_but_not_at_a_reboot() {
     })
     .await;
     let pools = peer.client.ipam().await.expect("the pools");
-    assert!(pools.iter().flat_map(|pool| &pool.shares).all(|share| Some(share.node) != node));
+    // Only the VNI of `blue` stays, because VNIs are never reused.
+    let shares = pools.iter().flat_map(|pool| pool.shares.iter().map(|one| (&pool.space, one)));
+    let kept = shares.filter(|(_, share)| Some(share.node) == node);
+    let kept: Vec<_> = kept.map(|(space, share)| (space.as_str(), share.addresses)).collect();
+    assert_eq!(kept, [("vni", 1)]);
 }

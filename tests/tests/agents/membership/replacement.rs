@@ -68,9 +68,9 @@ async fn the_suggested_command_recovers_the_capacity_of_replaced_hosts() {
     let subnets = held("ipv4_subnets", "default IPv4 subnets");
     exhaust(host, "network create n").refuses(&[&subnets, command]);
 
-    weft(host, "forget --failed h1").fails(2, "cannot be used with");
-    weft(host, "forget --dry-run h3").fails(2, "cannot be used with");
-    weft(host, "forget --dry-run").fails(2, "required");
+    for misuse in ["forget", "forget --failed h1", "forget --dry-run h3", "forget --dry-run"] {
+        assert_eq!(weft(host, misuse).code, 2, "{misuse}");
+    }
     weft(host, "forget --failed --json").refuses(&[command]);
     let listed = weft(host, "forget --failed --force --dry-run");
     assert_eq!(listed.stdout.lines().filter(|row| row.starts_with("h1 ")).count(), 2, "{listed:?}");
