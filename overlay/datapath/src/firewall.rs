@@ -48,6 +48,7 @@ mod expression;
 pub mod firewalld;
 pub mod forward_policy;
 pub(crate) mod forwarded_backends;
+mod fragments;
 mod guard;
 mod maps;
 mod matches;

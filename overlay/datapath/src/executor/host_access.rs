@@ -19,7 +19,7 @@ use crate::firewall::forwarded_backends::ForwardedBackends;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::{link, ports};
-use crate::routing::egress;
+use crate::routing::{egress, uplink};
 
 /// The state of exposed networks and published services on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -112,13 +112,16 @@ impl HostAccess {
         let (host, firewall) = sockets.outside().await?;
         let before = self.written.as_ref();
         if rules.publishes() {
-            rules.bridges = match before.filter(|(written, _)| written.publishes() && !verify) {
-                Some((written, _)) => written.bridges.clone(),
-                None => {
-                    let names = link::list(host).await?.into_iter().map(|link| link.name);
-                    names.filter(|name| is_docker_bridge(name)).collect()
-                }
-            };
+            (rules.uplink, rules.bridges) =
+                match before.filter(|(written, _)| written.publishes() && !verify) {
+                    Some((written, _)) => (written.uplink.clone(), written.bridges.clone()),
+                    None => {
+                        let links = link::list(host).await?;
+                        let names = links.into_iter().map(|link| link.name);
+                        let bridges = names.filter(|name| is_docker_bridge(name)).collect();
+                        (uplink::find(host, rules.host).await?.map(|link| link.name), bridges)
+                    }
+                };
         }
         match before {
             Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
@@ -160,8 +163,13 @@ impl HostAccess {
             Some((egress.host_link.clone(), (egress.pools.clone(), access)))
         });
         let (host_address, networks) = (planner.local_address(), networks.collect());
-        let mut rules =
-            AccessRules { host: host_address, networks, peers, bridges: BTreeSet::new() };
+        let mut rules = AccessRules {
+            host: host_address,
+            networks,
+            peers,
+            uplink: None,
+            bridges: BTreeSet::new(),
+        };
         let services = rules.networks.values_mut().flat_map(|(_, one)| one.published.values_mut());
         let ports: Vec<_> = services.map(|service| &mut service.publication.ports).collect();
         let Self { reserved, status, .. } = self;

@@ -10,7 +10,6 @@
 //!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
 //!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
 //!   chain postrouting { hook postrouting priority 90; oifname LINK … snat to HOST }
-//!   chain fragments { hook prerouting priority 0; ip saddr @peers udp … ip frag-off set 0 }
 //!   chain input { hook input priority 0; ct state invalid tcp dport 8080 drop }
 //! }
 //! ```
@@ -28,7 +27,7 @@ use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
-use super::message::{Family, Verb};
+use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
 use crate::kernel::error::NetlinkError;
@@ -39,8 +38,6 @@ const PUBLISHED: &str = "published";
 const REFUSED: &str = "refused";
 const RETRY: &str = "retry";
 const BRIDGES: &str = "bridges";
-const FRAGMENTS: &str = "fragments";
-const PEERS: &str = "peers";
 /// The name prefix of Docker's user-defined bridges. Uplinks such as `br-lan` have it too.
 const BRIDGE_PREFIX: &str = "br-";
 const SERVICES: &str = "services";
@@ -60,6 +57,8 @@ pub(crate) struct AccessRules {
     pub(crate) networks: BTreeMap<String, (Vec<IpNetwork>, NetworkAccess)>,
     /// The peers' tunnel addresses, if a UDP port is published.
     pub(crate) peers: BTreeSet<IpAddr>,
+    /// The name of the link that has the address `host`.
+    pub(crate) uplink: Option<String>,
     /// The names of Docker's user-defined bridges.
     pub(crate) bridges: BTreeSet<String>,
 }
@@ -130,22 +129,11 @@ impl Firewall {
     /// Atomically replaces the IPv4 and IPv6 tables, and returns the number of rules. Open
     /// connections keep their backends.
     pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
-        match self.replace_access(rules).await {
-            // Recent kernels forbid header rewrites on a host that is an unprivileged container.
-            Err(error @ NetlinkError::Refused { .. }) if !rules.peers.is_empty() => {
-                tracing::debug!(%error, "retrying without the rule that fragments datagrams");
-                self.replace_access(&AccessRules { peers: BTreeSet::new(), ..rules.clone() }).await
-            }
-            outcome => outcome,
-        }
-    }
-
-    async fn replace_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
         let tables = FAMILIES.map(|family| Table::of(family, rules));
-        let count = tables.iter().map(|table| table.rules).sum();
+        let count: usize = tables.iter().map(|table| table.rules).sum();
         let changes = tables.into_iter().flat_map(|table| table.changes).collect();
         self.transact(|| format!("set the rules of table `{TABLE}`"), changes).await?;
-        Ok(count)
+        Ok(count + self.set_fragmentation(rules).await?)
     }
 
     /// Reads the published ports of the services that have backends.
@@ -165,10 +153,11 @@ impl Firewall {
         Ok(found)
     }
 
-    /// The number of rules in the IPv4 and IPv6 `weft-access` tables together.
+    /// The number of rules in all `weft-access` tables together.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
         let ipv4 = self.count_rules(Family::Ip, TABLE).await?;
-        Ok(ipv4 + self.count_rules(Family::Ip6, TABLE).await?)
+        let uplink = self.count_rules(Family::Netdev, TABLE).await?;
+        Ok(ipv4 + uplink + self.count_rules(Family::Ip6, TABLE).await?)
     }
 }
 
@@ -204,7 +193,6 @@ impl Table {
         table.add_base_chains();
         table.add_retry_chains();
         table.add_bridges(&rules.bridges);
-        table.add_fragmentation(&rules.peers);
         for (link, access) in networks {
             table.add_network(link, access);
         }
@@ -276,26 +264,6 @@ impl Table {
             let snat = self.snat(Expressions::default().link(Meta::InName, bridge));
             self.add(BRIDGES, "weft bridge", snat);
         }
-    }
-
-    /// Fragments a peer's datagrams that exceed a network's MTU. After reverse NAT, an ICMP error
-    /// would lower the peer's path MTU to this host, which also applies to the tunnel.
-    fn add_fragmentation(&mut self, peers: &BTreeSet<IpAddr>) {
-        let keys: Vec<_> =
-            peers.iter().copied().filter(IpAddr::is_ipv4).map(maps::octets).collect();
-        if self.family != Family::Ip || keys.is_empty() {
-            return;
-        }
-        self.last_map += 1;
-        let set = maps::SetDefinition { set: PEERS, kind: maps::IPV4_ADDRESS, length: 4 };
-        self.changes.push(set.add(self.family, TABLE, self.last_map));
-        self.changes.extend(maps::members((self.family, TABLE, PEERS), Verb::NewElement, keys));
-        let hook = Hook { kind: "filter", number: PREROUTING_HOOK, priority: 0 };
-        self.changes.push(rule::add_chain(&self.chain(FRAGMENTS), hook));
-        let udp = Expressions::default().transport(Protocol::Udp as u8);
-        let forwarded = udp.redirected().of_marked_connection(CONNECTION_MARK);
-        let from_peer = forwarded.load_address(Side::Source, self.family).among(PEERS);
-        self.add(FRAGMENTS, "weft fragments", from_peer.allow_fragmentation());
     }
 
     fn add_network(&mut self, link: &str, access: &NetworkAccess) {

@@ -317,21 +317,6 @@ impl Expressions {
         self.load(REGISTER, &port.to_be_bytes()).push("payload", payload)
     }
 
-    /// Clears the IPv4 flag "don't fragment": `ip frag-off 0x4000 ip frag-off set 0`.
-    pub(super) fn allow_fragmentation(self) -> Self {
-        const FLAGS: Field = Field::network(6, 2);
-        const INTERNET_CHECKSUM: u32 = 1;
-        const CHECKSUM_OFFSET: u32 = 10;
-        let payload = Attributes::default()
-            .number(2, FLAGS.base)
-            .number(3, FLAGS.offset)
-            .number(4, FLAGS.length)
-            .number(5, REGISTER)
-            .number(6, INTERNET_CHECKSUM)
-            .number(7, CHECKSUM_OFFSET);
-        self.field(FLAGS, &[0x40, 0]).load(REGISTER, &[0, 0]).push("payload", payload)
-    }
-
     /// The packet does not have this mark: `meta mark != MARK`.
     pub(crate) fn unmarked(self, mark: u32) -> Self {
         self.load_meta(Meta::Mark).compare(Is::Other, &mark.to_ne_bytes())

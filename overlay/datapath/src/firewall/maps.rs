@@ -161,7 +161,9 @@ pub(super) fn map_to_addresses(
 const fn address_type(family: Family) -> (u32, u32) {
     match family {
         Family::Ip6 => (IPV6_ADDRESS, 16),
-        Family::Any | Family::Inet | Family::Ip | Family::Bridge => (IPV4_ADDRESS, 4),
+        Family::Any | Family::Inet | Family::Ip | Family::Netdev | Family::Bridge => {
+            (IPV4_ADDRESS, 4)
+        }
     }
 }
 

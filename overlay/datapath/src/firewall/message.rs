@@ -60,6 +60,8 @@ pub(crate) enum Family {
     /// IPv4 and IPv6 in one table.
     Inet = 1,
     Ip = 2,
+    /// The frames of one link.
+    Netdev = 5,
     /// Bridged frames.
     Bridge = 7,
     Ip6 = 10,

@@ -48,6 +48,7 @@ impl fmt::Display for ChainId {
             Family::Any | Family::Inet => "inet",
             Family::Ip => "ip",
             Family::Ip6 => "ip6",
+            Family::Netdev => "netdev",
             Family::Bridge => "bridge",
         };
         write!(f, "{family} {} {}", self.table, self.chain)
@@ -104,7 +105,16 @@ pub(crate) fn delete_table(family: Family, name: &str) -> Change {
 
 /// `nft add chain FAMILY TABLE NAME { type TYPE hook HOOK priority NUMBER; policy accept; }`.
 pub(crate) fn add_chain(id: &ChainId, hook: Hook) -> Change {
-    let place = Attributes::default().number(1, hook.number).bytes(2, &hook.priority.to_be_bytes());
+    add_base_chain(id, hook, Attributes::default())
+}
+
+/// Like [`add_chain`], with `device LINK`.
+pub(crate) fn add_link_chain(id: &ChainId, hook: Hook, link: &str) -> Change {
+    add_base_chain(id, hook, Attributes::default().text(3, link))
+}
+
+fn add_base_chain(id: &ChainId, hook: Hook, place: Attributes) -> Change {
+    let place = place.number(1, hook.number).bytes(2, &hook.priority.to_be_bytes());
     let attributes = Attributes::default()
         .text(1, &id.table)
         .text(3, &id.chain)
@@ -261,7 +271,7 @@ impl Firewall {
         let request = NftMessage::new(Verb::GetRule, family, Attributes::default().text(1, table));
         match self.0.dump(|| "list nftables rules".to_owned(), request).await {
             Err(error) if error.is(Errno::ENOENT) => Ok(0),
-            found => Ok(found?.iter().filter_map(decode_rule).count()),
+            found => Ok(found?.iter().filter(|rule| rule.text(1) == Some(table)).count()),
         }
     }
 

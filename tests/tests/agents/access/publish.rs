@@ -118,6 +118,10 @@ async fn a_large_datagram_to_a_published_port_keeps_the_tunnels_path_mtu() {
             assert!(reply.is_ok() && !route.contains("mtu"), "{bytes}: {reply:?}, {route}");
         }
     }
+    sh(client, "nft list table netdev weft-access | nft --check --file -");
+    weft(&fixture.nodes()[0], "service rm web --network blue").done();
+    let is_removed = async || (!sh(client, "nft list tables").contains("netdev")).then_some(());
+    eventually("the table is removed", is_removed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
