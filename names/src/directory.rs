@@ -333,10 +333,14 @@ impl Directory {
     /// lacks, in any of the container's networks.
     #[doc(hidden)]
     pub fn engine_probe(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
-        if view.inspection == Inspection::Done && view.networks.iter().all(|one| one.id.is_some()) {
+        let name = asked_name(query)?;
+        let has_only_weft =
+            view.inspection == Inspection::Done && view.networks.iter().all(|one| one.id.is_some());
+        // A bare name may be in a network that the container has joined since its inspection.
+        if has_only_weft && name.contains('.') {
             return self.alias_probe(query, view);
         }
-        crate::ask(0, &asked_name(query)?)
+        crate::ask(0, &name)
     }
 
     /// Whether the name in `query` is known to belong to a container in a non-Weft network.

@@ -188,10 +188,16 @@ impl Table {
 
     /// Lists the verdicts for a container's connections to each range that is no known container.
     #[doc(hidden)]
-    pub fn verdicts_from(&self, from: Class, port: Port) -> Vec<(IpNetwork, Verdict)> {
+    pub fn verdicts_from(
+        &self,
+        from: Class,
+        port: Port,
+        on_engine_interface: bool,
+    ) -> Vec<(IpNetwork, Verdict)> {
+        let scope = if on_engine_interface { Scope::Engine } else { Scope::Network };
         let ranges = self.addresses.iter().filter(|(_, end)| end.owner.is_none());
         ranges
-            .map(|(range, end)| (*range, self.rules.verdict(from, end.class, port, Scope::Network)))
+            .map(|(range, end)| (*range, self.rules.verdict(from, end.class, port, scope)))
             .collect()
     }
 

@@ -72,35 +72,35 @@ impl ResolverLink {
     }
 }
 
-/// An endpoint whose network's policies apply to its container's egress.
+/// An endpoint whose network's policies may apply to its container's egress.
 struct Client {
     network: NetworkId,
     sandbox: String,
     address: IpAddr,
     mac: Mac,
+    /// Egress uses `docker_gwbridge`, where only policies with `interfaces: all` apply.
+    uses_bridge: bool,
 }
 
 impl Client {
     fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
         let (network, sandbox) = (endpoint.network, endpoint.sandbox.as_ref()?);
-        let is_internal = node.db().definition(network).is_some_and(|one| one.internal);
-        let is_gateway = match &endpoint.engine {
+        let is_external =
+            |one: &Endpoint| node.db().definition(one.network).is_none_or(|it| !it.internal);
+        let is_gateway = |one: &Endpoint| match &one.engine {
             Some(engine) => {
                 let hold = node.endpoints().hold(&engine.engine_network);
-                hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
+                is_external(one) && hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
             }
-            None => {
-                let mut all = node.endpoints().in_sandbox(&sandbox.key);
-                sandbox.default_route || all.all(|(_, other)| !other.default_route)
-            }
+            None => is_external(one) && one.sandbox.as_ref().is_some_and(|it| it.default_route),
         };
+        let uses_bridge = endpoint.engine.is_some() && !is_gateway(endpoint);
+        let has_gateway =
+            || node.endpoints().in_sandbox(&sandbox.key).any(|(one, _)| is_gateway(one));
+        let applies =
+            is_gateway(endpoint) || (uses_bridge || is_external(endpoint)) && !has_gateway();
         let (address, mac) = (endpoint.addresses().next()?.ip(), endpoint.mac?);
-        (is_gateway && !is_internal).then(|| Self {
-            network,
-            sandbox: sandbox.key.clone(),
-            address,
-            mac,
-        })
+        applies.then(|| Self { network, sandbox: sandbox.key.clone(), address, mac, uses_bridge })
     }
 }
 
@@ -120,15 +120,19 @@ impl Enforcer {
             endpoints.filter_map(|endpoint| Client::of(node, endpoint)).collect()
         });
         let mut filters = BTreeMap::new();
-        for Client { network, sandbox, address, mac } in clients.await? {
+        for Client { network, sandbox, address, mac, uses_bridge } in clients.await? {
             let table = &networks[&network].table;
+            if uses_bridge && !table.covers_all() {
+                continue;
+            }
             let class = table.macs.get(&mac).copied().unwrap_or(table.unknown);
-            let filter = filters.entry((network, class)).or_insert_with(|| EgressFilter {
-                network,
-                clients: BTreeMap::new(),
-                host,
-                servers: servers(table, class),
-            });
+            let filter =
+                filters.entry((network, class, uses_bridge)).or_insert_with(|| EgressFilter {
+                    network,
+                    clients: BTreeMap::new(),
+                    host,
+                    servers: servers(table, class, uses_bridge),
+                });
             filter.clients.insert(sandbox, (address, mac));
         }
         Ok(filters.into_values().collect())
@@ -136,8 +140,8 @@ impl Enforcer {
 }
 
 /// Lists the verdicts by range, without the ranges that have those of the enclosing range.
-fn servers(table: &Table, class: Class) -> Vec<(IpNetwork, [Verdict; 2])> {
-    let [udp, tcp] = PORTS.map(|port| table.verdicts_from(class, port));
+fn servers(table: &Table, class: Class, uses_bridge: bool) -> Vec<(IpNetwork, [Verdict; 2])> {
+    let [udp, tcp] = PORTS.map(|port| table.verdicts_from(class, port, uses_bridge));
     let (mut kept, mut enclosing) = (Vec::new(), Vec::<(IpNetwork, [Verdict; 2])>::new());
     // In the table's order, a range directly precedes the ranges that it contains.
     for ((range, udp), (_, tcp)) in udp.into_iter().zip(tcp) {

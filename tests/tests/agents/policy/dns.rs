@@ -42,7 +42,8 @@ async fn forwarded_queries_are_learned_and_filtered_also_without_the_agent() {
     assert_eq!(servers(), expected);
     testbed.hosts[0].kill();
     assert_eq!(servers(), expected);
-    testbed.hosts[0].start(&[]);
+    let config = testbed.config();
+    testbed.hosts[0].start(&["--config", &config]);
     testbed.hosts[0].answers().await;
     assert_eq!(servers(), expected);
 

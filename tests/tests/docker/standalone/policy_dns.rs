@@ -7,8 +7,7 @@ use weft_tests::testbed::lookup::{name_server, resolve};
 
 const NAME: &str = "example.test";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn isolated_egress_covers_the_hosts_name_servers() {
+async fn isolate_egress(options: &[&str], interfaces: &str) {
     let mut docker = Docker::cluster(1).await;
     docker.testbed.add_host().await;
     let (engine, host, lan) =
@@ -16,10 +15,13 @@ async fn isolated_egress_covers_the_hosts_name_servers() {
     let (stub, outside) = (IpAddr::from([127, 0, 0, 53]), lan.address());
     let _servers = [name_server(&host.namespace, stub), name_server(&lan.namespace, outside)];
     engine.set_name_servers(&[stub, outside]);
-    engine.create_network("blue", &["-o", "gateway=weft"]);
+    engine.create_network("blue", options);
     engine.docker(&["network", "create", "--internal", "own"]).done();
+    host.enforce("network: blue\nisolate: {egress: all}");
+    let unfiltered = options.is_empty().then_some(stub);
+    assert_eq!(resolve(engine.run(&["--network=blue"]).sandbox().namespace(), NAME), unfiltered);
     host.enforce(&format!(
-        "network: blue\nisolate: {{egress: all}}\nallow:\n\
+        "network: blue\n{interfaces}\nisolate: {{egress: all}}\nallow:\n\
          - {{from: name:open, to: all, ports: 53/udp}}\n\
          - {{from: label:lan, to: {outside}, ports: 53/udp}}"
     ));
@@ -37,4 +39,14 @@ async fn isolated_egress_covers_the_hosts_name_servers() {
     check();
     docker.testbed.hosts[0].kill();
     check();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn isolated_egress_covers_the_hosts_name_servers_with_wefts_gateway() {
+    isolate_egress(&["-o", "gateway=weft"], "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_interfaces_all_covers_the_hosts_name_servers_with_dockers_gateway() {
+    isolate_egress(&[], "interfaces: all").await;
 }
