@@ -4,7 +4,6 @@ pub mod callers;
 pub mod frames;
 pub mod fuzz;
 pub mod junk;
-pub mod policy_model;
 pub mod policy_suite;
 pub mod testbed;
 pub mod third_party;

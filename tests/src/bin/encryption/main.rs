@@ -85,7 +85,7 @@ fn encrypted(name: &str, subnets: &[&str]) -> NetworkCreate {
 }
 
 async fn policies_agree_with_a_model() {
-    weft_tests::policy_model::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
+    weft_tests::policy_suite::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
 }
 
 #[tokio::main]

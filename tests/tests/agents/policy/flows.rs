@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use weft_api::control::ServiceResource;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
-use weft_tests::policy_model;
+use weft_tests::policy_suite;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{PATIENCE, Testbed, Underlay, connections, eventually};
@@ -15,13 +15,13 @@ use super::fixture::{Fixture, POLICY, PORT, weft};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_policies_agree_with_a_model_on_the_fast_path() {
-    policy_model::agrees(&Testbed::cluster(2).await, &[], 0..12).await;
+    policy_suite::agrees(&Testbed::cluster(2).await, &[], 0..12).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_policies_agree_with_a_model_on_the_bridge_path() {
     let testbed = Testbed::configured_on(Underlay::V4, 2, "shortcut = false").await;
-    policy_model::agrees(&testbed, &[], 12..24).await;
+    policy_suite::agrees(&testbed, &[], 12..24).await;
 }
 
 /// Returns the client's and the server's end of a new connection.
