@@ -17,6 +17,9 @@ use crate::ports::Port;
 use crate::scoped::PolicySet;
 use crate::selector::Selector;
 use crate::site::{Site, Via};
+use crate::topology::Zone;
+
+const BY_ADDRESS: &str = "the result can depend on the outside address, so check an address";
 
 /// The result for some clients and servers. It is `denied` only if every path is.
 #[doc(hidden)]
@@ -81,10 +84,12 @@ impl<'a> Predictor<'a> {
     /// The tables would be too large.
     pub fn new(
         policies: PolicySet<'a>,
-        site: Cow<'a, Site>,
-        selectors: BTreeSet<&Selector>,
+        mut site: Cow<'a, Site>, selectors: BTreeSet<&Selector>,
     ) -> Result<Self, TooLarge> {
-        let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLarge)?;
+        for selector in &selectors {
+if let Selector::Cidr(range) = selector && range.ip().is_loopback() { site.to_mut().add_loopback(range.ip()); }
+}
+let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLarge)?;
         Ok(Self { policies, site, rules, ends })
     }
 
@@ -108,7 +113,12 @@ impl<'a> Predictor<'a> {
         self.pairs(ends, port).into_iter().map(verdict).max().unwrap_or(Verdict::Allowed)
     }
 
-    pub(crate) fn select(
+    /// Whether any connection between the selectors can pass, on any path.
+pub fn has_open_path(&self, ends: (&Selector, &Selector), port: Port) -> bool {
+self.select(ends, port, |summary| summary.overall != Verdict::Denied).next().is_some()
+}
+
+pub(crate) fn select(
         &self,
         ends: (&Selector, &Selector),
         port: Port,
@@ -117,7 +127,8 @@ impl<'a> Predictor<'a> {
         let mut rows = BTreeMap::<_, [BTreeSet<&String>; 2]>::new();
         for (from, to) in self.pairs(ends, port) {
             let outcome = self.direct(from, to, port);
-            let summary = self.summary(from, to, port, &outcome);
+            let mut summary = self.summary(from, to, port, &outcome);
+if summary.doubt.is_none() && self.depends_on_address((from, to), port, &summary) { summary.doubt = Some(BY_ADDRESS.to_owned()); }
             if is_wanted(&summary) {
                 let [clients, servers] = rows.entry((outcome, summary)).or_default();
                 clients.extend(&from.names);
@@ -132,7 +143,18 @@ impl<'a> Predictor<'a> {
         })
     }
 
-    /// Pairs the ends. Omits the pairs that no policy can affect, unless there are no others.
+    /// Whether an end is `outside`, and some outside addresses may get another verdict.
+fn depends_on_address(&self, (from, to): (&End, &End), port: Port, usual: &Summary) -> bool {
+let is_outside = |end: &End| end.class.zone == Zone::Outside && end.address.is_none();
+if usual.bypass.is_some() || is_outside(from) == is_outside(to) { return false; }
+let Some(variants) = &self.ends.outside_variants else { return true };
+variants.iter().any(|variant| {
+let (from, to) = if is_outside(from) { (variant, to) } else { (from, variant) };
+self.summary(from, to, port, &self.direct(from, to, port)).overall != usual.overall
+})
+}
+
+/// Pairs the ends. Omits the pairs that no policy can affect, unless there are no others.
     fn pairs(&self, (from, to): (&Selector, &Selector), port: Port) -> Vec<(&End, &End)> {
         let (clients, servers) = (self.ends.of(from), self.ends.of(to));
         let all = clients.iter().flat_map(|client| servers.iter().map(move |it| (client, it)));

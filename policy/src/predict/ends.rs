@@ -1,7 +1,7 @@
 //! Resolves selectors to groups of clients or servers that have the same class and the same paths.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use weft_api::{EndpointId, NodeId};
 
@@ -9,7 +9,9 @@ use crate::compile::{Class, Exceeded, Rules, compile};
 use crate::scoped::PolicySet;
 use crate::selector::Selector;
 use crate::site::{Site, Via};
-use crate::topology::{Match, Member, Party, Zone};
+use crate::topology::{Match, Member, Party, Topology, Zone};
+
+const OUTSIDE_VARIANTS_MAX: usize = 64;
 
 /// A group, described by its first member.
 #[derive(Debug, Clone)]
@@ -36,7 +38,9 @@ pub(super) struct Ends {
     pub(super) hosts: BTreeMap<IpAddr, End>,
     /// The class of the routing mesh's clients.
     pub(super) outside: Class,
-    /// The indexes of each container's published ports.
+    /// The outside addresses that rules or routes distinguish, unless there are too many.
+pub(super) outside_variants: Option<Vec<End>>,
+/// The indexes of each container's published ports.
     pub(super) ports: BTreeMap<EndpointId, Vec<usize>>,
     /// The host addresses of each published port that differ in their verdicts or paths.
     pub(super) entries: BTreeMap<usize, Vec<End>>,
@@ -61,6 +65,18 @@ fn containers(site: &Site, parties: &[Party], selector: &Selector) -> Vec<(Endpo
     found
 }
 
+/// Returns the outside ranges that policies name. IPv6 is one more, because it has its own routes.
+fn outside_variants(policies: &PolicySet<'_>, topology: &Topology) -> Option<Vec<Party>> {
+let has_ipv6 = topology.pools.iter().any(|pool| pool.is_ipv6());
+let ipv6 = has_ipv6.then(|| IpAddr::from(Ipv6Addr::UNSPECIFIED).into());
+let named = policies.all().flat_map(|policy| policy.selectors()).filter_map(|selector| {
+if let Selector::Cidr(range) = selector { Some(*range) } else { None }
+});
+let ranges = named.chain(ipv6).filter(|range| topology.zone_of(*range) == Zone::Outside);
+let ranges = BTreeSet::from_iter(ranges);
+(ranges.len() <= OUTSIDE_VARIANTS_MAX).then(|| ranges.into_iter().map(|range| topology.range(range)).collect())
+}
+
 impl Ends {
     pub(super) fn compile(
         policies: &PolicySet<'_>,
@@ -76,13 +92,19 @@ impl Ends {
             let mut others = Vec::new();
             if running.is_empty() || *selector == Selector::All {
                 for (name, party) in topology.other_parties(selector) {
-                    others.push((name, parties.len()));
-                    parties.push(party);
+                    // No container sees a host's loopback address, so `host` does not include it.
+let is_loopback = party.ranges.iter().any(|range| range.ip().is_loopback());
+if !is_loopback || matches!(selector, Selector::Cidr(_)) { others.push((name, parties.len())); parties.push(party); }
                 }
             }
             resolved.push((selector, running, others));
         }
-        parties.push(topology.mesh_client());
+        let variants = outside_variants(policies, topology).map(|variants| {
+let first = parties.len();
+parties.extend(variants);
+first..parties.len()
+});
+parties.push(topology.mesh_client());
         let (classes, draft) = compile(policies, perimeter, &parties)?;
         let end = |name: String, index: usize, container| {
             let address = parties[index].ranges.first().map(|range| range.ip());
@@ -97,7 +119,8 @@ impl Ends {
             members: members.collect(),
             hosts: BTreeMap::new(),
             outside: classes[parties.len() - 1],
-            ports: BTreeMap::new(),
+            outside_variants: variants.map(|all| all.map(|it| end(String::new(), it, None)).collect()),
+ports: BTreeMap::new(),
             entries: BTreeMap::new(),
         };
         for (index, port) in perimeter.ports.iter().enumerate() {

@@ -59,7 +59,7 @@ impl Outcome {
 
     /// Combines two paths, either of which a connection can take.
     fn or(self, other: Self) -> Self {
-        let varies = (self.is_denied() != other.is_denied()).then_some(VARIES);
+        let varies = (self.verdict != other.verdict).then_some(VARIES);
         Self { doubt: self.doubt.or(other.doubt).or(varies), ..self.min(other) }
     }
 }
@@ -118,7 +118,8 @@ impl Predictor<'_> {
     fn reaches(&self, from: &End, ip: IpAddr, port: &PublishedPort) -> bool {
         let is_near = match from.container {
             Some((_, own)) => port.node.is_none_or(|node| node == own),
-            None => from.class.zone != Zone::Outside,
+            // A machine on the host's LAN can route packets to the host's bridges.
+None => from.class.zone != Zone::Outside || !ip.is_loopback(),
         };
         is_near || !self.site.host_local.contains(&ip)
     }
@@ -138,7 +139,8 @@ impl Predictor<'_> {
     /// Returns why no policy can affect a connection.
     pub(super) fn exemption(&self, from: &End, to: &End, port: Port) -> Option<&'static str> {
         let is_single = from.names.len() + to.names.len() == 2;
-        if is_single && from.container.is_some() && from.container == to.container {
+        let is_loopback = from.is_container() && to.address.is_some_and(|ip| ip.is_loopback());
+if is_loopback || (is_single && from.container.is_some() && from.container == to.container) {
             return Some("a container can always connect to itself");
         }
         let is_external = !from.is_container() && !to.is_container();

@@ -10,6 +10,8 @@ use weft_policy::{PolicySet, Predictor, Selector, Site, TooLarge, Verdict, Via, 
 use crate::diagnostics::ClusterSurvey;
 use crate::enforcer::{now_ms, selector_at};
 
+const PARTIAL_LISTED_MAX: usize = 50;
+
 /// Returns the selectors under which an open connection is listed.
 pub(super) fn ends_of(
     site: &Site,
@@ -36,12 +38,13 @@ pub(super) fn open_under<'a>(
     Ok(open.map(|(connection, _)| connection).collect())
 }
 
-/// Returns the open TCP connections and the `recent` other flows that only `after` denies.
+/// Returns the open TCP connections and the `recent` other flows that only `after` denies, with a
+/// warning if some of them may continue.
 pub(super) fn cut(
     (before, after): (PolicySet<'_>, PolicySet<'_>),
     (network, survey): (&str, &ClusterSurvey),
     recent: &[Flow],
-) -> Result<Vec<Flow>, TooLarge> {
+) -> Result<(Vec<Flow>, Option<String>), TooLarge> {
     let mut cut = BTreeMap::<FlowKey, u64>::new();
     let mut add = |(source, destination), port, count: u64| {
         let (network, verdict) = (network.to_owned(), Verdict::WouldDeny);
@@ -53,10 +56,21 @@ pub(super) fn cut(
     }
     let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
     let predictor = Predictor::new(after, Cow::Borrowed(&survey.site), ends.collect())?;
-    for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
+    let mut partial = BTreeSet::new();
+for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
         if predictor.strictest((source, destination), *port, None) == Verdict::Denied {
             add((source.clone(), destination.clone()), *port, *count);
+if predictor.has_open_path((source, destination), *port) { partial.insert(format!("{port} from `{source}` to `{destination}`")); }
         }
     }
-    Ok(cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() }).collect())
+    let warning = (!partial.is_empty()).then(|| {
+let more = if partial.len() > PARTIAL_LISTED_MAX { ", and more" } else { "" };
+let listed = Vec::from_iter(partial.into_iter().take(PARTIAL_LISTED_MAX)).join(", ");
+format!(
+            "these flows may continue, because only some of their addresses or paths would be \
+             denied: {listed}{more}"
+)
+});
+let flows = cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() });
+Ok((flows.collect(), warning))
 }
