@@ -84,12 +84,17 @@ impl<'a> Predictor<'a> {
     /// The tables would be too large.
     pub fn new(
         policies: PolicySet<'a>,
-        mut site: Cow<'a, Site>, selectors: BTreeSet<&Selector>,
+        mut site: Cow<'a, Site>,
+        selectors: BTreeSet<&Selector>,
     ) -> Result<Self, TooLarge> {
         for selector in &selectors {
-if let Selector::Cidr(range) = selector && range.ip().is_loopback() { site.to_mut().add_loopback(range.ip()); }
-}
-let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLarge)?;
+            if let Selector::Cidr(range) = selector
+                && range.ip().is_loopback()
+            {
+                site.to_mut().add_loopback(range.ip());
+            }
+        }
+        let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLarge)?;
         Ok(Self { policies, site, rules, ends })
     }
 
@@ -114,11 +119,11 @@ let (ends, rules) = Ends::compile(&policies, &site, selectors).map_err(|_| TooLa
     }
 
     /// Whether any connection between the selectors can pass, on any path.
-pub fn has_open_path(&self, ends: (&Selector, &Selector), port: Port) -> bool {
-self.select(ends, port, |summary| summary.overall != Verdict::Denied).next().is_some()
-}
+    pub fn has_open_path(&self, ends: (&Selector, &Selector), port: Port) -> bool {
+        self.select(ends, port, |summary| summary.overall != Verdict::Denied).next().is_some()
+    }
 
-pub(crate) fn select(
+    pub(crate) fn select(
         &self,
         ends: (&Selector, &Selector),
         port: Port,
@@ -128,7 +133,9 @@ pub(crate) fn select(
         for (from, to) in self.pairs(ends, port) {
             let outcome = self.direct(from, to, port);
             let mut summary = self.summary(from, to, port, &outcome);
-if summary.doubt.is_none() && self.depends_on_address((from, to), port, &summary) { summary.doubt = Some(BY_ADDRESS.to_owned()); }
+            if summary.doubt.is_none() && self.depends_on_address((from, to), port, &summary) {
+                summary.doubt = Some(BY_ADDRESS.to_owned());
+            }
             if is_wanted(&summary) {
                 let [clients, servers] = rows.entry((outcome, summary)).or_default();
                 clients.extend(&from.names);
@@ -144,17 +151,19 @@ if summary.doubt.is_none() && self.depends_on_address((from, to), port, &summary
     }
 
     /// Whether an end is `outside`, and some outside addresses may get another verdict.
-fn depends_on_address(&self, (from, to): (&End, &End), port: Port, usual: &Summary) -> bool {
-let is_outside = |end: &End| end.class.zone == Zone::Outside && end.address.is_none();
-if usual.bypass.is_some() || is_outside(from) == is_outside(to) { return false; }
-let Some(variants) = &self.ends.outside_variants else { return true };
-variants.iter().any(|variant| {
-let (from, to) = if is_outside(from) { (variant, to) } else { (from, variant) };
-self.summary(from, to, port, &self.direct(from, to, port)).overall != usual.overall
-})
-}
+    fn depends_on_address(&self, (from, to): (&End, &End), port: Port, usual: &Summary) -> bool {
+        let is_outside = |end: &End| end.class.zone == Zone::Outside && end.address.is_none();
+        if usual.bypass.is_some() || is_outside(from) == is_outside(to) {
+            return false;
+        }
+        let Some(variants) = &self.ends.outside_variants else { return true };
+        variants.iter().any(|variant| {
+            let (from, to) = if is_outside(from) { (variant, to) } else { (from, variant) };
+            self.summary(from, to, port, &self.direct(from, to, port)).overall != usual.overall
+        })
+    }
 
-/// Pairs the ends. Omits the pairs that no policy can affect, unless there are no others.
+    /// Pairs the ends. Omits the pairs that no policy can affect, unless there are no others.
     fn pairs(&self, (from, to): (&Selector, &Selector), port: Port) -> Vec<(&End, &End)> {
         let (clients, servers) = (self.ends.of(from), self.ends.of(to));
         let all = clients.iter().flat_map(|client| servers.iter().map(move |it| (client, it)));

@@ -66,14 +66,13 @@ pub struct Site {
 }
 
 impl Site {
-/// Gives every node a loopback address, at which its own programs reach published ports.
-pub(crate) fn add_loopback(&mut self, ip: IpAddr) {
-let nodes = self.perimeter.owners.values().flatten().copied().collect();
-self.perimeter.owners.insert(ip, nodes);
-self.topology.hosts.insert(ip);
-self.host_local.insert(ip);
-}
-
+    /// Gives every node a loopback address, at which its own programs reach published ports.
+    pub(crate) fn add_loopback(&mut self, ip: IpAddr) {
+        let nodes = self.perimeter.owners.values().flatten().copied().collect();
+        self.perimeter.owners.insert(ip, nodes);
+        self.topology.hosts.insert(ip);
+        self.host_local.insert(ip);
+    }
 
     /// Returns a container's other interfaces.
     pub fn interfaces_of(&self, endpoint: EndpointId) -> &[Interface] {

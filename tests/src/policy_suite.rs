@@ -57,6 +57,9 @@ impl<'a> Suite<'a> {
     ) -> Self {
         let servers = Servers::start(&scene);
         let paths = baseline::working_paths(&scene, &servers, must_work).await;
+        // Paths that work in only one direction leave half-open connections, which would be flows.
+        servers.stop().await;
+        let servers = Servers::start(&scene);
         eprintln!("network {} has {} paths between:", scene.network, paths.len());
         for Party { name, kind, host, addresses, service, env, mapped_port, .. } in &scene.parties {
             let (host, more) = (&hosts[*host].name, json!([service, env, mapped_port]));

@@ -39,8 +39,8 @@ pub(super) struct Ends {
     /// The class of the routing mesh's clients.
     pub(super) outside: Class,
     /// The outside addresses that rules or routes distinguish, unless there are too many.
-pub(super) outside_variants: Option<Vec<End>>,
-/// The indexes of each container's published ports.
+    pub(super) outside_variants: Option<Vec<End>>,
+    /// The indexes of each container's published ports.
     pub(super) ports: BTreeMap<EndpointId, Vec<usize>>,
     /// The host addresses of each published port that differ in their verdicts or paths.
     pub(super) entries: BTreeMap<usize, Vec<End>>,
@@ -67,14 +67,15 @@ fn containers(site: &Site, parties: &[Party], selector: &Selector) -> Vec<(Endpo
 
 /// Returns the outside ranges that policies name. IPv6 is one more, because it has its own routes.
 fn outside_variants(policies: &PolicySet<'_>, topology: &Topology) -> Option<Vec<Party>> {
-let has_ipv6 = topology.pools.iter().any(|pool| pool.is_ipv6());
-let ipv6 = has_ipv6.then(|| IpAddr::from(Ipv6Addr::UNSPECIFIED).into());
-let named = policies.all().flat_map(|policy| policy.selectors()).filter_map(|selector| {
-if let Selector::Cidr(range) = selector { Some(*range) } else { None }
-});
-let ranges = named.chain(ipv6).filter(|range| topology.zone_of(*range) == Zone::Outside);
-let ranges = BTreeSet::from_iter(ranges);
-(ranges.len() <= OUTSIDE_VARIANTS_MAX).then(|| ranges.into_iter().map(|range| topology.range(range)).collect())
+    let has_ipv6 = topology.pools.iter().any(|pool| pool.is_ipv6());
+    let ipv6 = has_ipv6.then(|| IpAddr::from(Ipv6Addr::UNSPECIFIED).into());
+    let named = policies.all().flat_map(|policy| policy.selectors()).filter_map(|selector| {
+        if let Selector::Cidr(range) = selector { Some(*range) } else { None }
+    });
+    let ranges = named.chain(ipv6).filter(|range| topology.zone_of(*range) == Zone::Outside);
+    let ranges = BTreeSet::from_iter(ranges);
+    (ranges.len() <= OUTSIDE_VARIANTS_MAX)
+        .then(|| ranges.into_iter().map(|range| topology.range(range)).collect())
 }
 
 impl Ends {
@@ -93,18 +94,21 @@ impl Ends {
             if running.is_empty() || *selector == Selector::All {
                 for (name, party) in topology.other_parties(selector) {
                     // No container sees a host's loopback address, so `host` does not include it.
-let is_loopback = party.ranges.iter().any(|range| range.ip().is_loopback());
-if !is_loopback || matches!(selector, Selector::Cidr(_)) { others.push((name, parties.len())); parties.push(party); }
+                    let is_loopback = party.ranges.iter().any(|range| range.ip().is_loopback());
+                    if !is_loopback || matches!(selector, Selector::Cidr(_)) {
+                        others.push((name, parties.len()));
+                        parties.push(party);
+                    }
                 }
             }
             resolved.push((selector, running, others));
         }
         let variants = outside_variants(policies, topology).map(|variants| {
-let first = parties.len();
-parties.extend(variants);
-first..parties.len()
-});
-parties.push(topology.mesh_client());
+            let first = parties.len();
+            parties.extend(variants);
+            first..parties.len()
+        });
+        parties.push(topology.mesh_client());
         let (classes, draft) = compile(policies, perimeter, &parties)?;
         let end = |name: String, index: usize, container| {
             let address = parties[index].ranges.first().map(|range| range.ip());
@@ -119,8 +123,9 @@ parties.push(topology.mesh_client());
             members: members.collect(),
             hosts: BTreeMap::new(),
             outside: classes[parties.len() - 1],
-            outside_variants: variants.map(|all| all.map(|it| end(String::new(), it, None)).collect()),
-ports: BTreeMap::new(),
+            outside_variants: variants
+                .map(|all| all.map(|it| end(String::new(), it, None)).collect()),
+            ports: BTreeMap::new(),
             entries: BTreeMap::new(),
         };
         for (index, port) in perimeter.ports.iter().enumerate() {

@@ -119,7 +119,7 @@ impl Predictor<'_> {
         let is_near = match from.container {
             Some((_, own)) => port.node.is_none_or(|node| node == own),
             // A machine on the host's LAN can route packets to the host's bridges.
-None => from.class.zone != Zone::Outside || !ip.is_loopback(),
+            None => from.class.zone != Zone::Outside || !ip.is_loopback(),
         };
         is_near || !self.site.host_local.contains(&ip)
     }
@@ -140,7 +140,8 @@ None => from.class.zone != Zone::Outside || !ip.is_loopback(),
     pub(super) fn exemption(&self, from: &End, to: &End, port: Port) -> Option<&'static str> {
         let is_single = from.names.len() + to.names.len() == 2;
         let is_loopback = from.is_container() && to.address.is_some_and(|ip| ip.is_loopback());
-if is_loopback || (is_single && from.container.is_some() && from.container == to.container) {
+        if is_loopback || (is_single && from.container.is_some() && from.container == to.container)
+        {
             return Some("a container can always connect to itself");
         }
         let is_external = !from.is_container() && !to.is_container();

@@ -133,7 +133,11 @@ impl<'a> Round<'a> {
         };
         let real: BTreeSet<_> = path.servers.iter().map(|it| model.verdict(path, *it)).collect();
         let is_complete = real.iter().all(|it| rows.iter().any(|row| fits(row, *it)));
-        let is_sound = rows.iter().all(|row| real.iter().any(|it| fits(row, *it)));
+        // Containers on different hosts can have one address on `docker_gwbridge`.
+        let server = &self.scene.parties[path.servers[0]];
+        let is_shared = path.via == Via::Address(Role::Gwbridge) && server.is_container();
+        let mut own = rows.iter().filter(|row| !is_shared || row.to.contains(&server.name));
+        let is_sound = own.all(|row| real.iter().any(|it| fits(row, *it)));
         if (query.is_direct && !is_complete) || (query.is_exact && !is_sound) {
             self.disagree("`check` gives another verdict", path, &format!("{real:?}, but {shown}"));
         }

@@ -115,9 +115,14 @@ impl<'a> Round<'a> {
             }
             possible.extend(keys);
         }
-        for key in cut.difference(&possible) {
+        let warnings = response["warnings"].to_string();
+        for key @ [from, to, port] in cut.difference(&possible) {
+            if warnings.contains(&format!("{port} from `{from}` to `{to}`")) {
+                self.report.count("uncertain flows of dry runs", 1);
+                continue;
+            }
             let kind = "`--dry-run` lists a connection that continues";
-            let detail = format!("{key:?}, with the warnings {}", response["warnings"]);
+            let detail = format!("{key:?}");
             match probes.iter().find(|probe| self.scene.flow_keys(probe.path).contains(key)) {
                 Some(probe) => self.disagree(kind, probe.path, &detail),
                 None => self.note(kind, "no such connection", &detail),

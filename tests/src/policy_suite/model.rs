@@ -84,6 +84,13 @@ pub(super) struct Leg {
     is_detour: bool,
 }
 
+impl Leg {
+    /// A container's connection to itself always passes, except through a published port.
+    fn is_judged(self) -> bool {
+        self.from != self.to || self.is_detour
+    }
+}
+
 /// A source, a destination and a port, as `weft flows` prints them.
 pub(super) type FlowKey = [String; 3];
 
@@ -246,7 +253,7 @@ impl<'a> Model<'a> {
         };
         let cached =
             |leg: &Leg| *self.cache.borrow_mut().entry(*leg).or_insert_with(|| judge(*leg));
-        legs.iter().filter(|leg| leg.from != leg.to).map(cached).max().unwrap_or(Verdict::Allowed)
+        legs.iter().filter(|leg| leg.is_judged()).map(cached).max().unwrap_or(Verdict::Allowed)
     }
 
     pub(super) fn verdict(&self, path: &Path, server: usize) -> Verdict {
@@ -269,7 +276,7 @@ impl<'a> Model<'a> {
         let flow = |leg: Leg, verdict, is_reached: bool| Flow {
             key: self.scene.flow_key(path, leg),
             verdict,
-            is_required: is_reached && leg.from != leg.to && (covers_all || !leg.is_on_gwbridge),
+            is_required: is_reached && leg.is_judged() && (covers_all || !leg.is_on_gwbridge),
         };
         let first = self.judge(outgoing);
         let last = flow(last[0], self.judge(last), first != Verdict::Denied);

@@ -31,8 +31,8 @@ static NEXT_REQUEST: AtomicU64 = AtomicU64::new(1);
 /// A random source port could continue an earlier flow, which Weft would not record again.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// A connected socket of either protocol. Unlike a `TcpStream`, this type sends and receives through
-/// a shared reference.
+/// A connected socket of either protocol. Unlike a `TcpStream`, this type sends and receives
+/// through a shared reference.
 type Connection = UdpSocket;
 
 /// A request that a server has received.
@@ -68,6 +68,7 @@ fn bound(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     setsockopt(&socket, sockopt::IpFreebind, &true)?;
     // A reset leaves no closing connection behind, whose segments would count as later flows.
     socket.set_linger(Some(Duration::ZERO))?;
+    socket.set_reuse_address(PORTS.contains(&address.port()))?;
     socket.bind(&address.into())?;
     Ok(socket)
 }

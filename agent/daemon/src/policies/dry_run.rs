@@ -57,20 +57,22 @@ pub(super) fn cut(
     let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
     let predictor = Predictor::new(after, Cow::Borrowed(&survey.site), ends.collect())?;
     let mut partial = BTreeSet::new();
-for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
+    for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
         if predictor.strictest((source, destination), *port, None) == Verdict::Denied {
             add((source.clone(), destination.clone()), *port, *count);
-if predictor.has_open_path((source, destination), *port) { partial.insert(format!("{port} from `{source}` to `{destination}`")); }
+            if predictor.has_open_path((source, destination), *port) {
+                partial.insert(format!("{port} from `{source}` to `{destination}`"));
+            }
         }
     }
     let warning = (!partial.is_empty()).then(|| {
-let more = if partial.len() > PARTIAL_LISTED_MAX { ", and more" } else { "" };
-let listed = Vec::from_iter(partial.into_iter().take(PARTIAL_LISTED_MAX)).join(", ");
-format!(
+        let more = if partial.len() > PARTIAL_LISTED_MAX { ", and more" } else { "" };
+        let listed = Vec::from_iter(partial.into_iter().take(PARTIAL_LISTED_MAX)).join(", ");
+        format!(
             "these flows may continue, because only some of their addresses or paths would be \
              denied: {listed}{more}"
-)
-});
-let flows = cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() });
-Ok((flows.collect(), warning))
+        )
+    });
+    let flows = cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() });
+    Ok((flows.collect(), warning))
 }

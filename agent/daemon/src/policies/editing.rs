@@ -83,7 +83,8 @@ impl Policies {
                 let sets = (current.iter().collect(), others.iter().chain([&policy]).collect());
                 dry_run::cut(sets, (&policy.network, &survey), &recent)
             });
-            let (cut, warning) = cut.await?; warnings.extend(warning);
+            let (cut, warning) = cut.await?;
+            warnings.extend(warning);
             return Ok(Applied { changed, warnings, cut, ..Applied::default() });
         }
         let name = policy.name.clone();
