@@ -57,7 +57,7 @@ fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
         conflict: Conflict { subject: format!("network {id}"), text, severity: Severity::Warning },
         check: format!("network {}", network.name),
         hint: format!(
-            "detach its containers (`weft ps --network {id}`), run `weft network rm {id}`, and \
+            "detach its containers (`weft ps {id}`), run `weft network rm {id}`, and \
              attach them again; with Docker, recreate the network on their hosts"
         ),
     })

@@ -68,8 +68,7 @@ async fn a_name_that_two_networks_have_means_the_winner() {
     let lost = usize::from(sides[0].0 == winner.id);
     for host in hosts {
         assert!(!knows(&host.client, "blue").await.frozen);
-        for command in ["network create blue", "ps --network blue", "expose blue", "unexpose blue"]
-        {
+        for command in ["network create blue", "ps blue", "expose blue", "unexpose blue"] {
             weft(host, command).done();
         }
         weft(host, "service inspect web --network blue").done();
@@ -86,7 +85,7 @@ async fn a_name_that_two_networks_have_means_the_winner() {
     }
 
     let frozen = sides[lost].0.short();
-    assert!(weft(&hosts[0], &format!("ps --network {frozen}")).stdout.contains("side"));
+    assert!(weft(&hosts[0], &format!("ps {frozen}")).stdout.contains("side"));
     weft(&hosts[lost], &format!("detach blue/side{lost}")).done();
     weft(&hosts[lost], "detach db").done();
     weft(&hosts[lost], &format!("network rm {frozen}")).done();
@@ -177,8 +176,11 @@ async fn doctor_reports_a_second_cluster_with_the_same_id_until_it_has_rejoined(
     weft(&testbed.hosts[0], "forget h2 --force").done();
     weft(&testbed.hosts[1], "forget h1 --force").done();
     testbed.hosts[0].finds_well("cluster").await;
-    testbed.hosts[1].kill();
-    start(&mut testbed.hosts[1], &[]).await;
+    // Restarts end the connection attempts from before the removals, as a longer partition does.
+    for host in &mut testbed.hosts {
+        host.kill();
+        start(host, &[]).await;
+    }
     testbed.cut(&[]);
     for host in &testbed.hosts {
         host.finds("cluster", "a second cluster has this cluster's ID").await;

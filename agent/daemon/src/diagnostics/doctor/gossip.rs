@@ -2,7 +2,6 @@
 //! that path, but proposals and address requests need it.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use futures_util::future::select_ok;
 use futures_util::{StreamExt, stream};

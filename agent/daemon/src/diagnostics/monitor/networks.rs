@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use nix::time::{ClockId, clock_gettime};
 use weft_agent_client::views::ContainerView;
 use weft_agent_diagnostics::health::pools::PoolUsage;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
@@ -23,7 +24,7 @@ use crate::discovery::monitored;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// The pause after a check is the check's duration times this factor, so that checks use 0.05 % of
+/// The pause after a check is the check's CPU time times this factor, so that checks use 0.05 % of
 /// a CPU core.
 const PAUSE_FACTOR: u32 = 2000;
 
@@ -36,42 +37,30 @@ pub(super) struct Gauges {
     pub(super) swarm_addresses: Vec<([String; 3], f64)>,
 }
 
-/// A value that changes whenever a table, a cluster-wide record or the number of live nodes
-/// changes.
-type Version = (u64, u64, usize);
-
 impl Diagnostics {
     pub(super) async fn monitor_networks(&self) {
         let (mut tracker, mut version, mut pause) = (Tracker::default(), None, INTERVAL_MIN);
         let mut conditions = Vec::new();
-        let mut records = self.docker.as_ref().map(|plugin| plugin.access_changes.subscribe());
         loop {
             tokio::time::sleep(pause).await;
-            // The version does not cover the Swarm services that this node has published.
-            if records.as_mut().is_some_and(|records| records.borrow_and_update().has_changed()) {
-                version = None;
-            }
-            let read = self.core.with_node(move |node, now| {
-                let (begun, current) = (Instant::now(), version_of(node));
+            let read = self.core.with_core(move |core, now| {
+                let (node, begun) = (core.node()?, cpu_time());
+                let current = (core.revision(), live_nodes(node));
                 let is_due = node.db().is_ready() && version != Some(current);
-                is_due
-                    .then(|| evaluate(node, now))
-                    .flatten()
-                    .map(|all| (current, all, begun.elapsed()))
+                let all = is_due.then(|| evaluate(node, now)).flatten();
+                Some(all.map(|all| (current, all, cpu_time().saturating_sub(begun))))
             });
             pause = INTERVAL_MIN;
-            match read.await {
-                Ok(Some((current, (now, gauges), took))) => {
+            match read.await.ok().flatten() {
+                Some(Some((current, (now, gauges), took))) => {
                     (version, conditions) = (Some(current), now);
                     *locked(&self.monitor.networks) = gauges;
                     pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
                 }
-                Ok(None) if tracker.is_waiting() => {}
-                Ok(None) => continue,
+                Some(None) if tracker.is_waiting() => {}
+                Some(None) => continue,
                 // The node is in no cluster.
-                Err(_) => {
-                    (version, conditions, *locked(&self.monitor.networks)) = Default::default()
-                }
+                None => (version, conditions, *locked(&self.monitor.networks)) = Default::default(),
             }
             for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
                 let (journal, network) = (&self.settings.journal, &subject.network);
@@ -86,9 +75,13 @@ fn is_live(node: &Node, id: NodeId) -> bool {
     matches!(state, Some(MemberState::Alive | MemberState::Suspect))
 }
 
-fn version_of(node: &Node) -> Version {
-    let live = node.db().members().filter(|member| member.state != MemberState::Failed);
-    (node.db().lamport(), node.db().sync_counters().records_in, live.count())
+fn live_nodes(node: &Node) -> usize {
+    node.db().members().filter(|member| member.state != MemberState::Failed).count()
+}
+
+/// Returns this thread's CPU time. With wall time, one preemption would delay events by a minute.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }
 
 /// Checks the services and address pools of the networks for which this node is the reporting node.
