@@ -35,6 +35,21 @@ pub struct QueryFlow {
     pub is_tcp: bool,
     /// The verdict.
     pub verdict: Verdict,
+    /// The query's id, if the query looks like a probe of `weft trace`. Any container can imitate
+    /// that, so only the agent decides which ids are its probes.
+    pub probe: Option<u16>,
+}
+
+impl QueryFlow {
+    /// The unusual EDNS payload size that marks the queries of `weft trace`.
+    pub const PROBE_PAYLOAD_BYTES: u16 = 4093;
+
+    /// Returns the id of a query that ends with an empty OPT record of that size.
+    pub fn probe_id(query: &[u8]) -> Option<u16> {
+        let [high, low] = Self::PROBE_PAYLOAD_BYTES.to_be_bytes();
+        let is_probe = query.ends_with(&[0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
+        query.first_chunk().copied().filter(|_| is_probe).map(u16::from_be_bytes)
+    }
 }
 
 impl EgressFilter {
@@ -46,6 +61,6 @@ impl EgressFilter {
         let matching = self.servers.iter().filter(|(range, _)| range.contains(server));
         let longest = matching.max_by_key(|(range, _)| range.prefix());
         let verdict = longest.map_or(Verdict::Denied, |(_, both)| both[usize::from(is_tcp)]);
-        Some(QueryFlow { network: self.network, client, server, is_tcp, verdict })
+        Some(QueryFlow { network: self.network, client, server, is_tcp, verdict, probe: None })
     }
 }

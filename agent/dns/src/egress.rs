@@ -25,11 +25,13 @@ impl QueryCounts {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, flows: &[QueryFlow]) {
+    pub(super) fn add(&self, flows: &[QueryFlow], query: &[u8]) {
         for flow in flows {
             let mut counts = self.counts();
             if counts.len() < FLOWS_MAX {
-                *counts.entry(*flow).or_default() += 1;
+                // Imitated probes must not fill the table.
+                let probe = QueryFlow::probe_id(query).filter(|_| counts.len() < FLOWS_MAX / 100);
+                *counts.entry(QueryFlow { probe, ..*flow }).or_default() += 1;
             }
             self.added.notify_one();
         }

@@ -89,11 +89,12 @@ impl Queries {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        upstream::forward(servers, |server| self.route(server, transport), query, transport).await
+        upstream::forward(servers, |server| self.route(server, query, transport), query, transport)
+            .await
     }
 
     /// Selects the route to a name server, and counts the query. Returns `None` if it is denied.
-    fn route(&self, server: IpAddr, transport: Transport) -> Option<Route<'_>> {
+    fn route(&self, server: IpAddr, query: &[u8], transport: Transport) -> Option<Route<'_>> {
         let inode = self.namespace.inode();
         let (is_internal, is_container) = self.shared.view(inode, |_, view| {
             let mut subnets = view.networks.iter().flat_map(|network| &network.subnets);
@@ -106,7 +107,7 @@ impl Queries {
             // In the container, a loopback address may reach this resolver itself.
             return (!server.is_loopback()).then_some(Route::Container(&self.namespace));
         }
-        self.shared.queries.add(&flows);
+        self.shared.queries.add(&flows, query);
         passes(&flows).then_some(Route::Host)
     }
 
@@ -127,7 +128,7 @@ impl Queries {
             let flows: Vec<_> =
                 servers.iter().map(|one| shared.evaluate(inode, one.ip(), transport)).collect();
             if flows.iter().all(|flows| passes(flows)) {
-                shared.queries.add(flows.first().map_or(&[], Vec::as_slice));
+                shared.queries.add(flows.first().map_or(&[], Vec::as_slice), query);
             } else if !self.engine_knows(query, Directory::engine_probe).await {
                 return self.forward(&servers, query, transport).await;
             }

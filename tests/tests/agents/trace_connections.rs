@@ -3,6 +3,7 @@
 use serde_json::json;
 use weft_agent_client::views::{Outcome, Trace, TraceStatus};
 use weft_api::control::NetworkCreate;
+use weft_tests::testbed::lookup::{name_server, resolve};
 use weft_tests::testbed::{
     Cut, Runtime, Sandbox, Server, Testbed, addresses, eventually, knows, pod,
 };
@@ -302,4 +303,22 @@ async fn a_firewall_is_blamed_only_with_evidence() {
     host.run("nft", &[&format!("table ip rewrite {{ chain c {{ {rule}; }}; }}")]);
     let trace = host.trace("app", &format!("{}:9/udp", testbed.hosts[1].address()));
     assert_fault(&trace, Outcome::Dropped, ("h2", "route"), ":10 instead of");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_traces_dns_queries_are_judged_but_leave_no_flows() {
+    let testbed = Testbed::configured(1, "name_servers = \"127.0.0.1\"").await;
+    let host = &testbed.hosts[0];
+    let _server = name_server(&host.namespace, [127, 0, 0, 1].into());
+    host.weft(&["network", "create", "blue"]).done();
+    let [_app, other] = ["app", "other"].map(|name| testbed.container(0, name, "blue"));
+    for (mode, hop) in [("audit", "name"), ("enforce", "policy")] {
+        host.enforce(&format!("network: blue\nmode: {mode}\nisolate: {{egress: all}}"));
+        let trace = host.trace("app", "example.test:80");
+        assert_eq!(trace.report.hops[0].hop, hop, "{trace:#?}");
+    }
+    assert_eq!(resolve(other.namespace(), "example.test"), None);
+    let listed = async || Some(host.weft(&["flows"]).stdout).filter(|all| all.contains("other"));
+    let flows = eventually("the real query is listed", listed).await;
+    assert!(!flows.contains("app"), "{flows}");
 }

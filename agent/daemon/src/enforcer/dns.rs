@@ -24,6 +24,8 @@ const PORTS: [Port; 2] =
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of flows that can wait for the next collection.
 const FLOWS_MAX: usize = 10_000;
+/// The number of flows that one trace's queries can cause.
+const PROBES_MAX: usize = 128;
 
 /// The state that the enforcer shares with the task that updates the resolver.
 #[derive(Debug, Default)]
@@ -32,6 +34,29 @@ pub(crate) struct ResolverLink {
     revision: watch::Sender<u64>,
     sent: watch::Sender<u64>,
     flows: Mutex<BTreeMap<QueryFlow, u64>>,
+    /// The flows of the running traces' queries, by query id.
+    probes: Mutex<BTreeMap<u16, Vec<FlowRecord>>>,
+}
+
+/// Keeps the flows of a trace's queries out of the flow log, until it is dropped.
+pub(crate) struct ProbeQueries<'a>(&'a ResolverLink, u16);
+
+impl ProbeQueries<'_> {
+    pub(crate) fn take(&self) -> Vec<FlowRecord> {
+        let mut probes = self.0.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        probes.remove(&self.1).unwrap_or_default()
+    }
+}
+
+impl Drop for ProbeQueries<'_> {
+    fn drop(&mut self) {
+        self.take();
+    }
+}
+
+fn record((flow, count): (QueryFlow, u64)) -> FlowRecord {
+    let server = (flow.server, PORTS[usize::from(flow.is_tcp)]);
+    FlowRecord::forwarded(flow.network, flow.client, server, flow.verdict, count)
 }
 
 impl ResolverLink {
@@ -55,7 +80,17 @@ impl ResolverLink {
         }
     }
 
-    pub(crate) fn count(&self, flow: QueryFlow, count: u64) {
+    pub(crate) fn expect_probes(&self, id: u16) -> ProbeQueries<'_> {
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Vec::new());
+        ProbeQueries(self, id)
+    }
+
+    pub(crate) fn count(&self, mut flow: QueryFlow, count: u64) {
+        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let expected = flow.probe.take().and_then(|id| probes.get_mut(&id));
+        if let Some(records) = expected.filter(|all| all.len() < PROBES_MAX) {
+            return records.push(record((flow, count)));
+        }
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
         if flows.len() < FLOWS_MAX {
             *flows.entry(flow).or_default() += count;
@@ -64,11 +99,7 @@ impl ResolverLink {
 
     pub(super) fn take_records(&self) -> Vec<FlowRecord> {
         let flows = std::mem::take(&mut *self.flows.lock().unwrap_or_else(PoisonError::into_inner));
-        let records = flows.into_iter().map(|(flow, count)| {
-            let server = (flow.server, PORTS[usize::from(flow.is_tcp)]);
-            FlowRecord::forwarded(flow.network, flow.client, server, flow.verdict, count)
-        });
-        records.collect()
+        flows.into_iter().map(record).collect()
     }
 }
 

@@ -13,7 +13,7 @@ pub struct ExpectedProbes {
     pub source_ports: Vec<u16>,
     /// The sender's addresses.
     pub clients: BTreeSet<IpAddr>,
-    /// The destinations, and the backends behind them.
+    /// The destinations, and the backends behind them. If there are none, any address matches.
     pub servers: BTreeSet<IpAddr>,
     /// The ports of `servers`.
     pub ports: BTreeSet<Port>,
@@ -28,6 +28,7 @@ impl ExpectedProbes {
         if self.hosts.contains(&from) {
             return self.ports.iter().any(|own| own.protocol == port.protocol);
         }
-        self.clients.contains(&from) && self.servers.contains(&to) && self.ports.contains(&port)
+        let is_server = self.servers.is_empty() || self.servers.contains(&to);
+        self.clients.contains(&from) && is_server && self.ports.contains(&port)
     }
 }

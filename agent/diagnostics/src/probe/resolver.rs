@@ -10,6 +10,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
+use weft_api::control::TraceHop;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
@@ -25,7 +26,7 @@ const ATTEMPTS: u32 = 2;
 pub const LOCAL_TIMEOUT: Duration = Duration::from_millis(350);
 /// The timeout of each DNS query attempt for a name outside the cluster.
 pub const OUTSIDE_TIMEOUT: Duration = Duration::from_millis(1500);
-const RESPONSE_BYTES_MAX: u16 = 4096;
+const RESPONSE_BYTES_MAX: u16 = weft_names::QueryFlow::PROBE_PAYLOAD_BYTES;
 /// The maximum number of addresses that are returned.
 const ADDRESSES_MAX: usize = 256;
 
@@ -82,6 +83,27 @@ pub struct Resolution {
     pub server: Option<IpAddr>,
     /// The servers that were queried first, and timed out or failed.
     pub failed_servers: Vec<IpAddr>,
+    /// The policy that denied a query, if there is one.
+    #[serde(default)]
+    pub denial: Option<TraceHop>,
+}
+
+/// Identifies the queries for one name, so that they do not count as the container's traffic.
+#[derive(Debug, Clone, Copy)]
+pub struct QueryIds {
+    /// The DNS message id.
+    pub id: u16,
+    /// The source ports for A and AAAA queries. The kernel chooses another port if one is in use.
+    pub ports: [u16; 2],
+}
+
+impl QueryIds {
+    /// Chooses an id, and ports in Linux's default ephemeral range.
+    pub fn random() -> Self {
+        let bits = getrandom::u32().unwrap_or_default();
+        let port = 0x8000 + (bits >> 18) as u16;
+        Self { id: bits as u16, ports: [port, port + 1] }
+    }
 }
 
 /// The settings in a `resolv.conf` that determine which names are queried, and at which servers.
@@ -151,7 +173,7 @@ fn in_hosts_file(hosts: &str, name: &str) -> Vec<IpAddr> {
 pub async fn resolve(
     namespace: &Namespace,
     files: &Files,
-    name: &str,
+    (name, ids): (&str, QueryIds),
     wait: Duration,
 ) -> Resolution {
     let mut addresses = in_hosts_file(&files.hosts, name);
@@ -162,8 +184,8 @@ pub async fn resolve(
             if silent.contains(&next) {
                 continue;
             }
-            let ask = |kind| query(namespace, next, &candidate, kind, wait);
-            match tokio::join!(ask(TYPE::A), ask(TYPE::AAAA)) {
+            let ask = |kind, port| query((namespace, port), next, &candidate, (kind, ids.id), wait);
+            match tokio::join!(ask(TYPE::A, ids.ports[0]), ask(TYPE::AAAA, ids.ports[1])) {
                 (Err(error), Err(_)) => {
                     silent.extend((error.kind() == io::ErrorKind::TimedOut).then_some(next));
                     failed_servers.extend((!failed_servers.contains(&next)).then_some(next));
@@ -182,29 +204,29 @@ pub async fn resolve(
     addresses.sort();
     addresses.dedup();
     addresses.truncate(ADDRESSES_MAX);
-    Resolution { origin: files.origin, addresses, server, failed_servers }
+    Resolution { origin: files.origin, addresses, server, failed_servers, denial: None }
 }
 
 /// Sends one DNS query to `server`. Returns no addresses for an unknown name, and an error if the
 /// server fails or does not respond.
 async fn query(
-    namespace: &Namespace,
+    (namespace, port): (&Namespace, u16),
     server: IpAddr,
     name: &str,
-    kind: TYPE,
+    (kind, id): (TYPE, u16),
     wait: Duration,
 ) -> io::Result<Vec<IpAddr>> {
     let Ok(name) = Name::new(name) else { return Ok(Vec::new()) };
-    let id = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))? as u16;
     let mut request = Packet::new_query(id);
     request.set_flags(PacketFlag::RECURSION_DESIRED);
     *request.opt_mut() =
         Some(OPT { opt_codes: Vec::new(), udp_packet_size: RESPONSE_BYTES_MAX, version: 0 });
-    request.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
+    request.questions.push(Question::new(name.clone(), kind.into(), CLASS::IN.into(), false));
     let request = request.build_bytes_vec().map_err(io::Error::other)?;
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = run_in(namespace, || std::net::UdpSocket::bind((any, 0)));
+    let local = [port, 0].map(|port| SocketAddr::new(any, port));
+    let socket = run_in(namespace, || std::net::UdpSocket::bind(&local[..]));
     let socket = socket.map_err(io::Error::other)??;
     socket.set_nonblocking(true)?;
     socket.connect(SocketAddr::new(server, 53))?;
@@ -214,6 +236,12 @@ async fn query(
         socket.send(&request).await?;
         let Ok(length) = timeout(wait, socket.recv(&mut buffer)).await else { continue };
         let response = Packet::parse(&buffer[..length?]).map_err(io::Error::other)?;
+        let is_other =
+            |asked: &Question<'_>| !asked.qname.to_string().eq_ignore_ascii_case(&name.to_string());
+        if response.questions.first().is_some_and(is_other) {
+            // A late response for the previous search domain.
+            continue;
+        }
         if response.id() != id || !matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
             return Err(io::ErrorKind::InvalidData.into());
         }

@@ -69,6 +69,10 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
         let detail = format!("`{name}` does not resolve: /etc/nsswitch.conf turns DNS off");
         return hops.fault(NAME, detail, "add `dns` to the `hosts` line of that file");
     }
+    if let Some(denial) = found.denial.as_ref().filter(|_| found.addresses.is_empty()) {
+        let detail = format!("`{name}` does not resolve, and its DNS query to {}", denial.detail);
+        return TraceHop { detail, ..denial.clone() };
+    }
     if found.addresses.is_empty() {
         let detail = match found.server {
             Some(_) => format!("`{name}` does not resolve: {source} has no record for it"),
@@ -141,7 +145,7 @@ mod tests {
             (vec![own], Some(weft), vec![other], Fault, "only after DNS server 10.0.0.3"),
         ] {
             let origin = FilesOrigin::Container;
-            let found = Resolution { origin, addresses, server, failed_servers };
+            let found = Resolution { origin, addresses, server, failed_servers, denial: None };
             let hop =
                 judge("h1", &Expected { name: "db".to_owned(), addresses: vec![own] }, &found);
             assert!(hop.state == state && hop.detail.contains(words), "{hop:?}");

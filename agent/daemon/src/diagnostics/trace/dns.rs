@@ -3,21 +3,25 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::processes::{application, read_below};
 use weft_agent_diagnostics::probe::resolver::{
-    Files, FilesOrigin, LOCAL_TIMEOUT, OUTSIDE_TIMEOUT, Resolution, resolve,
+    Files, FilesOrigin, LOCAL_TIMEOUT, OUTSIDE_TIMEOUT, QueryIds, Resolution, resolve,
 };
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::EndpointId;
-use weft_api::control::ControlError;
+use weft_api::control::{ControlError, HopState};
 use weft_node::endpoints::{PlacedBy, Sandbox};
 use weft_overlay::netlink::Namespace;
+use weft_policy::{Port, Protocol};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
 /// Time allowed for a new record to reach the container's DNS server.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
+/// Time allowed for the resolver process to report the flow of a query that it has answered.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
 
 impl Diagnostics {
     /// Resolves a name in an endpoint's container, or on this host.
@@ -40,12 +44,42 @@ impl Diagnostics {
             return Ok(None);
         }
         let wait = if expected.addresses.is_empty() { OUTSIDE_TIMEOUT } else { LOCAL_TIMEOUT };
-        let found = resolve(&namespace, &files, &expected.name, wait).await;
+        let found = self.probe_name(&namespace, &files, &expected.name, wait).await?;
         if !expected.may_be_pending(&found) {
             return Ok(Some(found));
         }
         tokio::time::sleep(PROPAGATION_DELAY).await;
-        Ok(Some(resolve(&namespace, &files, &expected.name, wait).await))
+        Ok(Some(self.probe_name(&namespace, &files, &expected.name, wait).await?))
+    }
+
+    /// Resolves a name, keeps the queries out of the flow log, and notes a policy that denies them.
+    async fn probe_name(
+        &self,
+        namespace: &Namespace,
+        files: &Files,
+        name: &str,
+        wait: Duration,
+    ) -> Answer<Resolution> {
+        let ids = QueryIds::random();
+        let resolving = resolve(namespace, files, (name, ids), wait);
+        if self.enforcer.networks().is_empty() {
+            return Ok(resolving.await);
+        }
+        let probes = ExpectedProbes {
+            source_ports: ids.ports.to_vec(),
+            clients: super::container::addresses(namespace).await,
+            ports: [Port { protocol: Protocol::UDP, number: 53 }].into(),
+            ..ExpectedProbes::default()
+        };
+        let (id, forwarded) = (ids.id.into(), self.enforcer.resolver.expect_probes(ids.id));
+        self.expect_probes(id, probes).await;
+        let found = resolving.await;
+        tokio::time::sleep(REPORT_DELAY).await;
+        let mut denials = self.denied_probes(id).await?;
+        let forwarded = forwarded.take().into_iter().map(|record| (0, record)).collect();
+        denials.extend(self.explain_records(forwarded).await?);
+        let denial = denials.into_iter().map(|(_, hop)| hop).find(|it| it.state == HopState::Fault);
+        Ok(Resolution { denial, ..found })
     }
 
     /// Opens the namespace of a local endpoint's container, or this host's.

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_diagnostics::probe::resolver::{Files, FilesOrigin, LOCAL_TIMEOUT, resolve};
+use weft_agent_diagnostics::probe::resolver::{
+    Files, FilesOrigin, LOCAL_TIMEOUT, QueryIds, resolve,
+};
 use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
@@ -158,14 +160,17 @@ impl OfflineTracer {
     async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
         let namespace = container::open(self.node.endpoints().get(near.first()?.endpoint)?).ok()?;
         let files = Files::assumed(FilesOrigin::Hidden);
-        let found = resolve(&namespace, &files, text, LOCAL_TIMEOUT).await.addresses;
+        let found =
+            resolve(&namespace, &files, (text, QueryIds::random()), LOCAL_TIMEOUT).await.addresses;
         let first = *found.first()?;
         if near.iter().any(|one| self.entries(one.network_id, first).is_some()) {
             return Some(found);
         }
         // A service's virtual address has no FDB entry, so resolve its backends instead.
         let tasks = format!("tasks.{text}");
-        let behind = resolve(&namespace, &files, &tasks, LOCAL_TIMEOUT).await.addresses;
+        let behind = resolve(&namespace, &files, (&tasks, QueryIds::random()), LOCAL_TIMEOUT)
+            .await
+            .addresses;
         Some(if behind.is_empty() { found } else { behind })
     }
 

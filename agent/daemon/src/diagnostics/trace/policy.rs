@@ -106,13 +106,21 @@ impl Diagnostics {
 
     /// Returns the probes that this host's filter denied or would deny, by source port.
     pub(super) async fn denied_probes(&self, id: u64) -> Answer<Vec<(u16, TraceHop)>> {
-        let networks = self.enforcer.networks();
-        if networks.is_empty() {
+        if self.enforcer.networks().is_empty() {
             return Ok(Vec::new());
         }
         let records = self.overlay.with_flow_reader(move |reader| reader.take_probes(id)).await;
+        self.explain_records(records.unwrap_or_default()).await
+    }
+
+    /// Returns a hop for each record whose verdict is not "allowed".
+    pub(super) async fn explain_records(
+        &self,
+        records: Vec<(u16, FlowRecord)>,
+    ) -> Answer<Vec<(u16, TraceHop)>> {
+        let networks = self.enforcer.networks();
         let host = self.core.with_node(|node, _| node.member_name(node.id())).await?;
-        let explained = records.into_iter().flatten().filter_map(|(port, record)| {
+        let explained = records.into_iter().filter_map(|(port, record)| {
             Some((port, explain(networks.get(&record.network)?, &host, &record)?))
         });
         Ok(explained.collect())
