@@ -159,6 +159,9 @@ impl Diagnostics {
                 Call::Watch(request) => json(self.start_watch(request).await),
                 Call::Collect(id) => json(self.finish_watch(id).await),
                 Call::HostPath(request) => json(self.host_path_part(request).await),
+                Call::HostAddresses => {
+                    json(Ok(self.enforcer.perimeter.read_addresses().await.shared))
+                }
                 Call::Survey(network, depth) => json(self.survey(network, depth).await),
                 Call::AwaitPolicy(network, name, stamp) => {
                     json(self.enforcer.await_edit((network, &name), stamp).await)

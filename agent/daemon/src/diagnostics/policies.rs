@@ -113,15 +113,6 @@ impl Diagnostics {
         Ok(topology.await?.map(|source| source.build()).unwrap_or_default())
     }
 
-    /// Returns a network's containers on all nodes.
-    pub(crate) async fn cluster_topology(&self, network: &Definition) -> Answer<Topology> {
-        let id = network.id;
-        if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
-            return self.local_topology(id).await;
-        }
-        Ok(self.survey_cluster(network, SurveyDepth::Members).await?.site.topology)
-    }
-
     pub(crate) async fn survey_cluster(
         &self,
         network: &Definition,
@@ -133,7 +124,7 @@ impl Diagnostics {
     }
 
     /// Combines the replicated records with the more recent surveys of some nodes.
-    async fn assemble(
+    pub(super) async fn assemble(
         &self,
         network: NetworkId,
         surveys: Vec<(String, Survey)>,

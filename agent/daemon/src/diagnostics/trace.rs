@@ -17,6 +17,7 @@ pub(super) mod offline;
 mod outside;
 mod path;
 mod policy;
+mod probe_flows;
 mod published;
 mod record;
 mod source;
@@ -95,9 +96,12 @@ impl Diagnostics {
                 single(&request.from, all).map(|one| (one.node, Some(one.endpoint)))?
             }
             Ok(Resolved::Outside(ip)) => {
-                let hosts = self.trace_hosts().await?;
+                let mut hosts = self.trace_hosts().await?;
+                self.find_owners(&mut hosts, &[*ip]).await;
                 let Some(host) = hosts.iter().find(|host| host.has(*ip) || ip.is_loopback()) else {
-                    return self.trace_from_outside(&directory, *ip, (&request.to, port)).await;
+                    return self
+                        .trace_from_outside((&directory, &hosts), *ip, (&request.to, port))
+                        .await;
                 };
                 (host.id, None)
             }

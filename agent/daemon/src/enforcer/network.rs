@@ -20,7 +20,7 @@ pub(crate) struct Enforced {
     /// The network's name.
     pub(crate) name: String,
     pub(crate) topology: Arc<Topology>,
-    pub(super) perimeter: Arc<Perimeter>,
+    pub(crate) perimeter: Arc<Perimeter>,
     /// Why `table` is not the current policies' table. It is then the last good one, or closed.
     pub(crate) error: Option<String>,
     pub(super) table: Arc<Table>,

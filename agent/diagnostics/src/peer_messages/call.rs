@@ -45,6 +45,8 @@ pub enum Call {
     /// Inspects the receiver's part of the path from a host to a container. The response is a
     /// [`HostPath`](crate::trace::HostPath).
     HostPath(HostPathRequest),
+    /// Lists the receiver's addresses that other hosts can reach. The response is a `Vec<IpAddr>`.
+    HostAddresses,
     /// Checks that the receiver can publish these ports for a service: it can open the ports, and
     /// supports the eBPF programs that route replies back through the host that forwarded a
     /// request. The response is empty.

@@ -73,13 +73,14 @@ async fn a_trace_to_a_published_port_tests_every_backend_and_its_tunnel() {
     await_backend(&fixture, "second").await;
     await_backend(&fixture, "web").await;
     let (host, third) = (&fixture.nodes()[0], fixture.nodes()[2].address());
-    let by_address = format!("{third}:8080");
+    let (by_address, by_ipv6) = (format!("{third}:8080"), fixture.entrances()[5].to_string());
     for (from, to) in [
         ("h1", "h3:8080"),
         ("h1", "h1:8080"),
         ("h3", "127.0.0.1:8080"),
         ("h2", "h3:8080/udp"),
         ("web", &by_address),
+        ("h1", &by_ipv6),
     ] {
         let trace = host.trace(from, to);
         let has_both = trace.report.verdict.contains("2 of 2 backends respond");
@@ -168,8 +169,7 @@ async fn traces_and_other_probes_leave_no_flows() {
         reporter::reaches(&host.namespace, (address, PORT).into()).await;
     }
     let mut destinations = ["web:80", "web:80/udp"].map(String::from).to_vec();
-    destinations
-        .extend(fixture.entrances().iter().filter(|it| it.is_ipv4()).map(ToString::to_string));
+    destinations.extend(fixture.entrances().iter().map(ToString::to_string));
     for (mode, status) in [("audit", TraceStatus::Ok), ("enforce", TraceStatus::Failed)] {
         host.enforce(&format!("network: blue\nmode: {mode}\nisolate: {{ingress: all}}"));
         for from in ["app", "h1"] {

@@ -83,7 +83,11 @@ impl AccessRecords {
         let ((network, _, service), number) = self.published_at(target.address, port)?;
         let all = directory.containers.iter().map(|one| &one.container);
         let containers = all.filter(|one| one.network_id == *network);
-        Some(Entrance::new((host, target.address), (service, Port { number, ..port }), containers))
+        Some(Entrance::new(
+            (host, target.address),
+            (*network, service, Port { number, ..port }),
+            containers,
+        ))
     }
 
     /// Returns the service that a port of a host's address leads to, and the backends' port.

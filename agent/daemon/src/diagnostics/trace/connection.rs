@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use weft_agent_client::views::{Destination, Port, Trace, TraceStatus};
+use weft_agent_client::views::{Destination, Outcome, Port, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::{Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
 use weft_agent_diagnostics::probe::connection::{Connector, failure};
@@ -123,6 +123,10 @@ impl Diagnostics {
         if let Some(own) = hosts.first_mut().filter(|_| from.is_none()) {
             own.other_addresses.extend(addresses.iter().filter(|ip| ip.is_loopback()));
         }
+        let mut unknown = targets::at(&addresses, &directory, &client.endpoints, &[]);
+        unknown.retain(|one| matches!(one.server, Server::Outside));
+        let unknown: Vec<_> = unknown.iter().map(|one| one.address).collect();
+        self.find_owners(&mut hosts, &unknown).await;
         let host = hosts.first().ok_or_else(|| ControlError::unavailable("this node has left"))?;
         let mut targets = targets::at(&addresses, &directory, &client.endpoints, &hosts);
         let skipped = targets.len().saturating_sub(TARGETS_MAX);
@@ -239,6 +243,19 @@ impl Diagnostics {
             record.observations = observations;
             record.judge_all(targets, attempts, &mut tested);
             (faulty, untested) = record.inspect_unreached(&tested);
+        }
+        // The routing mesh, and nodes that run 0.3.0, report no verdicts.
+        let is_unexplained = |one: &Tested| {
+            matches!(one.outcome, Outcome::Dropped | Outcome::NoReply)
+                && one.finding.hop == "connection"
+        };
+        if let Some(&Target { address, server: Server::Host(host) }) = targets.first()
+            && tested.iter().all(is_unexplained)
+        {
+            let from = [&client.end.addresses[..], &[round.host.address]].concat();
+            if let Some(hop) = self.predict_at_port((&host.name, &from), address, *port).await {
+                tested.iter_mut().for_each(|one| one.apply_policy(hop.clone()));
+            }
         }
         tested.extend(faulty);
         Ok((tested, untested + entrances.iter().map(|one| one.skipped).sum::<usize>()))

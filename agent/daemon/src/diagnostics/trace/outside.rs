@@ -27,11 +27,10 @@ impl Diagnostics {
     /// `text` is a node, an address, or a published service, which is traced through this node.
     pub(super) async fn trace_from_outside(
         &self,
-        directory: &Directory,
+        (directory, hosts): (&Directory, &[Host]),
         from: IpAddr,
         (text, mut port): (&str, Port),
     ) -> Answer<Trace> {
-        let hosts = self.trace_hosts().await?;
         let own = hosts.first().ok_or_else(|| ControlError::unavailable("this node has left"))?;
         let access = self.core.with_node(|node, _| AccessRecords::of(node)).await?;
         let mut name = text.to_owned();
@@ -56,13 +55,22 @@ impl Diagnostics {
             );
         }
         let client = describe(&End::Outside(from), &[]);
-        let target = targets::at(&[address], directory, &[], &hosts).first().copied();
+        let target = targets::at(&[address], directory, &[], hosts).first().copied();
         let target = target.unwrap_or(Target { address, server: Server::Outside });
         let entrance = access.entrance(&target, port, directory);
         let tested = match (access.explain(&client, &target, port), &entrance) {
             (Some(closed), _) => vec![result(&target, Outcome::Refused, closed)],
             (None, Some(entrance)) => self.inspect_backends(from, entrance).await?,
-            (None, None) => vec![unpublished(&own.name, &target, port)],
+            (None, None) => {
+                let mut tested = unpublished(&own.name, &target, port);
+                if let Server::Host(host) = target.server
+                    && let Some(hop) =
+                        self.predict_at_port((&host.name, &[from]), address, port).await
+                {
+                    tested.apply_policy(hop);
+                }
+                vec![tested]
+            }
         };
         let parts = Parts {
             from: client,
@@ -82,14 +90,14 @@ impl Diagnostics {
         let flows = Flows { port: entrance.port, source_ports: Vec::new() };
         let watches = watches::requests(roles, flows, ExpectedProbes::default())?;
         let (paths, observations) = self.watched(watches, self.host_paths(entrance.paths())).await;
-        let (policies, port) = (self.enforcer.networks(), policy::port_of(Some(entrance.port)));
+        let addresses: Vec<_> = entrance.backends.iter().map(|one| one.address).collect();
+        let to = (&*addresses, policy::port_of(Some(entrance.port)));
+        let denials =
+            self.predict_denials(entrance.network, (&entrance.host.name, &[from]), to).await;
+        let mut denials = denials.unwrap_or_default();
         let results = entrance.backends.iter().map(|backend| {
             let mut tested = entrance.inspect(backend, &paths, &observations);
-            let verdict = policies.get(&backend.container.network_id).and_then(|network| {
-                let client = (&*entrance.host.name, from);
-                policy::predict((network, &network.topology), client, (backend.address, port))
-            });
-            if let Some(hop) = verdict {
+            if let Some(hop) = denials.remove(&backend.address) {
                 tested.apply_policy(hop);
             }
             tested
@@ -116,7 +124,7 @@ fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
          outside address",
         port.number
     );
-    let hint = "trace from another node, and run `weft policy check` for the outside address";
+    let hint = "trace from another node, or connect from the real client";
     let hop = fault(host, "way in", detail, hint.to_owned());
     result(target, Outcome::NoReply, TraceHop { state: HopState::Unknown, ..hop })
 }

@@ -11,8 +11,8 @@ use weft_agent_client::views::Port;
 use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::summary::Tested;
-use weft_api::NodeId;
 use weft_api::control::ContainerResource;
+use weft_api::{NetworkId, NodeId};
 use weft_overlay::access::PublishedService;
 
 use super::record::observation;
@@ -26,6 +26,7 @@ const ATTEMPTS_PER_BACKEND: usize = 6;
 pub(super) struct Entrance<'a> {
     pub(super) host: &'a Host,
     pub(super) address: IpAddr,
+    pub(super) network: NetworkId,
     /// The backends' port.
     pub(super) port: Port,
     pub(super) backends: Vec<Backend<'a>>,
@@ -56,7 +57,7 @@ impl<'a> Entrance<'a> {
     /// `containers` are those of the service's network.
     pub(super) fn new(
         (host, address): (&'a Host, IpAddr),
-        (service, port): (&PublishedService, Port),
+        (network, service, port): (NetworkId, &PublishedService, Port),
         containers: impl Iterator<Item = &'a ContainerResource>,
     ) -> Self {
         let backends = containers.filter_map(|container| {
@@ -75,7 +76,15 @@ impl<'a> Entrance<'a> {
         }
         let skipped = backends.len().saturating_sub(TARGETS_MAX);
         backends.truncate(TARGETS_MAX);
-        Self { host, address, port, backends, skipped, is_sticky: service.publication.sticky }
+        Self {
+            host,
+            address,
+            network,
+            port,
+            backends,
+            skipped,
+            is_sticky: service.publication.sticky,
+        }
     }
 
     /// Returns the connections of one round, besides the first one.

@@ -19,6 +19,9 @@ use super::client::Client;
 use super::published::{Backend, Entrance, HostPaths};
 use super::targets::{self, Server, Target};
 
+/// The source port under which a host reports the connection that `docker-proxy` opened.
+const RELAYED: u16 = 0;
+
 /// What the client's socket reported for one target.
 pub(super) struct Attempted {
     /// Zero if the socket could not be opened.
@@ -172,6 +175,14 @@ impl Record<'_> {
             if tested.outcome.passes() {
                 tested.outcome = Outcome::Dropped;
             }
+        }
+        // Docker's proxy completes the handshake before its own connection is denied.
+        let is_relayed = evidence.is_host && evidence.result != SocketResult::Answered;
+        if let Some(hop) =
+            self.denial(RELAYED).filter(|it| is_relayed && it.state == HopState::Fault)
+        {
+            tested.round_trip_us = None;
+            tested.apply_policy(hop);
         }
         if let Some(hop) = denial {
             tested.apply_policy(hop);

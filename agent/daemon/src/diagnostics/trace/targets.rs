@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use futures_util::future::join_all;
 use weft_agent_client::views::ServiceView;
+use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{NetworkId, NodeId};
@@ -15,7 +17,9 @@ use crate::containers::is_called;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
+use crate::diagnostics::peer_client::Timeouts;
 
+const ADDRESS_TIMEOUTS: Timeouts = Timeouts::from_millis(400, 1000);
 /// The maximum number of addresses that one trace tests.
 pub(super) const TARGETS_MAX: usize = 32;
 /// The number of test connections to a service's address, per healthy backend.
@@ -77,6 +81,29 @@ impl Diagnostics {
             own.other_addresses = super::container::host_addresses().await;
         }
         Ok(all)
+    }
+
+    /// Adds the peers' other addresses to `hosts`, unless each of `wanted` has a known host.
+    pub(super) async fn find_owners(&self, hosts: &mut [Host], wanted: &[IpAddr]) {
+        if wanted.iter().all(|ip| ip.is_loopback() || hosts.iter().any(|host| host.has(*ip))) {
+            return;
+        }
+        // Nodes replicate their addresses only while a network has a policy.
+        if let Some(network) = self.enforcer.networks().into_values().next() {
+            for host in hosts {
+                let own = network.perimeter.owners.iter().filter(|(_, all)| all.contains(&host.id));
+                host.other_addresses.extend(own.map(|(ip, _)| *ip));
+            }
+            return;
+        }
+        let mut calls = Vec::new();
+        for host in hosts.iter_mut().skip(1) {
+            calls.push(async move {
+                let response = self.call(host.id, ADDRESS_TIMEOUTS, Call::HostAddresses).await;
+                host.other_addresses = response.unwrap_or_default();
+            });
+        }
+        join_all(calls).await;
     }
 }
 

@@ -19,6 +19,8 @@ pub(super) type Recogniser = Box<dyn Fn(&FlowRecord) -> bool + Send>;
 struct Expected {
     ports: Vec<u16>,
     recognises: Recogniser,
+    /// Recognises the one flow that a proxy opens for a probe, from an unknown port.
+    relayed: Option<Recogniser>,
     since: Instant,
     /// The records so far, each with its source port.
     records: Vec<(u16, FlowRecord)>,
@@ -43,15 +45,33 @@ impl Probes {
     ) -> Result<(), NetlinkError> {
         self.remove(id);
         let (since, records) = (Instant::now(), Vec::new());
-        self.traces.insert(id, Expected { ports: ports.to_vec(), recognises, since, records });
+        self.traces.insert(
+            id,
+            Expected { ports: ports.to_vec(), recognises, relayed: None, since, records },
+        );
         ports.iter().try_for_each(|port| self.ports.insert(&Port::new(*port), &1))
     }
 
-    /// Passes a record to the trace whose probe it is. Returns false if there is no such trace.
-    pub(super) fn claim(&mut self, port: u16, record: &FlowRecord) -> bool {
+    pub(super) fn add_relayed(&mut self, id: u64, recognises: Recogniser) {
+        if let Some(trace) = self.traces.get_mut(&id) {
+            trace.relayed = Some(recognises);
+        }
+    }
+
+    /// Passes a record to the trace whose probe it is. Returns false if real flows remain in it.
+    pub(super) fn claim(&mut self, port: u16, record: &mut FlowRecord) -> bool {
         let mut all = self.traces.values_mut();
-        let found =
-            all.find(|one| port != 0 && one.ports.contains(&port) && (one.recognises)(record));
+        if port == 0 {
+            let Some(trace) = all.find(|one| one.relayed.as_ref().is_some_and(|is| is(record)))
+            else {
+                return false;
+            };
+            trace.relayed = None;
+            trace.records.push((port, *record));
+            record.count = record.count.saturating_sub(1);
+            return record.count == 0;
+        }
+        let found = all.find(|one| one.ports.contains(&port) && (one.recognises)(record));
         found.map(|trace| trace.records.push((port, *record))).is_some()
     }
 

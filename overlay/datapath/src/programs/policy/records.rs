@@ -127,7 +127,8 @@ impl FlowReader {
         let records = keys.into_iter().filter_map(|key| {
             let count = counts.get(&key)?;
             counts.remove(&key).ok()?;
-            self.decode(&key, count).filter(|record| !probes.claim(key.probe_port.get(), record))
+            let mut record = self.decode(&key, count)?;
+            (!probes.claim(key.probe_port.get(), &mut record)).then_some(record)
         });
         let records = records.collect();
         probes.expire();
@@ -147,14 +148,24 @@ impl FlowReader {
         self.lock().probes.add(id, ports, Box::new(recognises))
     }
 
+    /// Also sets aside one flow from any source port, which is then returned with port 0.
+    pub fn expect_relayed(
+        &self,
+        id: u64,
+        recognises: impl Fn(&FlowRecord) -> bool + Send + 'static,
+    ) {
+        self.lock().probes.add_relayed(id, Box::new(recognises));
+    }
+
     /// Ends [`Self::expect_probes`], and returns the probes' records with their source ports.
     pub fn take_probes(&self, id: u64) -> Vec<(u16, FlowRecord)> {
         let Flows { counts, probes } = &mut *self.lock();
-        let keys: Vec<_> = counts.keys().filter(|key| key.probe_port.get() != 0).collect();
-        for key in keys {
-            let record = counts.get(&key).and_then(|count| self.decode(&key, count));
-            if record.is_some_and(|record| probes.claim(key.probe_port.get(), &record)) {
+        for (key, count) in counts.entries().collect::<BTreeMap<_, _>>() {
+            let Some(mut record) = self.decode(&key, count) else { continue };
+            if probes.claim(key.probe_port.get(), &mut record) {
                 drop(counts.remove(&key));
+            } else if record.count != count {
+                drop(counts.insert(&key, &record.count));
             }
         }
         probes.remove(id)
