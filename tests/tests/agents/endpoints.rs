@@ -256,7 +256,7 @@ async fn address_and_mac_conflicts_name_the_owner() {
     })
     .await;
     let refused = create(host, "more", &["--ip", "10.63.0.60"]);
-    refused.refuses(&["the owner `h2` is unreachable", "`weft forget --failed --force`"]);
+    refused.refuses(&["the owner `h2` is unreachable", "`weft forget --failed`"]);
     // Unlike the IP address, the MAC address of the failed node's container can be reused. That
     // container may still run, but this node no longer knows its MAC address.
     create(host, "more", &mac).line();
