@@ -89,7 +89,7 @@ fn a_proposal_is_resumed_while_its_proposer_runs() {
 #[test]
 fn both_sides_give_votes_to_new_nodes() {
     let scenario = joins_on_both_sides().with(0, replace(1, 3)).with(1, replace(0, 4));
-    scenario.with(0, remove(&[1])).verify();
+    scenario.with_long(0, Propose(remove(&[1]))).verify();
 }
 
 #[test]
@@ -127,4 +127,14 @@ fn the_first_node_adds_voters_and_leaves() {
 fn nodes_with_different_member_lists_enable_the_quorum() {
     let scenario = Scenario { unknown: vec![(0, 3), (1, 2)], ..Scenario::new(4, 0, 1) };
     scenario.with(0, Change::Enable).with(1, Change::Enable).with_resume(2).verify();
+}
+
+#[test]
+fn a_removed_node_tries_to_remove_its_successor() {
+    Scenario::new(4, 4, 2).with(0, remove(&[3])).with(3, remove(&[0])).verify();
+}
+
+#[test]
+fn a_node_without_a_vote_changes_its_proposal() {
+    Scenario::new(4, 3, 2).with(3, remove(&[1])).with(3, remove(&[2])).with_resume(0).verify();
 }
