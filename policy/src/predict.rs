@@ -19,6 +19,7 @@ use crate::selector::Selector;
 use crate::site::{Site, Via};
 use crate::topology::Zone;
 
+const OWN_BACKEND: &str = "a client that is one of the backends can still reach itself";
 const BY_ADDRESS: &str = "the result can depend on the outside address, so check an address";
 
 /// The result for some clients and servers. It is `denied` only if every path is.
@@ -130,11 +131,17 @@ impl<'a> Predictor<'a> {
         is_wanted: impl Fn(&Summary) -> bool,
     ) -> impl Iterator<Item = Prediction> {
         let mut rows = BTreeMap::<_, [BTreeSet<&String>; 2]>::new();
+        let backends = self.balanced_backends(ends.1);
         for (from, to) in self.pairs(ends, port) {
             let outcome = self.direct(from, to, port);
             let mut summary = self.summary(from, to, port, &outcome);
             if summary.doubt.is_none() && self.depends_on_address((from, to), port, &summary) {
                 summary.doubt = Some(BY_ADDRESS.to_owned());
+            }
+            if summary.overall == Verdict::Denied
+                && from.names.iter().any(|it| backends.contains(it))
+            {
+                summary.doubt.get_or_insert_with(|| OWN_BACKEND.to_owned());
             }
             if is_wanted(&summary) {
                 let [clients, servers] = rows.entry((outcome, summary)).or_default();
@@ -148,6 +155,14 @@ impl<'a> Predictor<'a> {
             let row = self.describe(&outcome, summary, &names);
             seen.insert((names, row.checked.decision.reason.clone())).then_some(row)
         })
+    }
+
+    /// Returns the backends' names, if a selector names a load-balanced service.
+    fn balanced_backends(&self, selector: &Selector) -> BTreeSet<&String> {
+        let Site { topology, virtual_ips, .. } = &*self.site;
+        let is_balanced = matches!(selector, Selector::Service(it) if topology.services.contains(it))
+            || matches!(selector, Selector::Cidr(it) if virtual_ips.contains_key(&it.ip()));
+        self.ends.of(selector).iter().filter(|_| is_balanced).flat_map(|end| &end.names).collect()
     }
 
     /// Whether an end is `outside`, and some outside addresses may get another verdict.

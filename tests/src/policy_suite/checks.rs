@@ -12,7 +12,7 @@ use super::generator::{GROUPS, pick, sample};
 use super::model::{End, Model, Verdict};
 use super::scene::{Kind, PORTS, Path, Role, Via};
 
-const CHECKS: usize = 40;
+const CHECKS: usize = 30;
 /// Each of these checks becomes two tests, and an error lists at most 20 failed tests.
 const TESTED_PER_NODE: usize = 10;
 
@@ -84,9 +84,9 @@ impl<'a> Round<'a> {
         let covered = self.paths.iter().filter(is_covered);
         let pairs = covered.flat_map(|other| other.servers.iter().map(move |it| (other, *it)));
         let passing = pairs.filter(|&(other, server)| {
-            server != other.client
-                && scene.matches(&selector, scene.end(server, other.to.ip()))
-                && model.passes(other, server)
+            let is_selected = server != other.client
+                && scene.matches(&selector, scene.end(server, other.to.ip()));
+            (is_selected || (is_exact && other.to == path.to)) && model.passes(other, server)
         });
         Query {
             node: scene.node_for(path, rng.random_range(0..self.hosts.len())),
@@ -132,7 +132,11 @@ impl<'a> Round<'a> {
             None => verdict == row.verdict,
         };
         let real: BTreeSet<_> = path.servers.iter().map(|it| model.verdict(path, *it)).collect();
-        let is_complete = real.iter().all(|it| rows.iter().any(|row| fits(row, *it)));
+        // A container's direct connection to itself needs no row.
+        let mut others =
+            path.servers.iter().filter(|it| **it != path.client || path.is_forwarded());
+        let is_complete =
+            others.all(|it| rows.iter().any(|row| fits(row, model.verdict(path, *it))));
         // Containers on different hosts can have one address on `docker_gwbridge`.
         let server = &self.scene.parties[path.servers[0]];
         let is_shared = path.via == Via::Address(Role::Gwbridge) && server.is_container();

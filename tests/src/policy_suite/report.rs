@@ -47,7 +47,7 @@ impl Report {
     /// Prints what was compared.
     ///
     /// # Panics
-    /// There were disagreements, or most checks gave no certain answer.
+    /// There were disagreements, or most checks or traces gave no certain answer.
     pub fn finish(self) {
         let counts = self.counts.into_inner();
         eprintln!("compared: {counts:?}");
@@ -59,5 +59,6 @@ impl Report {
         }
         assert!(lines.is_empty(), "disagreements:\n{}", lines.join("\n"));
         assert!(counts.get("uncertain checks") < counts.get("certain checks"), "{counts:?}");
+        assert!(counts.get("uncertain traces") <= counts.get("certain traces"), "{counts:?}");
     }
 }

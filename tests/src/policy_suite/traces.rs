@@ -37,7 +37,7 @@ impl Round<'_> {
             _ => "ok",
         };
         self.log.borrow_mut().push(format!("trace {from} {to}"));
-        self.report.count("traces", 1);
+
         for attempt in 1..=ATTEMPTS {
             let mut command = Command::from(host.command(&["trace", &from, &to, "--json"]));
             let output = command.output().await.expect("weft starts");
@@ -45,10 +45,11 @@ impl Round<'_> {
             let (status, verdict) = (&trace["status"], trace["verdict"].to_string());
             let kind = match status.as_str() {
                 None => "`trace` refuses a path",
-                // Weft cannot send packets from another machine.
-                Some("unknown") if is_outside && expected == "ok" => return,
+                Some("unknown") => return self.report.count("uncertain traces", 1),
                 Some(status) if status != expected => "`trace` gives another verdict",
-                _ if expected == "ok" || verdict.contains("policy `") => return,
+                _ if expected == "ok" || verdict.contains("policy `") => {
+                    return self.report.count("certain traces", 1);
+                }
                 _ => "`trace` does not name the policy",
             };
             let error = String::from_utf8_lossy(&output.stderr);

@@ -28,10 +28,12 @@ pub(super) fn open_under<'a>(
     survey: &'a ClusterSurvey,
 ) -> Result<BTreeSet<&'a (Via, Connections)>, TooLarge> {
     let ClusterSurvey { site, connections, .. } = survey;
-    let ends = connections.iter().map(|(_, it)| [it.0, it.1].map(|ip| Selector::Cidr(ip.into())));
+    // A backend that is its own client sees the virtual IP. No policy applies to that connection.
+    let connections = connections.iter().filter(|(_, it)| !site.virtual_ips.contains_key(&it.0));
+    let ends = connections.clone().map(|(_, it)| [it.0, it.1].map(|ip| Selector::Cidr(ip.into())));
     let ends = Vec::from_iter(ends);
     let predictor = Predictor::new(policies, Cow::Borrowed(site), ends.iter().flatten().collect())?;
-    let open = connections.iter().zip(&ends).filter(|((via, (_, server, port, _)), [from, to])| {
+    let open = connections.zip(&ends).filter(|((via, (_, server, port, _)), [from, to])| {
         let is_inbound = site.topology.zone_of((*server).into()) == Zone::Container;
         predictor.strictest((from, to), *port, is_inbound.then_some(*via)) != Verdict::Denied
     });
