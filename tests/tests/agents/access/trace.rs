@@ -91,6 +91,13 @@ async fn a_trace_to_a_published_port_tests_every_backend_and_its_tunnel() {
     assert_fault(&host.trace("h1", "h3:8080"), TraceStatus::Degraded, "firewall", "`ip wall c`");
     sh(second.sandbox.namespace(), "nft delete table ip wall");
 
+    let other = "ip link add name other up type veth peer name end; ip link set end up";
+    let route = format!("ip route add {} dev other", host.address());
+    sh(second.sandbox.namespace(), &format!("{other}; {route}"));
+    sh(second.sandbox.namespace(), "sysctl -qw net.ipv4.conf.eth0.rp_filter=1");
+    assert_fault(&host.trace("h1", "h3:8080"), TraceStatus::Degraded, "kernel", "reverse path");
+    sh(second.sandbox.namespace(), "ip link del other");
+
     fixture.create_service("-p 8080:80 -p 8081:81");
     eventually("the wrong target port is named", async || {
         let verdict = host.trace("h3", "h3:8081").report.verdict;

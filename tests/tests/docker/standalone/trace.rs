@@ -81,10 +81,12 @@ async fn traces_of_dockers_own_ports_agree_with_clients_and_leave_no_flows() {
         let is_named = trace.report.verdict.contains("policy `test`");
         assert!(trace.status == TraceStatus::Failed && is_named, "{trace:#?}");
     };
-    for (from, namespace, to, _) in paths {
-        assert_denied(from, to);
-        assert!(reporter::tcp(namespace, to, ATTEMPT).is_err(), "{from} reaches {to}");
-    }
+    paths.iter().for_each(|(from, _, to, _)| assert_denied(from, *to));
+    std::thread::scope(|scope| {
+        for (from, namespace, to, _) in paths {
+            scope.spawn(move || assert!(reporter::tcp(namespace, to, ATTEMPT).is_err(), "{from}"));
+        }
+    });
     assert_denied("near", bridge);
     assert_denied("203.0.113.7", v4);
 }
