@@ -14,7 +14,7 @@ async fn isolate_egress(options: &[&str], interfaces: &str) {
         (&docker.engines[0], &docker.testbed.hosts[0], &docker.testbed.hosts[1]);
     let (stub, outside) = (IpAddr::from([127, 0, 0, 53]), lan.address());
     let _servers = [name_server(&host.namespace, stub), name_server(&lan.namespace, outside)];
-    engine.set_name_servers(&[stub, outside]);
+    engine.set_name_servers(&[stub, [127, 0, 0, 54].into(), outside]);
     engine.create_network("blue", options);
     engine.docker(&["network", "create", "--internal", "own"]).done();
     host.enforce("network: blue\nisolate: {egress: all}");
@@ -35,6 +35,8 @@ async fn isolate_egress(options: &[&str], interfaces: &str) {
         let servers = clients.each_ref().map(|client| resolve(client.namespace(), NAME));
         assert_eq!(servers, [None, Some(stub), Some(outside), Some(outside)]);
         assert_eq!(resolve(clients[0].namespace(), "neighbour"), Some(neighbour));
+        // The resolver asks the engine for a bare name, and that query must not be forwarded.
+        assert_eq!(resolve(clients[0].namespace(), "stranger"), None);
     };
     check();
     docker.testbed.hosts[0].kill();
