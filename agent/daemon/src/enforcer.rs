@@ -26,7 +26,7 @@ use weft_overlay::netlink::watch::Changes;
 use self::cache::Cache;
 use self::flow_log::FlowLog;
 pub(crate) use self::flow_log::{backends_at, now_ms, selector_at};
-pub(crate) use self::network::Enforced;
+pub(crate) use self::network::{Enforced, compiling};
 use self::network::{Inherited, Inputs};
 use self::own_perimeter::OwnPerimeter;
 use crate::catalog::CatalogHandle;

@@ -17,13 +17,13 @@ use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_node::Node;
 use weft_node::policies::{self, Version};
-use weft_policy::{Prediction, ScopedPolicy, TooLarge};
+use weft_policy::{Prediction, ScopedPolicy};
 
 use crate::control::{Answer, NetworkRef, PolicyApi};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
-use crate::enforcer::{Enforced, Enforcer};
+use crate::enforcer::{Enforced, Enforcer, compiling};
 use crate::settings::Settings;
 use crate::supervisor::RequestTasks;
 
@@ -95,17 +95,6 @@ fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySumma
         error: None,
         waiting: false,
     }
-}
-
-/// Runs the compiler, which can take a while, off the runtime's threads.
-pub(crate) async fn compiling<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
-) -> Answer<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| ControlError::internal(error.to_string()))?.map_err(|error| {
-        ControlError::invalid(error.to_string())
-            .with_hint("merge CIDRs, or replace long lists of selectors with one label")
-    })
 }
 
 /// Changes run on their own tasks, so that they finish even if the client disconnects.

@@ -45,6 +45,7 @@ Examples:
 
 A policy file:
   network: blue
+  interfaces: all
   isolate: {ingress: all}
   allow:
     - {from: service:web, to: service:db, ports: [5432]}")]

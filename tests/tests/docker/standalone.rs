@@ -10,6 +10,7 @@ mod options;
 mod outages;
 mod policy;
 mod policy_dns;
+mod policy_interfaces;
 mod ports;
 mod redeployment;
 mod restarts;

@@ -1,6 +1,7 @@
 //! The policy guide, with the stack of the Swarm guide.
 
 use weft_tests::testbed::eventually;
+use weft_tests::testbed::reporter::{self, ATTEMPT};
 
 use crate::page::{blocks, install};
 use crate::swarm::{self, ENTRY, Swarm};
@@ -19,7 +20,18 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let sh = |script: &str| swarm.0.sh(ENTRY, script);
     let to_redis =
         "echo QUIT | docker exec -i $(docker ps -qf name=shop_traefik) nc -w 2 redis 6379";
-    sh(to_redis).done();
+    sh("docker service update -q --publish-add mode=host,target=6379,published=6379 shop_redis")
+        .done();
+    swarm.serves(2).await;
+    let from_container = to_redis.replace(" redis ", &format!(" {} ", swarm.address(0)));
+    let from_host = format!("timeout 2 bash -c ': </dev/tcp/{}/6379'", swarm.address(0));
+    let reaches_redis = || {
+        let (outside, port) =
+            (&swarm.0.testbed.hosts.last().unwrap().namespace, (swarm.address(0), 6379));
+        let scripts = [to_redis, &from_container, &from_host].map(|script| sh(script).code == 0);
+        (scripts, reporter::open(outside, 0, port.into(), ATTEMPT).is_ok())
+    };
+    assert_eq!(reaches_redis(), ([true; 3], true));
 
     let calls = swarm.keep_calling();
     let [audit, flows] = blocks(GUIDE, "Audit", "sh");
@@ -36,7 +48,7 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     sh(&enforce).done();
     swarm.serves(2).await;
     calls.all_succeeded();
-    assert_ne!(sh(to_redis).code, 0);
+    assert_eq!(reaches_redis(), ([false; 3], false));
     let [shown] = blocks(GUIDE, "Enforce", "text");
     assert_eq!(sh(&verify).stdout, shown);
     let trace = sh("weft trace $(docker ps --format '{{.Names}}' -f name=shop_traefik) redis:6379");
@@ -45,4 +57,5 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     // A replacement task is covered by the same rules.
     sh("docker service update --quiet --force shop_redis").done();
     swarm.serves(2).await;
+    assert_eq!(reaches_redis(), ([false; 3], false));
 }

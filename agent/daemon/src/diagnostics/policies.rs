@@ -22,7 +22,7 @@ use weft_policy::{Port, Prediction, Predictor, Selector, Site, Topology, Verdict
 use super::Diagnostics;
 use super::peer_client::Timeouts;
 use crate::control::Answer;
-use crate::policies::compiling;
+use crate::enforcer::compiling;
 
 /// They leave time for a node to load its eBPF program, or to compile large policies.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);

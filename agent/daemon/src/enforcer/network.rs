@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use weft_agent_client::Answer;
+use weft_api::control::ControlError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_node::Node;
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
-use weft_policy::{Member, Mode, Perimeter, Policy, PolicySet, ScopedPolicy, Table, Topology};
+use weft_policy::{
+    Member, Mode, Perimeter, Policy, PolicySet, ScopedPolicy, Table, TooLarge, Topology,
+};
 
 use super::Networks;
 
@@ -219,4 +223,15 @@ impl Inputs {
             decoded,
         }
     }
+}
+
+/// Runs the compiler, which can take a while, off the runtime's threads.
+pub(crate) async fn compiling<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
+) -> Answer<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| ControlError::internal(error.to_string()))?.map_err(|error| {
+        ControlError::invalid(error.to_string())
+            .with_hint("merge CIDRs, or replace long lists of selectors with one label")
+    })
 }

@@ -122,6 +122,7 @@ pub(super) fn policy(stack: &Stack) -> Option<Value> {
         "name": stack.name,
         "network": stack.network(),
         "mode": "enforce",
+        "interfaces": "all",
         "isolate": {"ingress": "all"},
         "allow": [
             {"from": "all", "to": web, "ports": PORTS},

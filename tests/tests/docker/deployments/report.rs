@@ -8,7 +8,7 @@ use weft_api::control::CheckStatus;
 use weft_tests::testbed::Ran;
 
 use super::cluster::{Cluster, Outcome, ensure};
-use super::model::{Mode, Model, SHOP, other_name};
+use super::model::{Mode, Model, other_name};
 use super::plan::Step;
 
 const REPORT_DEADLINE: Duration = Duration::from_secs(60);
@@ -126,11 +126,5 @@ fn predicted_warnings(model: &Model) -> BTreeSet<(&'static str, String)> {
     let deployed = model.stacks.iter().filter(|stack| stack.is_deployed);
     let services = deployed.flat_map(|stack| &stack.services);
     let keys = services.flat_map(|service| service.mistakes(model.mode));
-    let mut predicted: BTreeSet<_> = keys.map(|key| ("label", format!("`{key}="))).collect();
-    let shop = &model.stacks[SHOP];
-    if shop.is_deployed && shop.policy.is_some() {
-        // Without Weft's gateway, containers have a second interface that bypasses the policy.
-        predicted.insert(("policy", format!("`{}`, policies do not filter", shop.network())));
-    }
-    predicted
+    keys.map(|key| ("label", format!("`{key}="))).collect()
 }

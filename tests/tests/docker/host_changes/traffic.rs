@@ -24,6 +24,7 @@ const DENIED_PORT: u16 = 7002;
 /// The policy of every network. It denies `DENIED_PORT`, and all traffic of a container whose name
 /// is unknown.
 pub(super) const POLICY: &str = "\
+interfaces: all
 isolate: {ingress: all, egress: all}
 allow: [{from: all, except_from: name:nobody, to: all, except_to: name:nobody}]
 deny: [{from: all, to: all, ports: 7002/udp}]";

@@ -75,12 +75,12 @@ async fn a_compose_project_is_learned_and_stays_protected_after_a_reboot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn enable_icc_false_works_as_on_a_bridge_and_docker_gwbridge_is_reported() {
+async fn enable_icc_false_works_as_on_a_bridge() {
     let docker = Docker::cluster(1).await;
     let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
     engine.create_network("blue", &["-o", "com.docker.network.bridge.enable_icc=false"]);
     let [one, other] = [(); 2].map(|()| engine.run(&["--network=blue"]));
     one.sandbox().reaches(&[host.address()]).await;
     one.sandbox().reaches_none_of(&other.addresses("blue")).await;
-    host.finds("policy", "`docker_gwbridge`").await;
+    host.finds_well("policy").await;
 }

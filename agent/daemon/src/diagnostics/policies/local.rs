@@ -13,7 +13,7 @@ use weft_policy::{Gaps, Mode, Via};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-use crate::policies::compiling;
+use crate::enforcer::compiling;
 
 /// Reports the policies that no later network will receive.
 fn unbound_checks(node: &Node) -> Vec<Check> {

@@ -1,0 +1,125 @@
+//! The life cycle of the policy filters on `docker_gwbridge`. The generated suite covers verdicts.
+
+use weft_tests::testbed::policy::{Sink, send};
+use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
+use weft_tests::testbed::{Docker, IMAGE, PATIENCE, Release, eventually, weft_binary};
+
+const RULES: &str = "\
+isolate: {ingress: all, egress: all}
+allow: [{from: outside, to: containers, ports: 80}, {from: containers, to: outside, ports: 54/udp}]
+";
+const PORTS: [&str; 3] = ["--name=db", "--publish=0.0.0.0:80:80", "--publish=0.0.0.0:6379:6379"];
+
+fn policy(network: &str) -> String {
+    format!("network: {network}\ninterfaces: all\n{RULES}")
+}
+
+/// Starts one node with the network `blue`, and an outside machine.
+async fn cluster() -> Docker {
+    let mut docker = Docker::cluster(1).await;
+    docker.testbed.add_host().await;
+    docker.engines[0].create_network("blue", &[]);
+    docker
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_ports_stay_filtered_across_restarts_until_no_network_asks_for_it() {
+    let mut docker = cluster().await;
+    let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
+    let (engine, address) = (&docker.engines[0], host.address());
+    let partial = format!("network: blue\n{RULES}");
+    assert!(
+        host.apply_policy(&partial, &[]).stderr.contains("will not filter the published ports")
+    );
+    let db = engine.run(&[&PORTS[..], &["--network=blue"]].concat()).sandbox();
+    let _servers = [80, 6379].map(|port| Reporter::start(db.namespace(), "db", port));
+    let (web, redis) = ((address, 80).into(), (address, 6379).into());
+    reporter::reaches(&lan.namespace, redis).await;
+    host.finds("policy", "published port 6379/tcp of `db`").await;
+    let open = reporter::open(&lan.namespace, 0, web, PATIENCE).unwrap();
+    reporter::report_of(&open).unwrap();
+    let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
+    let check = |when: &str| {
+        assert!(is_closed(), "{when}");
+        reporter::assert_echoes(&open, 10);
+    };
+
+    host.enforce(&policy("blue"));
+    check("after apply");
+    host.finds_well("policy").await;
+    assert!(engine.docker(&["ps"]).stdout.contains("6379->6379/tcp"));
+    host.kill();
+    check("without the agent");
+    docker.start_agent(0).await;
+    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+    let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
+    assert!(is_closed(), "after a restart");
+    reporter::assert_echoes(&open, 10);
+    let veth = "$(ip -o link show master docker_gwbridge | grep -o 'veth[0-9a-f]*')";
+    host.run("sh", &["-c", &format!("tc qdisc del dev {veth} clsact")]);
+    eventually("the filter is repaired", async || is_closed().then_some(())).await;
+
+    let engine = &docker.engines[0];
+    engine.create_network("red", &[]);
+    host.enforce(&policy("red"));
+    engine.docker(&["network", "connect", "red", "db"]).done();
+    host.enforce("network: blue\ninterfaces: all");
+    assert!(is_closed(), "each network must allow the connection");
+    engine.docker(&["network", "disconnect", "red", "db"]).done();
+    reporter::reaches(&lan.namespace, redis).await;
+    host.enforce(&partial);
+    host.run("sh", &["-c", &format!("! tc filter show dev {veth} egress | grep weft")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_container_is_filtered_from_its_first_packet_where_the_engine_allows_it() {
+    const STARTS: usize = 5;
+    let docker = cluster().await;
+    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+    let (engine, outside) = (&docker.engines[0], lan.address().to_string());
+    host.enforce(&policy("blue"));
+    let (mut denied, mut allowed) = (Sink::on(&lan.namespace, 53), Sink::on(&lan.namespace, 54));
+    for number in 0..STARTS {
+        let query =
+            ["nslookup", "-type=a", "-timeout=1", "-retry=1", &format!("n{number}."), &outside];
+        let ran = engine.docker(&[&["run", "--rm", "--network=blue", IMAGE], &query[..]].concat());
+        assert!(ran.stdout.contains("timed out"), "{ran:?}");
+    }
+    let (leaked, version) = (denied.count(""), engine.major_version());
+    eprintln!("Engine {version}: {leaked} of {STARTS} first packets preceded the filter");
+    assert!(leaked == 0 || version < 28);
+
+    let client = engine.run(&["--network=blue"]).sandbox();
+    host.finds_well("policy").await;
+    send(client.namespace(), (lan.address(), 53).into(), "later");
+    send(client.namespace(), (lan.address(), 54).into(), "later");
+    allowed.receives("later", 1).await;
+    assert_eq!(denied.count("later"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
+    let mut docker = Docker::cluster(1).await;
+    docker.engines[0].create_network("blue", &[]);
+    let testbed = &mut docker.testbed;
+    let old = testbed.add_host().await;
+    testbed.hosts[old].install(&Release::Last.binary());
+    testbed.hosts[old].start(&[]);
+    testbed.hosts[old].answers().await;
+    testbed.join(old).await;
+    testbed.settled().await;
+    let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
+    let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
+    host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
+    host.weft(&["policy", "audit", "blue"]).done();
+    web.sandbox.reaches(&db.addresses("blue")).await;
+    let learned = host.weft(&["policy", "learn", "blue"]);
+    assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
+    testbed.hosts[old].enforce(&learned.stdout);
+
+    testbed.hosts[old].stop();
+    testbed.hosts[old].install(&weft_binary());
+    testbed.hosts[old].start(&[]);
+    let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
+    eventually("the key is accepted", async || is_accepted().then_some(())).await;
+}
