@@ -132,7 +132,7 @@ pub fn write(
 ) -> Result<Stamp, FactError> {
     let copy = waiting::name_of(node, network).map(|of| (BY_NAME, waiting::key(of, name)));
     let keys: Vec<_> = [(network, name.to_owned())].into_iter().chain(copy).collect();
-    let json = policy.map(ScopedPolicy::to_json).unwrap_or_default();
+    let json = policy.map(ScopedPolicy::to_record).unwrap_or_default();
     let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
     let earliest = Stamp { lamport: node.db().lamport(), node: node.id() };
     let edited = Record::after(current.reduce(Record::merge).as_ref(), earliest, &json);

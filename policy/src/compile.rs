@@ -222,12 +222,26 @@ pub(crate) fn compile<'a>(
 }
 
 impl Rules {
+    fn pairs_of(&self, from: Class, to: Class) -> impl Iterator<Item = &Pair> {
+        let ids = |class: Class| [class.id, class.zone as u64];
+        let ends = ids(from).into_iter().flat_map(move |from| ids(to).map(|to| (from, to)));
+        ends.filter_map(|ends| self.pairs.get(&ends))
+    }
+
+    /// Returns the bits of the deny rules that match on some ports of a protocol.
+    fn port_denials(&self, from: Class, to: Class, protocol: Protocol) -> u8 {
+        let blocks = self.pairs_of(from, to).flat_map(|pair| {
+            let start = PortPrefix { set: pair.port_set, protocol, first: 0, length: 0 };
+            self.ports.range(start..=PortPrefix { first: u16::MAX, length: u8::MAX, ..start })
+        });
+        let others = Flags::NAMED | Flags::ALLOW | shifted(Flags::ALLOW, Mode::Audit);
+        blocks.fold(0, |all, (_, flags)| all | flags.0) & !others
+    }
+
     /// Returns the flags of the matching rules; for `None`, of those without ports.
     fn flags(&self, from: Class, to: Class, port: Option<Port>) -> u8 {
-        let ids = |class: Class| [class.id, class.zone as u64];
-        let ends = ids(from).into_iter().flat_map(|from| ids(to).map(|to| (from, to)));
-        let pairs = ends.filter_map(|ends| self.pairs.get(&ends));
-        pairs.fold(0, |all, it| all | it.any_port.0 | port.map_or(0, |at| self.port_flags(it, at)))
+        self.pairs_of(from, to)
+            .fold(0, |all, it| all | it.any_port.0 | port.map_or(0, |at| self.port_flags(it, at)))
     }
 
     /// Looks up a verdict in the same way as the data path.

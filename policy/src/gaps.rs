@@ -27,6 +27,8 @@ pub struct Gaps {
     pub foreign: BTreeSet<String>,
     /// The ports that admit denied clients, because Docker hides their addresses.
     pub masqueraded: BTreeSet<String>,
+    /// The services whose ports in the routing mesh are unknown.
+    pub unreported: BTreeSet<String>,
 }
 
 impl Gaps {
@@ -50,6 +52,9 @@ impl Gaps {
 
     fn add_interfaces(&mut self, site: &Site, member: &Member) {
         let service = service_of(site, member);
+        if member.identity.is_some() && site.lacks_mesh_ports(member.endpoint) {
+            self.unreported.insert(service.clone());
+        }
         for interface in site.interfaces_of(member.endpoint) {
             let list = match interface.via {
                 Via::Bridge | Via::Mesh => &mut self.uncovered,

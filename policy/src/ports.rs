@@ -16,7 +16,7 @@ impl Protocol {
     pub const TCP: Self = Self(6);
     /// UDP.
     pub const UDP: Self = Self(17);
-    const SCTP: Self = Self(132);
+    pub(crate) const SCTP: Self = Self(132);
     const ICMPV6: u8 = 58;
     const NAMES: [(&str, Self); 5] = [
         ("tcp", Self::TCP),

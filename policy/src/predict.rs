@@ -160,7 +160,8 @@ impl<'a> Predictor<'a> {
     /// Returns the backends' names, if a selector names a load-balanced service.
     fn balanced_backends(&self, selector: &Selector) -> BTreeSet<&String> {
         let Site { topology, virtual_ips, .. } = &*self.site;
-        let is_balanced = matches!(selector, Selector::Service(it) if topology.services.contains(it))
+        let services = &topology.services;
+        let is_balanced = matches!(selector, Selector::Service(it) if services.contains(it))
             || matches!(selector, Selector::Cidr(it) if virtual_ips.contains_key(&it.ip()));
         self.ends.of(selector).iter().filter(|_| is_balanced).flat_map(|end| &end.names).collect()
     }

@@ -42,7 +42,29 @@ impl ScopedPolicy {
         self.interfaces == Interfaces::All
     }
 
-    /// Returns the replicated form.
+    /// Returns the replicated form. Release 0.3.0 closes a network whose policy has an unknown key,
+    /// but an audit must block nothing. So a final newline replaces the key in audit mode.
+    pub fn to_record(&self) -> Vec<u8> {
+        if self.covers_all() && self.mode == Mode::Audit {
+            return [&self.policy.to_json()[..], b"\n"].concat();
+        }
+        self.to_json()
+    }
+
+    /// Decodes the replicated form.
+    ///
+    /// # Errors
+    /// The record is malformed, or has a key of a later release.
+    pub fn from_record(record: &[u8]) -> serde_json::Result<Self> {
+        let policy = serde_json::from_slice(record)?;
+        Ok(if record.ends_with(b"\n") {
+            Self { interfaces: Interfaces::All, ..policy }
+        } else {
+            policy
+        })
+    }
+
+    /// Returns the policy as a JSON file.
     pub fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a policy has text keys only")
     }

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NodeId};
 
-use crate::perimeter::Perimeter;
+use crate::perimeter::{Perimeter, Publisher};
 use crate::topology::Topology;
 
 /// What a container's interface is connected to.
@@ -77,6 +77,13 @@ impl Site {
     /// Returns a container's other interfaces.
     pub fn interfaces_of(&self, endpoint: EndpointId) -> &[Interface] {
         self.interfaces.get(&endpoint).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether a task is in the routing mesh, but no manager's agent has reported its ports.
+    pub(crate) fn lacks_mesh_ports(&self, endpoint: EndpointId) -> bool {
+        let mut own = self.perimeter.ports.iter().filter(|it| it.backends.contains(&endpoint));
+        self.interfaces_of(endpoint).iter().any(|it| it.via == Via::Mesh)
+            && !own.any(|it| it.binding.publisher == Publisher::Mesh)
     }
 }
 

@@ -161,7 +161,12 @@ impl PerimeterSource {
         }
         for (name, binding) in &self.services {
             let has_name = |it: &&Member| it.identity.iter().any(|it| it.names.contains(name));
-            let backends = topology.members.iter().filter(has_name).map(|it| it.endpoint).collect();
+            let mut backends = Vec::from_iter(topology.members.iter().filter(has_name));
+            if backends.is_empty() && binding.publisher == Publisher::Weft {
+                // The load balancer also uses containers whose labels are unknown.
+                backends.extend(topology.members.iter().filter(|it| it.identity.is_none()));
+            }
+            let backends = backends.iter().map(|it| it.endpoint).collect();
             perimeter.ports.push(PublishedPort { node: None, binding: *binding, backends });
         }
         perimeter

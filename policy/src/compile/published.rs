@@ -9,7 +9,7 @@ use super::{Class, Draft, Exceeded, Flags, MESH_CLASS, Rules, restriction, shift
 use crate::decide::Verdict;
 use crate::perimeter::{Perimeter, Publisher};
 use crate::policy::Mode;
-use crate::ports::Port;
+use crate::ports::{Port, Ports, Protocol};
 use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Party, Zone};
 
@@ -76,8 +76,11 @@ impl Derivation<'_> {
             ports.for_each(|(index, _)| hosts.entry(index).or_default().push(class.id));
         }
         let scope = self.policies.detour_scope();
-        for (index, hosts) in hosts {
+        for (index, mut hosts) in hosts {
             let port = &self.perimeter.ports[index];
+            if port.binding.publisher == Publisher::Mesh {
+                hosts = vec![Zone::Host as u64];
+            }
             let backends = self.classes_of(&port.backends);
             for (ports, target) in port.binding.split(at) {
                 for client in self.containers() {
@@ -104,19 +107,77 @@ impl Derivation<'_> {
     ) -> Result<(), Exceeded> {
         let unidentified = self.samples.iter().filter(|(_, it)| it.is_unidentified());
         let unidentified: Vec<_> = unidentified.map(|(class, _)| *class).collect();
-        for server in self.containers() {
-            let flags = self.rules.flags(self.outside, server, None);
-            draft.add((MESH_CLASS, server.id), None, flags)?;
-        }
+        let mut known = BTreeMap::<Class, BTreeSet<Ports>>::new();
         let all = self.perimeter.ports.iter();
         for port in all.filter(|port| port.binding.publisher == Publisher::Mesh) {
             for server in self.classes_of(&port.backends).iter().chain(&unidentified) {
+                known.entry(*server).or_default().insert(port.binding.ports());
                 for (ports, target) in port.binding.split(at) {
                     let flags = self.rules.flags(self.outside, *server, Some(target));
                     draft.add((MESH_CLASS, server.id), Some(ports), flags | Flags::NAMED)?;
                 }
             }
         }
+        for server in self.containers() {
+            let (ends, known) =
+                ((MESH_CLASS, server.id), known.remove(&server).unwrap_or_default());
+            draft.add(ends, None, self.rules.flags(self.outside, server, None))?;
+            // A port that no manager has reported may lead to any port that a rule denies.
+            for protocol in [Protocol::TCP, Protocol::UDP, Protocol::SCTP] {
+                let flags = self.rules.port_denials(self.outside, server, protocol);
+                for ports in complement(&known, protocol) {
+                    draft.add(ends, Some(ports), flags)?;
+                }
+            }
+        }
         Ok(())
+    }
+}
+
+/// Returns a protocol's ports that are in none of these ranges.
+fn complement(ranges: &BTreeSet<Ports>, protocol: Protocol) -> Vec<Ports> {
+    let (mut gaps, mut first) = (Vec::new(), 0);
+    for range in ranges.iter().filter(|range| range.protocol == protocol) {
+        gaps.extend((first < range.first).then(|| Ports {
+            protocol,
+            first,
+            last: range.first - 1,
+        }));
+        let Some(next) = range.last.checked_add(1) else { return gaps };
+        first = first.max(next);
+    }
+    gaps.push(Ports { protocol, first, last: u16::MAX });
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use weft_api::{Mac, NodeId};
+
+    use super::*;
+    use crate::{Binding, Identity, Member, PublishedPort, ScopedPolicy, Table, Topology};
+
+    #[test]
+    fn mesh_ports_get_the_rules_of_their_targets_and_unknown_ones_fail_closed() {
+        let deny = json!([{"from": ["outside"], "to": ["containers"], "ports": ["81"]}]);
+        let policy = json!({"name": "p", "network": "blue", "interfaces": "all", "deny": deny});
+        let policy: ScopedPolicy = from_value(policy).unwrap();
+        let (endpoint, mac) = (EndpointId::from_bytes([1; 16]), Mac::from_bytes([2; 6]));
+        let (node, identity) = (NodeId::from_bytes([1; 16]), Some(Identity::default()));
+        let task = Member { endpoint, node, name: "db".into(), mac, addresses: vec![], identity };
+        let topology = Topology { members: vec![task], ..Topology::default() };
+        let tcp = |number| Port { protocol: Protocol::TCP, number };
+        let ports =
+            (80..83).filter_map(|it| Binding::new(Publisher::Mesh, None, tcp(8000 + it), it));
+        let [binding] = Binding::merged(ports)[..] else { panic!("the ports form one range") };
+        let ports = vec![PublishedPort { node: None, binding, backends: vec![endpoint] }];
+        let perimeter = Perimeter { ports, ..Perimeter::default() };
+        let table = Table::build(&PolicySet::from_iter([&policy]), &topology, &perimeter).unwrap();
+
+        let rules = Rules { pairs: table.pairs().clone(), ports: table.ports().clone() };
+        let pair = &rules.pairs[&(MESH_CLASS, table.macs[&mac].id)];
+        let is_open = |port: &u16| rules.port_flags(pair, tcp(*port)) & Flags::DENY == 0;
+        assert_eq!(Vec::from_iter((0..=u16::MAX).filter(is_open)), [8080, 8082]);
     }
 }

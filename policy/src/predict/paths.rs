@@ -289,6 +289,21 @@ impl Predictor<'_> {
         found
     }
 
+    /// Whether a verdict relies on a bridge that the client's host lacks, and so sees as `outside`.
+    fn is_foreign_bridge(&self, from: &End, to: &End, port: Port, direct: &Outcome) -> bool {
+        let (Some((_, node)), Some(ip)) = (from.container, to.address) else { return false };
+        let perimeter = &self.site.perimeter;
+        let subnet = perimeter.bridge_subnets.iter().find(|subnet| subnet.contains(ip)).copied();
+        let Some(range) = subnet.or(self.site.host_local.get(&ip).map(|_| ip.into())) else {
+            return false;
+        };
+        let as_outside = (from.class, self.ends.outside);
+        let as_outside = self.filter((from, self.egress(from, to, port)), as_outside, port);
+        let hosts = Vec::from_iter(perimeter.owners.iter().filter(|it| range.contains(*it.0)));
+        let is_foreign = !hosts.is_empty() && hosts.iter().all(|(_, of)| !of.contains(&node));
+        is_foreign && !to.is_container() && as_outside.is_denied() != direct.is_denied()
+    }
+
     /// Combines the direct path with all others.
     pub(super) fn summary(&self, from: &End, to: &End, port: Port, direct: &Outcome) -> Summary {
         let mut summary = Summary {
@@ -318,6 +333,11 @@ impl Predictor<'_> {
                 summary.doubt = Some(format!("the client is denied at {}", name(port, closed)));
             }
             None => {}
+        }
+        if to.container.is_some_and(|(id, _)| self.site.lacks_mesh_ports(id)) {
+            summary.doubt = Some("no manager has reported the server's mesh ports".to_owned());
+        } else if self.is_foreign_bridge(from, to, port, direct) {
+            summary.doubt = Some("only another host has this address on a bridge".to_owned());
         }
         let mut nodes = [from, to].into_iter().filter_map(|end| Some(end.container?.1));
         if let Some(doubt) = nodes.find_map(|node| self.site.doubts.get(&node)) {

@@ -15,6 +15,7 @@ use weft_api::{Definition, Mac};
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 use weft_overlay::netlink::{Connection, route};
+use weft_policy::{Binding, Port, Protocol, Publisher};
 
 use super::{Plugin, checked_id, first_connections};
 use crate::control::Answer;
@@ -109,7 +110,8 @@ impl Plugin {
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
         self.endpoint_called(&request.endpoint_id).await;
         let (id, key) = (endpoint.id, &request.sandbox_key);
-        let handed = self.engine_endpoints.join(id, &definition, key, hold.way_out).await?;
+        let gateway = (hold.way_out, fixed_ports(&request.options));
+        let handed = self.engine_endpoints.join(id, &definition, key, gateway).await?;
         self.endpoint_joined(endpoint.id);
         self.state.engine_runs.send_replace(());
         if self.engine_endpoints.policies(definition.id).is_some() {
@@ -203,6 +205,16 @@ fn response_interface(asked: &EndpointInterface, made: &Endpoint) -> EndpointInt
         interface.mac_address = mac.to_string();
     }
     interface
+}
+
+/// Returns a container's published ports, except those whose host port the engine will choose.
+fn fixed_ports(options: &Options) -> Vec<Binding> {
+    let all = options.get(PORT_MAP).and_then(|ports| portmap::bindings_of(ports).ok());
+    let fixed = all.into_iter().flatten().filter(|it| it.host_port_end <= it.host_port);
+    Binding::merged(fixed.filter_map(|it| {
+        let port = Port { protocol: Protocol(it.proto), number: it.host_port };
+        Binding::new(Publisher::Engine, it.host_ip.parse().ok(), port, it.port)
+    }))
 }
 
 /// Returns the options that the user set with `--driver-opt`.

@@ -169,7 +169,7 @@ impl Inputs {
             let known =
                 before.and_then(|before| before.decoded.get(&name)).filter(|_| json.is_none());
             let policy = known.map(|(_, policy)| policy.clone()).unwrap_or_else(|| {
-                let decoded = serde_json::from_slice(&json.unwrap_or_default()).map(Arc::new);
+                let decoded = ScopedPolicy::from_record(&json.unwrap_or_default()).map(Arc::new);
                 decoded
                     .map_err(|error| format!("this release cannot read policy `{name}`: {error}"))
             });

@@ -23,6 +23,8 @@ use crate::overlay_driver::OverlayDriver;
 const SERVICE_LINK: &str = "kube-ipvs0";
 /// The kinds of links that connect a bridge to containers and virtual machines.
 const GUEST_LINKS: [&str; 3] = ["veth", "tun", "dummy"];
+/// The destinations besides its subnets that reach the host and its containers on a bridge.
+const ON_LINK: [&str; 4] = ["255.255.255.255/32", "224.0.0.0/4", "ff00::/8", "fe80::/10"];
 
 #[derive(Debug)]
 pub(crate) struct OwnPerimeter {
@@ -31,6 +33,8 @@ pub(crate) struct OwnPerimeter {
     dns: Arc<DnsState>,
     /// The last addresses that could be read.
     addresses: Mutex<Option<HostAddresses>>,
+    /// Locked from reading the ports until their record is written.
+    publishing: Mutex<()>,
 }
 
 async fn read_addresses(advertised: Option<IpAddr>) -> Result<HostAddresses, NetlinkError> {
@@ -49,6 +53,8 @@ async fn read_addresses(advertised: Option<IpAddr>) -> Result<HostAddresses, Net
         let Some(link) = link else { continue };
         if link.name == GATEWAY_BRIDGE {
             found.bridge_subnets.extend(IpNetwork::new(address.network(), address.prefix()));
+            let ranges = ON_LINK.iter().flat_map(|range| range.parse::<IpNetwork>());
+            found.bridge_subnets.extend(ranges.filter(|it| it.is_ipv4() == address.is_ipv4()));
         }
         if is_local(link) || HOST_LINK_ADDRESSES.contains(&address.ip()) {
             found.local.insert(address.ip());
@@ -66,7 +72,7 @@ fn binding(published: &PublishedPort) -> Option<Binding> {
 
 impl OwnPerimeter {
     pub(super) fn new(core: CoreHandle, overlay: OverlayDriver, dns: Arc<DnsState>) -> Self {
-        Self { core, overlay, dns, addresses: Mutex::default() }
+        Self { core, overlay, dns, addresses: Mutex::default(), publishing: Mutex::default() }
     }
 
     /// Returns the addresses as they were last read.
@@ -117,9 +123,16 @@ impl OwnPerimeter {
 
     /// Publishes the addresses, and the ports in one network.
     pub(crate) async fn publish(&self, network: NetworkId) {
-        let (addresses, Ok(ports)) = (self.addresses().await, self.ports(network).await) else {
+        self.publish_with(network, Vec::new()).await;
+    }
+
+    /// Like [`Self::publish`], and adds ports that the engine is about to open.
+    pub(crate) async fn publish_with(&self, network: NetworkId, requested: ContainerPorts) {
+        let _publishing = self.publishing.lock().await;
+        let (addresses, Ok(mut ports)) = (self.addresses().await, self.ports(network).await) else {
             return;
         };
+        ports.extend(requested);
         let written = self.core.with_node(move |node, now| {
             if node.db().definition(network).is_none() || addresses.shared.is_empty() {
                 return Ok(());

@@ -12,6 +12,7 @@ use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
     FamilyPolicy, Leave, Place, PlacedBy, Sandbox,
 };
+use weft_policy::Binding;
 
 use crate::boot::host_boot;
 use crate::control::Answer;
@@ -155,7 +156,7 @@ impl EngineEndpoints {
         endpoint: EndpointId,
         definition: &Definition,
         sandbox_key: &str,
-        egress: EgressProvider,
+        (egress, ports): (EgressProvider, Vec<Binding>),
     ) -> Answer<EngineInterface> {
         let place = Place {
             key: sandbox_key.to_owned(),
@@ -175,6 +176,10 @@ impl EngineEndpoints {
         let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
             ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
         })?;
+        if !ports.is_empty() && self.policies(definition.id).is_some() {
+            let requested = ports.into_iter().map(|port| (endpoint, port)).collect();
+            self.enforcer.perimeter.publish_with(definition.id, requested).await;
+        }
         // The address may have belonged to another container, whose identity must end first.
         self.enforcer.admit(definition.id).await;
         Ok(engine_interface(definition, &joined, sandbox, egress))

@@ -1,14 +1,40 @@
 //! Starts an audit, and writes a policy from the flows that it has recorded.
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
 use weft_agent_client::policy::{Applied, ApplyRequest, FlowQuery, Flows, LearnRequest, Learned};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
-use weft_policy::{Interfaces, Isolation, Mode, Policy, ScopedPolicy, Selector, Verdict};
+use weft_policy::{
+    Interfaces, Isolation, Mode, Policy, PolicySet, Port, Predictor, ScopedPolicy, Selector, Site,
+    TooLarge, Verdict,
+};
 
 use super::dry_run::{ends_of, open_under};
 use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
 use crate::enforcer::backends_at;
+
+/// Drops the flows that passed their client's filter on the way to a published port, but that no
+/// path allows. `closed` has the servers and ports at which `host` was denied.
+fn drop_failed_detours(
+    flows: &mut Vec<(Selector, Selector, Port)>,
+    closed: &BTreeSet<(Selector, Port)>,
+    (policies, site): (PolicySet<'_>, &Site),
+) -> Result<(), TooLarge> {
+    let suspects = flows.extract_if(.., |(from, to, port)| {
+        from.is_identity() && closed.contains(&(to.clone(), *port))
+    });
+    let suspects = Vec::from_iter(suspects);
+    let ends = suspects.iter().flat_map(|(from, to, _)| [from, to]).collect();
+    let predictor = Predictor::new(policies, Cow::Borrowed(site), ends)?;
+    flows.extend(suspects.into_iter().filter(|(from, to, port)| {
+        let has = |verdict| predictor.with_verdict((from, to), *port, verdict).next().is_some();
+        has(Verdict::Allowed) || has(Verdict::WouldDeny)
+    }));
+    Ok(())
+}
 
 impl Policies {
     /// Returns the most interfaces that all nodes can filter, with a warning unless that is all.
@@ -54,7 +80,9 @@ impl Policies {
         let network = self.definitions.resolve(&network).await?;
         let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
         let Flows { mut items, missing } = self.diagnostics.cluster_flows(query).await?;
-        items.retain(|flow| flow.key.verdict != Verdict::Denied);
+        let denied = items.extract_if(.., |flow| flow.key.verdict == Verdict::Denied);
+        let closed = denied.filter(|flow| flow.key.source == Selector::Host);
+        let closed = closed.map(|flow| (flow.key.destination, flow.key.port)).collect();
         let Some(current) = self.current(network.id).await.filter(|_| !items.is_empty()) else {
             let error = format!("no flows of network `{}` have been recorded", network.name);
             return Err(ControlError::not_found(error).with_hint(
@@ -79,6 +107,7 @@ impl Policies {
         let enforced = current.clone();
         let learned = compiling(move || {
             let (site, mut flows) = (&survey.site, Vec::from_iter(flows));
+            drop_failed_detours(&mut flows, &closed, (enforced.scoped().collect(), site))?;
             for connection @ &(_, (_, to, port, _)) in
                 open_under(enforced.scoped().collect(), &survey)?
             {

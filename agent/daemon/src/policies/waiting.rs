@@ -15,7 +15,7 @@ use crate::control::Answer;
 use crate::networks::check_network_name;
 
 pub(super) fn decode(policy: &Unbound) -> Answer<ScopedPolicy> {
-    serde_json::from_slice(&policy.json).map_err(|error| {
+    ScopedPolicy::from_record(&policy.json).map_err(|error| {
         let name = &policy.name;
         ControlError::internal(format!("this release cannot read policy `{name}`: {error}"))
     })

@@ -129,7 +129,14 @@ pub fn describe_gaps(gaps: &Gaps) -> Vec<(String, String)> {
     });
     let hint = "the label `weft.publish` opens a port that keeps the client's address";
     let masqueraded = gaps.masqueraded.iter().take(LISTED_MAX);
-    unfiltered.chain(masqueraded.map(|text| (text.clone(), hint.to_owned()))).collect()
+    let unreported = gaps.unreported.iter().take(LISTED_MAX).map(|service| {
+        let text = format!("rules for ports cannot match the routing mesh's ports of `{service}`");
+        (text, "start an agent of this release on a Swarm manager, which reports them".to_owned())
+    });
+    unfiltered
+        .chain(unreported)
+        .chain(masqueraded.map(|text| (text.clone(), hint.to_owned())))
+        .collect()
 }
 
 /// Reports where policies are not in force. `conflicts` describe concurrent edits.

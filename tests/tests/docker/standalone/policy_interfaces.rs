@@ -1,6 +1,8 @@
 //! The life cycle of the policy filters on `docker_gwbridge`. The generated suite covers verdicts.
 
-use weft_tests::testbed::policy::{Sink, send};
+use std::time::Duration;
+
+use weft_tests::testbed::policy::{Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Docker, IMAGE, PATIENCE, Release, eventually, weft_binary};
 
@@ -102,6 +104,8 @@ async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
     let mut docker = Docker::cluster(1).await;
     docker.engines[0].create_network("blue", &[]);
     let testbed = &mut docker.testbed;
+    // An audit must not close the network on an older node that joins later.
+    testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
     let old = testbed.add_host().await;
     testbed.hosts[old].install(&Release::Last.binary());
     testbed.hosts[old].start(&[]);
@@ -111,7 +115,6 @@ async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
     let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
     let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
     host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
-    host.weft(&["policy", "audit", "blue"]).done();
     web.sandbox.reaches(&db.addresses("blue")).await;
     let learned = host.weft(&["policy", "learn", "blue"]);
     assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
@@ -122,4 +125,31 @@ async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
     testbed.hosts[old].start(&[]);
     let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
     eventually("the key is accepted", async || is_accepted().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
+    let docker = Docker::cluster(1).await;
+    let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
+    engine.create_network("blue", &[]);
+    host.enforce(
+        "network: blue\ninterfaces: all\n\
+         deny: [{from: name:web, to: name:db}, {from: name:web, to: host, ports: 54/udp}]",
+    );
+    let web = engine.run(&["--network=blue", "--name=web"]).sandbox();
+    let (port, pause) = ((host.address(), 5353).into(), Duration::from_millis(2));
+    let sender = Sender::start(web.namespace(), port, ("denied", pause));
+    let db = engine.run(&["--network=blue", "--name=db", "--publish=5353:53/udp"]);
+    host.finds_well("policy").await;
+    assert!(sender.end() > 0);
+    let refused = || db.exec(&["awk", "/^Udp: [0-9]/ { print $3 }", "/proc/net/snmp"]);
+    assert_eq!(refused().trim(), "0", "datagrams have reached the closed port");
+    send(&host.namespace, port, "allowed");
+    eventually("the port works", async || (refused().trim() != "0").then_some(())).await;
+
+    let (mut denied, mut allowed) = (Sink::on(&host.namespace, 54), Sink::on(&host.namespace, 55));
+    send(web.namespace(), ([224, 0, 0, 1], 54).into(), "denied");
+    send(web.namespace(), (host.address(), 55).into(), "allowed");
+    allowed.receives("", 1).await;
+    assert_eq!(denied.count(""), 0);
 }
