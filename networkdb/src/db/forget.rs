@@ -166,7 +166,7 @@ impl NetworkDb {
         self.second_cluster
     }
 
-    fn is_forgotten(&self, node: NodeId) -> bool {
+    pub(super) fn is_forgotten(&self, node: NodeId) -> bool {
         self.membership.roster().gone(node) == Some(Gone::Forgotten)
     }
 

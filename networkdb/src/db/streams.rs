@@ -364,10 +364,12 @@ impl NetworkDb {
         self.counters.joins_refused += 1;
         let _ = self.streams.remove(stream);
         self.outputs.push_back(Output::CloseStream { stream });
+        // As in `on_forgotten_notice`, a removed node cannot remove this one.
+        let is_from_removed = matches!(target, Target::Node(node) if self.is_forgotten(node));
         match refusal {
             JoinRefusal::RolledBack(boot) => self.roll_back(RolledBackBy::Boot(boot)),
             JoinRefusal::Unreachable(reason) => return self.on_lost(target, &reason, now),
-            JoinRefusal::Forgotten(_) if self.join == Joining::Idle => {
+            JoinRefusal::Forgotten(_) if self.join == Joining::Idle && !is_from_removed => {
                 self.told_by = match target {
                     Target::Seed(addr) => Some(addr),
                     Target::Node(node) | Target::Forgotten(node) => self.dial_address(node),

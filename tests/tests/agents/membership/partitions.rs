@@ -8,7 +8,7 @@ use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Cut, Host, Ran, Testbed, addresses, eventually, knows};
 
-use super::fixture::{Pair, accept, invite, node_id, sees_failed, start};
+use super::fixture::{Pair, accept, invite, node_id, sees_failed};
 
 fn weft(host: &Host, command: &str) -> Ran {
     host.weft(&command.split(' ').collect::<Vec<_>>())
@@ -171,16 +171,12 @@ async fn doctor_names_a_live_peer_whose_gossip_port_is_blocked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_reports_a_second_cluster_with_the_same_id_until_it_has_rejoined() {
-    let mut testbed = Testbed::cluster(2).await;
+    let testbed = Testbed::cluster(2).await;
     split(&testbed).await;
     weft(&testbed.hosts[0], "forget h2 --force").done();
     weft(&testbed.hosts[1], "forget h1 --force").done();
     testbed.hosts[0].finds_well("cluster").await;
-    // Restarts end the connection attempts from before the removals, as a longer partition does.
-    for host in &mut testbed.hosts {
-        host.kill();
-        start(host, &[]).await;
-    }
+    // Connection attempts from before the removals now complete, and are refused.
     testbed.cut(&[]);
     for host in &testbed.hosts {
         host.finds("cluster", "a second cluster has this cluster's ID").await;
