@@ -169,6 +169,18 @@ fn check_explains_the_configuration_and_starts_nothing() {
 }
 
 #[test]
+fn check_warns_about_a_join_token_without_an_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let [file, path] = ["weft.toml", "token"].map(|name| directory.path().join(name));
+    let cluster = weft_api::ClusterId::from_bytes([1; 16]);
+    let token = weft_agent_client::token::Token { cluster, key: [2; 32] };
+    std::fs::write(&path, token.to_text()).unwrap();
+    std::fs::write(&file, format!("advertise = \"192.0.2.1\"\ntoken_file = {path:?}\n")).unwrap();
+    let checked = weft(&["agent", "--check", "--config", file.to_str().unwrap()], "");
+    assert!(checked.status.success() && stderr(&checked).contains("set `join`"), "{checked:?}");
+}
+
+#[test]
 fn a_gateway_without_its_subnet_is_wrong_usage() {
     let arguments = ["network", "create", "blue", "--gateway", "10.1.0.1"];
     fails(&arguments, "", 2, "`10.1.0.1` is not in any given subnet");

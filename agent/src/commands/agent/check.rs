@@ -40,13 +40,18 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
             "`{own}` is not assigned to any interface of this host, so the agent cannot start"
         ));
     }
-    if let StartUp::Join { token_file, .. } = config.start_up {
+    if let StartUp::Join { token_file, seeds } = config.start_up {
         // A missing or unreadable token file is only a warning, because it may be provided before
         // the agent starts. A readable file with an invalid token is an error.
         let is_readable =
             File::open(&token_file).and_then(|file| file.metadata()).is_ok_and(|it| it.is_file());
         match read_credential(&TokenSource::File(token_file)) {
-            Ok((_, warning)) => warnings.extend(warning),
+            Ok((credential, warning)) => {
+                warnings.extend(warning);
+                if credential.needs_seed() && seeds.is_empty() && config.docker.is_none() {
+                    warnings.push("a join token has no address; set `join` to use it".to_owned());
+                }
+            }
             Err(failure) if is_readable => {
                 let hint = failure.hint().unwrap_or_default();
                 return Err(Failure::usage(failure.to_string()).with_hint(hint));
