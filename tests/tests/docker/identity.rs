@@ -52,7 +52,7 @@ async fn a_containers_first_connection_needs_no_retransmission() {
 }
 
 /// Starts a manager and a worker, and the service `db`. Returns the address of its task.
-async fn swarm() -> (Docker, IpAddr) {
+pub(super) async fn swarm() -> (Docker, IpAddr) {
     let mut docker = Docker::without_weft(2).await;
     docker.start_packaged_agent(0).await;
     docker.weft_swarm(0, &["setup", "--init"]).done();

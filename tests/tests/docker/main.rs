@@ -13,6 +13,7 @@ mod podman;
 mod policies;
 mod port_upgrade;
 mod published_service;
+mod routing_mesh;
 mod seeds;
 mod services;
 mod standalone;

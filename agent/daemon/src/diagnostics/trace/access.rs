@@ -11,7 +11,9 @@ use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
 use weft_node::access;
 use weft_overlay::access::PublishedService;
+use weft_policy::Binding;
 
+use super::policy::port_of;
 use super::published::Entrance;
 use super::targets::{Host, Server, Target};
 use crate::diagnostics::directory::Directory;
@@ -21,6 +23,8 @@ pub(super) struct AccessRecords {
     node: NodeId,
     exposed: BTreeSet<NetworkId>,
     published: Vec<(NetworkId, String, PublishedService)>,
+    /// The ports of Swarm's routing mesh, with the live nodes that may run their tasks.
+    mesh: Vec<(Vec<Binding>, Vec<NodeId>)>,
 }
 
 impl AccessRecords {
@@ -32,7 +36,21 @@ impl AccessRecords {
             one.published.into_iter().map(move |(name, service)| (id, name, service))
         });
         let published = published.collect();
-        Self { node: node.id(), exposed, published }
+        let services = access::swarm_services::all(node).into_iter();
+        let mesh =
+            services.filter(|(_, it)| !it.mesh_ports.is_empty()).map(|((network, _), it)| {
+                let mut nodes = node.db().attached(network);
+                nodes.retain(|id| node.db().member(*id).is_some_and(|one| one.state.is_live()));
+                (it.mesh_ports, nodes)
+            });
+        Self { node: node.id(), exposed, published, mesh: mesh.collect() }
+    }
+
+    /// Lists the nodes to which the routing mesh may forward a host's port.
+    pub(super) fn mesh_nodes(&self, port: Port) -> impl Iterator<Item = NodeId> {
+        let covers = move |it: &Binding| it.target_of(port_of(Some(port))).is_some();
+        let services = self.mesh.iter().filter(move |(ports, _)| ports.iter().any(covers));
+        services.flat_map(|(_, nodes)| nodes).copied()
     }
 
     /// Returns a trace step that names the access setting that blocks `client` from a target, such

@@ -90,6 +90,9 @@ impl Round<'_> {
                 }
                 Server::Host(host) => {
                     roles.insert((host.id, None), Role::Server);
+                    for node in client.access.mesh_nodes(self.port) {
+                        roles.entry((node, None)).or_insert(Role::Transit);
+                    }
                     probes.hosts.extend(&self.host.other_addresses);
                 }
                 Server::Outside => probes.hosts.extend(&self.host.other_addresses),

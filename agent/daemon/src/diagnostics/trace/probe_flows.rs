@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_api::Mac;
 use weft_api::control::TraceHop;
-use weft_policy::{Port, Publisher};
+use weft_policy::{MESH_MAC, Port, Publisher};
 
 use super::container;
 use crate::control::Answer;
@@ -55,7 +55,9 @@ impl Diagnostics {
         }
         let expected = self.overlay.with_flow_reader(move |reader| {
             let expected = reader.expect_probes(id, &probes.source_ports.clone(), move |record| {
-                probes.includes(record.from.address, record.to.address, record.port)
+                // The routing mesh replaces both addresses, and keeps both ports.
+                record.from.owner == Some(MESH_MAC) && probes.ports.contains(&record.port)
+                    || probes.includes(record.from.address, record.to.address, record.port)
             });
             reader.expect_relayed(id, move |record| {
                 own.contains(&record.from.address)
@@ -74,6 +76,9 @@ impl Diagnostics {
             return Ok(Vec::new());
         }
         let records = self.overlay.with_flow_reader(move |reader| reader.take_probes(id)).await;
-        self.explain_records(records.unwrap_or_default()).await
+        let mut records = records.unwrap_or_default();
+        // These records do not identify the client, so the trace predicts their verdict instead.
+        records.retain(|(_, record)| record.from.owner != Some(MESH_MAC));
+        self.explain_records(records).await
     }
 }
