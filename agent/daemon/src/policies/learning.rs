@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use weft_agent_client::policy::{Applied, ApplyRequest, FlowQuery, Flows, LearnRequest, Learned};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
 use weft_policy::{
-    Interfaces, Isolation, Mode, Policy, PolicySet, Port, Predictor, ScopedPolicy, Selector, Site,
-    TooLarge, Verdict,
+    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, ScopedPolicy,
+    Selector, Site, TooLarge, Verdict,
 };
 
 use super::dry_run::{ends_of, open_under};
@@ -34,6 +35,16 @@ fn drop_failed_detours(
         has(Verdict::Allowed) || has(Verdict::WouldDeny)
     }));
     Ok(())
+}
+
+/// Returns the ports that a client can reach at an address. Several hosts can have one bridge
+/// address, which then leads only to the ports of the client's own host.
+fn perimeter_for(site: &Site, client: IpAddr, to: IpAddr) -> Cow<'_, Perimeter> {
+    let member = site.topology.member_at(client).filter(|_| site.host_local.contains(&to));
+    member.map_or(Cow::Borrowed(&site.perimeter), |member| {
+        let (owners, ports) = ([(to, [member.node].into())].into(), site.perimeter.ports.clone());
+        Cow::Owned(Perimeter { owners, ports, ..Perimeter::default() })
+    })
 }
 
 impl Policies {
@@ -108,11 +119,12 @@ impl Policies {
         let learned = compiling(move || {
             let (site, mut flows) = (&survey.site, Vec::from_iter(flows));
             drop_failed_detours(&mut flows, &closed, (enforced.scoped().collect(), site))?;
-            for connection @ &(_, (_, to, port, _)) in
+            for connection @ &(_, (from, to, port, _)) in
                 open_under(enforced.scoped().collect(), &survey)?
             {
                 let (client, server) = ends_of(site, connection);
-                let backends = backends_at((&site.topology, &site.perimeter), (to, port));
+                let backends =
+                    backends_at((&site.topology, &perimeter_for(site, from, to)), (to, port));
                 let servers = backends.into_iter().chain([(server, port)]);
                 flows.extend(servers.map(|(server, port)| (client.clone(), server, port)));
             }
