@@ -265,3 +265,22 @@ fn a_pod_is_selected_together_with_its_namespace() {
     let selector = topology().selector_of(&member(9, &["api", "api.shop"], &[]));
     assert_eq!(selector, Some(Selector::Service("api.shop".to_owned())));
 }
+
+#[test]
+fn a_test_warns_if_an_outside_address_or_the_clients_own_backend_passes() {
+    let mut topology = topology();
+    topology.services.insert("web".to_owned());
+    let warnings = |from: &str, to: &str| {
+        let policy = policy(json!({
+            "isolate": {"ingress": ["all"]},
+            "allow": [{"from": ["203.0.113.0/24"], "to": ["name:db"]}],
+            "tests": [{"from": from, "to": to, "port": "80", "is": "denied"}],
+        }));
+        let found = review(&policy, &[], &topology).unwrap();
+        assert!(found.failures.is_empty(), "{found:?}");
+        found.warnings.concat()
+    };
+    assert!(warnings("outside", "name:db").contains("depend on the outside address"));
+    assert!(warnings("name:web-1", "service:web").contains("can still reach itself"));
+    assert_eq!(warnings("outside", "service:web") + &warnings("name:db", "service:web"), "");
+}

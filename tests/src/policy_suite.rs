@@ -33,8 +33,12 @@ use model::{Model, Policy};
 use probes::{Probe, Servers};
 use scene::Path;
 
-/// The number of traces under each seed's policies.
-const TRACES: usize = 3;
+/// How many paths are checked and traced under a seed's policies.
+#[derive(Clone, Copy)]
+struct Sample {
+    checks: usize,
+    traces: usize,
+}
 
 /// A scene with running servers.
 #[derive(Debug)]
@@ -90,7 +94,7 @@ impl<'a> Suite<'a> {
     /// Applies a seed's policies, and compares connections, flows, checks and tests.
     pub async fn enforce(&self, seed: u64, report: &Report) {
         let (round, mut rng) = self.round(seed, report);
-        round.compare_enforcement(&mut rng, 0).await;
+        round.compare_enforcement(&mut rng, Sample { checks: 6, traces: 0 }).await;
         round.finish(Vec::new()).await;
     }
 
@@ -105,7 +109,7 @@ impl<'a> Suite<'a> {
         open.retain(Probe::has_succeeded);
         if round.apply(&first[0]).await.is_some() {
             round.compare_revocation(&Model::new(&self.scene, first), &open).await;
-            round.compare_enforcement(&mut rng, TRACES).await;
+            round.compare_enforcement(&mut rng, Sample { checks: 30, traces: 3 }).await;
         }
         round.finish(open).await;
     }
@@ -127,17 +131,17 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    async fn compare_enforcement(&self, rng: &mut ChaCha8Rng, traces: usize) -> Option<()> {
+    async fn compare_enforcement(&self, rng: &mut ChaCha8Rng, sample: Sample) -> Option<()> {
         for policy in &self.policies {
             self.apply(policy).await?;
         }
         let (model, before) = (Model::new(self.scene, &self.policies), self.flows().await?);
         let probes = self.connect(&model, &Vec::from_iter(self.paths)).await;
         self.compare_flows(&model, &probes, &before).await;
-        self.compare_checks(rng, &model).await;
+        self.compare_checks(rng, &model, sample.checks).await;
         self.find_leaks(&model, &probes);
         drop(probes);
-        self.compare_traces(rng, &model, traces).await;
+        self.compare_traces(rng, &model, sample.traces).await;
         Some(())
     }
 

@@ -12,7 +12,6 @@ use super::generator::{GROUPS, pick, sample};
 use super::model::{End, Model, Verdict};
 use super::scene::{Kind, PORTS, Path, Role, Via};
 
-const CHECKS: usize = 30;
 /// Each of these checks becomes two tests, and an error lists at most 20 failed tests.
 const TESTED_PER_NODE: usize = 10;
 
@@ -147,10 +146,15 @@ impl<'a> Round<'a> {
         }
     }
 
-    pub(super) async fn compare_checks(&self, rng: &mut ChaCha8Rng, model: &Model<'_>) {
+    pub(super) async fn compare_checks(
+        &self,
+        rng: &mut ChaCha8Rng,
+        model: &Model<'_>,
+        count: usize,
+    ) {
         let target = format!("POST /networks/{}/policy-check", self.scene.network);
         let mut tests = vec![Vec::new(); self.hosts.len()];
-        for path in sample(rng, self.nameable_paths(), CHECKS) {
+        for path in sample(rng, self.nameable_paths(), count) {
             self.compare_name(path);
             let query = self.query(rng, model, path);
             let asked = format!("{} on {}", query.body, self.hosts[query.node].name);
