@@ -412,7 +412,10 @@ impl Host {
     }
 
     /// Runs a command in all of the host's namespaces, and so with the host's own programs.
-    fn run_there(&self, mut command: Command) -> Ran {
+    ///
+    /// # Panics
+    /// The command cannot be started.
+    pub fn run_there(&self, mut command: Command) -> Ran {
         if let Some(world) = &self.world {
             command = world.entrance().enter(&command);
         }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
 use weft_agent_client::views::TraceStatus;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
@@ -26,7 +27,9 @@ fn forward(host: &Host, task: &Container) {
         inside nft "$(rules prerouting {task})"
         nft "$(rules output "$(inside ip -o -4 addr show eth1 | sed 's,.*inet ,,; s,/.*,,')")""#
     );
-    host.run("sh", &["-ec", &script]);
+    let mut command = Command::new("sh");
+    command.args(["-ec", &script]);
+    host.run_there(command).done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
