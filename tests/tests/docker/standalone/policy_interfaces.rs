@@ -79,15 +79,19 @@ async fn a_new_container_is_filtered_from_its_first_packet_where_the_engine_allo
     let docker = cluster().await;
     let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
     let (engine, outside) = (&docker.engines[0], lan.address().to_string());
-    host.enforce(&policy("blue"));
     let (mut denied, mut allowed) = (Sink::on(&lan.namespace, 53), Sink::on(&lan.namespace, 54));
-    for number in 0..STARTS {
+    let start = |number| {
         let query =
             ["nslookup", "-type=a", "-timeout=1", "-retry=1", &format!("n{number}."), &outside];
         let ran = engine.docker(&[&["run", "--rm", "--network=blue", IMAGE], &query[..]].concat());
         assert!(ran.stdout.contains("timed out"), "{ran:?}");
-    }
-    let (leaked, version) = (denied.count(""), engine.major_version());
+    };
+    start(STARTS);
+    let without_policy = denied.count("");
+    assert!(without_policy > 0);
+    host.enforce(&policy("blue"));
+    (0..STARTS).for_each(start);
+    let (leaked, version) = (denied.count("") - without_policy, engine.major_version());
     eprintln!("Engine {version}: {leaked} of {STARTS} first packets preceded the filter");
     assert!(leaked == 0 || version < 28);
 
