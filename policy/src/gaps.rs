@@ -102,7 +102,9 @@ impl Gaps {
         let predictor = Predictor::new(policies.clone(), Cow::Borrowed(site), selectors)?;
         for (member, server, port) in &servers {
             for source in &sources {
-                let mut open = predictor.select((source, server), *port, |it| it.bypass.is_some());
+                let mut open = predictor.select((source, server), *port, |it| {
+                    it.bypass.is_some() && it.doubt.is_none()
+                });
                 self.masqueraded.extend(open.next().and_then(|it| it.bypass).map(|path| {
                     let service = service_of(site, member);
                     format!("`{source}` may not reach {port} of `{service}`, but {path}")

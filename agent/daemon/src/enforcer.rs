@@ -2,6 +2,7 @@
 
 mod cache;
 mod dns;
+mod engine_links;
 mod flow_log;
 mod network;
 mod own_perimeter;
@@ -326,13 +327,6 @@ impl Enforcer {
         if self.networks().contains_key(&network) {
             tokio::join!(self.update(), sleep(PROPAGATION_DELAY));
             self.resolver.flush().await;
-        }
-    }
-
-    /// Waits until the veths that Docker has created so far have their filters.
-    pub(crate) async fn filter_engine_links(&self) {
-        if self.networks().values().any(|network| network.table.covers_all()) {
-            self.overlay.filter_engine_links().await;
         }
     }
 

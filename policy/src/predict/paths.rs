@@ -118,6 +118,13 @@ impl Predictor<'_> {
     fn reaches(&self, from: &End, ip: IpAddr, port: &PublishedPort) -> bool {
         let is_near = match from.container {
             Some((_, own)) => port.node.is_none_or(|node| node == own),
+            None if from.class.zone == Zone::Host && from.names.len() == 1 => {
+                let owners = |ip: Option<IpAddr>| self.site.perimeter.owners.get(&ip?);
+                let own =
+                    owners(from.address).zip(owners(Some(ip))).map(|(one, other)| one & other);
+                let own = own.filter(|nodes| !nodes.is_empty());
+                own.zip(port.node).is_none_or(|(own, node)| own.contains(&node))
+            }
             // A machine on the host's LAN can route packets to the host's bridges.
             None => from.class.zone != Zone::Outside || !ip.is_loopback(),
         };
@@ -242,10 +249,14 @@ impl Predictor<'_> {
         if is_remote && !from.is_container() {
             return [from.class].into();
         }
+        // Docker's proxy connects from the address of `docker_gwbridge`.
+        let subnets = &self.site.perimeter.bridge_subnets;
+        let is_bridge = |ip| subnets.is_empty() || subnets.iter().any(|it| it.contains(ip));
         let nodes = if is_proxied { &servers } else { &clients };
         let own = owners.iter().filter(|(ip, of)| {
             !of.is_disjoint(nodes)
                 && ip.is_ipv4() == (dialled.is_ipv4() || is_proxied)
+                && (!is_proxied || is_bridge(**ip))
                 && !(is_remote && self.site.host_local.contains(ip))
         });
         let mut addresses: Vec<_> = own.map(|(ip, _)| *ip).collect();

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
-use weft_api::{EndpointId, NetworkId};
+use weft_api::{EndpointId, Mac, NetworkId};
 use weft_overlay::FailedHosts;
 use weft_overlay::access::Access;
 use weft_overlay::netlink::executor::{
@@ -19,6 +19,7 @@ use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::publish::{Protocol, PublishedPort};
 use weft_policy::Table;
 
+use super::task::Departure;
 use super::{OverlayDriver, Request};
 
 impl OverlayDriver {
@@ -86,6 +87,21 @@ impl OverlayDriver {
         });
         // This fails only if the agent is stopping.
         drop(planned.await);
+    }
+
+    /// Drops all packets of a container on `docker_gwbridge`, until [`Self::reopen_engine_link`].
+    pub(crate) async fn close_engine_link(&self, id: String, mac: Mac, sandbox_key: String) {
+        let planned = self.plan(move |task| {
+            let since = std::time::Instant::now();
+            task.departures.insert(id, Departure { mac, sandbox_key, since });
+            Ok(())
+        });
+        // This fails only if the agent is stopping.
+        drop(planned.await);
+    }
+
+    pub(crate) async fn reopen_engine_link(&self, id: String) {
+        self.submit(move |task| drop(task.departures.remove(&id))).await;
     }
 
     /// Returns the ports that Weft publishes for those of these endpoints that it has restored.

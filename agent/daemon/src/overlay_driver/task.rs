@@ -33,6 +33,7 @@ use super::portmap::PortBinding;
 use super::{Reply, Request, plan_error};
 use crate::journal::Journal;
 
+pub(super) use engine_links::Departure;
 pub(super) use inspect::InspectReply;
 use sandboxes::{GracePeriod, Sandbox, inode};
 use schedule::{Schedule, Throttle};
@@ -108,6 +109,8 @@ pub struct OverlayTask {
     pub(super) is_access_outdated: bool,
     /// Subscribed while a Docker container has a policy with `interfaces: all`.
     link_events: Option<Changes>,
+    /// By the engine's id of the endpoint.
+    pub(super) departures: BTreeMap<String, Departure>,
     /// How thoroughly the current round compares the filters on Docker's veths.
     pub(super) engine_trigger: Trigger,
 }
@@ -195,6 +198,7 @@ impl OverlayTask {
             repairs_noted: BTreeMap::new(),
             is_access_outdated: true,
             link_events: None,
+            departures: BTreeMap::new(),
             engine_trigger: Trigger::Request,
         }
     }
@@ -435,6 +439,7 @@ impl OverlayTask {
         match self.planner.join(network, endpoint, far) {
             Ok(record) => {
                 let since = Instant::now();
+                self.departures.retain(|_, it| it.sandbox_key != sandbox_key);
                 self.joined.insert(endpoint, Joined { network, sandbox_key, sandbox, since });
                 Some(Completion::Join { network, endpoint, record, undo, answer })
             }

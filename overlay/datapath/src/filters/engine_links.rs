@@ -20,11 +20,17 @@ use crate::kernel::namespace::Namespace;
 use crate::kernel::tc::{self, Attached, Qdisc};
 use crate::programs::policy::{EngineBridge, EnginePorts, PolicyFilter, SPEC};
 
+/// The number of no network. With this class id, the program drops every packet.
+const CLOSED: u16 = 0;
+
 /// The endpoints of the Docker Engine.
 #[derive(Debug)]
 pub struct EngineSandboxes<'a> {
     /// Each endpoint with its network and its sandbox's key.
     pub endpoints: Vec<(NetworkId, EndpointId, &'a str)>,
+    /// The sandboxes whose veths on `docker_gwbridge` drop all packets, because Docker is about to
+    /// remove them. Each has the MAC address of the endpoint that has left.
+    pub closed: Vec<(Mac, &'a str)>,
     /// Opens a sandbox, if it exists yet.
     pub open: fn(&str) -> Option<Namespace>,
 }
@@ -87,7 +93,8 @@ impl Filters {
             let mac = devices.ports.get(&names::port(*endpoint))?.container.mac;
             Some(((*number, mac), (*key).to_owned()))
         });
-        let covered: Covered = covered.collect();
+        let closed = sandboxes.closed.iter().map(|(mac, key)| ((CLOSED, *mac), (*key).to_owned()));
+        let covered: Covered = covered.chain(closed).collect();
         let is_same = self.engine_links.covered.as_ref() == Some(&covered);
         if is_same && (covered.is_empty() || trigger == Trigger::Request) {
             return;
@@ -145,7 +152,9 @@ impl Filters {
         let mut wanted = self.still_wanted(before.clone(), &ports, covered);
         let found: BTreeSet<_> = wanted.iter().map(|((number, _), mac)| (*number, *mac)).collect();
         for (&(number, mac), key) in covered.iter().filter(|(it, _)| !found.contains(it)) {
-            let Some(sandbox) = (sandboxes.open)(key).filter(|_| !ports.0.is_empty()) else {
+            let applies =
+                !ports.0.is_empty() && (number != CLOSED || bridge == EngineBridge::Gateway);
+            let Some(sandbox) = (sandboxes.open)(key).filter(|_| applies) else {
                 continue;
             };
             let own = ports.to(connection, &sandbox).await?;
@@ -202,7 +211,11 @@ impl Filters {
             let slot = |number| tc::engine_policy(to_container, number);
             let mut present = tc::programs_beside(connection, link, slot(0)).await?;
             for &number in numbers {
-                let (class, found) = (bridge.class(to_container, number), present.remove(&number));
+                let (handle, class) = match number {
+                    CLOSED => (u16::MAX, CLOSED),
+                    number => (number, bridge.class(to_container, number)),
+                };
+                let found = present.remove(&handle);
                 let Some(entry) = self.lifecycle(&SPEC).entry(hook) else { continue };
                 if found == Some(Attached { id: entry.id, class }) {
                     continue;
@@ -213,7 +226,7 @@ impl Filters {
                     return Err(NetlinkError::io(doing, Errno::EEXIST));
                 }
                 let program = tc::Program { name: hook.name, program: &entry.fd, class };
-                tc::attach(connection, link, slot(number), &program).await?;
+                tc::attach(connection, link, slot(handle), &program).await?;
             }
             for number in present.into_keys() {
                 tc::detach(connection, link, slot(number)).await?;

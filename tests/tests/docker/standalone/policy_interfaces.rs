@@ -157,3 +157,26 @@ async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
     allowed.receives("", 1).await;
     assert_eq!(denied.count(""), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_published_port_stays_closed_while_its_container_is_disconnected() {
+    let docker = cluster().await;
+    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+    let engine = &docker.engines[0];
+    host.enforce(&policy("blue"));
+    let db = engine.run(&["--network=blue", "--name=db", "--publish=53:53/udp"]).sandbox();
+    host.finds_well("policy").await;
+    let (mut sink, port) = (Sink::on(db.namespace(), 53), (host.address(), 53).into());
+    let sender = Sender::start(&lan.namespace, port, ("denied", Duration::from_millis(2)));
+    engine.docker(&["network", "disconnect", "blue", "db"]).done();
+    assert!(sender.end() > 0);
+    assert_eq!(sink.count(""), 0);
+
+    host.enforce("network: blue\ninterfaces: all");
+    engine.docker(&["network", "connect", "blue", "db"]).done();
+    eventually("the port works", async || {
+        send(&lan.namespace, port, "allowed");
+        (sink.count("allowed") > 0).then_some(())
+    })
+    .await;
+}
