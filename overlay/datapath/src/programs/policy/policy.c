@@ -36,8 +36,8 @@ enum engine_hook { TO_CONTAINER = 1, MESH_HOOK = 2, ENGINE_HOOK = ENGINE_SHIFT }
 // A flow of datagrams is recorded again whenever these bits of the clock change: every 69 s.
 #define RECORD_PERIOD_BITS 36
 
-// Results of `decide` in addition to the verdicts.
-enum { UNDECIDED = 4, OUTDATED };
+// Results in addition to the verdicts. A SETTLED packet passes, and changes no connection's state.
+enum { UNDECIDED = 4, OUTDATED, SETTLED, NO_NETWORK };
 
 struct context {
   struct view view;
@@ -166,7 +166,7 @@ FUNCTION void renew_flow(const struct context *c, __u32 verdict, __u64 now) {
 }
 
 // Judges a packet by the rules.
-INLINE __u32 decide(struct context *c) {
+FUNCTION __u32 decide(struct context *c) {
   const struct flow_key *key = &c->view.key;
   __u32 client = c->view.sender, result, verdict;
   if (!identify_ends(c)) return OUTDATED;
@@ -222,8 +222,6 @@ FUNCTION int is_forged(const struct context *c) {
   return !own || !same_mac(own, &c->now.from);
 }
 
-FUNCTION __u32 judge_packet(struct context *c) { return is_forged(c) ? DENIED : decide(c); }
-
 INLINE int has_passed(const struct context *c, const struct flow *flow) {
   if (!flow) return 0;
   const __u64 *a = (const __u64 *)(c->view.sender ? &flow->passed[1] : &flow->passed[0]);
@@ -267,46 +265,78 @@ FUNCTION int translate_macs(struct __sk_buff *skb, struct context *c) {
   return 1;
 }
 
+// Reads a packet into a zeroed context. Returns UNDECIDED unless the packet needs no verdict.
+INLINE __u32 read_context(struct __sk_buff *skb, struct context *c) {
+  __u32 class = (__u16)skb->tc_classid;
+  c->hook = class >> NETWORK_BITS;
+  c->view.key.network = c->file.number = class & ((1 << NETWORK_BITS) - 1);
+  c->file.shift = c->hook & ENGINE_HOOK;
+  // After a rollback, release 0.3.0 removes this entry but not the filters on Docker's veths.
+  if (!(c->file.network = lookup(&networks_v1, &c->file.number)))
+    return c->file.shift ? SETTLED : NO_NETWORK;
+  c->role = load(skb, 0, &c->now, 2 * ETH_ALEN) ? MALFORMED : parse(skb, ETH_HLEN, &c->view);
+  if (c->file.shift && !translate_macs(skb, c)) return SETTLED;
+  if (c->role == EXEMPT) return SETTLED;
+  if (c->role == MALFORMED) return c->file.network->is_enforcing ? DENIED : SETTLED;
+  c->now.port = c->hook <= AFTER_BALANCER ? skb->ifindex : 0;
+  c->now.generation = c->file.network->generation;
+  // 0.25 to 2.56 s, depending on the kernel's tick rate. Docker's veths have their own epochs.
+  c->now.epoch = (jiffies() >> 8) ^ c->file.shift << 29;
+  return UNDECIDED;
+}
+
+// Reuses the verdict of a packet's flow. Returns OUTDATED if the rules must decide.
+FUNCTION __u32 reuse_verdict(struct __sk_buff *skb) {
+  struct context c = {};
+  __u32 result = read_context(skb, &c);
+  if (result != UNDECIDED) return result;
+  if (c.role == ERROR && !is_forged(&c) && is_related(skb, &c)) return SETTLED;
+  int is_established = 0;
+  struct flow *flow = may_continue(&c) ? find(&c.view.key, &is_established) : 0;
+  if (!has_passed(&c, flow)) return flow || c.hook != BEFORE_BALANCER ? OUTDATED : UNDECIDED;
+  if (is_established && !(c.view.tcp_flags & (TCP_FIN | TCP_RST))) return SETTLED;
+  return c.view.key.protocol == IPPROTO_TCP ? ALLOWED : SETTLED;
+}
+
+// Changes nothing, but hides a context's numbers from the verifier. Older verifiers would check the
+// rules again for each combination of fields that the parser can leave at zero.
+FUNCTION void hide_values(struct __sk_buff *skb, struct context *c) {
+  const volatile __u64 *unknown = &skb->tstamp;
+  __u64 zero = *unknown;
+  zero ^= *unknown;
+  __u64 __attribute__((may_alias)) *words = (void *)c;
+#pragma unroll
+  for (__u32 at = 0; at < sizeof *c / 8; at++)
+    if (at * 8 != __builtin_offsetof(struct context, file.network)) words[at] ^= zero;
+}
+
+// The verifier checks a global function once, and not for each path that leads to it. That keeps
+// the program within the limit of Linux 5.10 and 6.1, at the cost of reading the packet again.
+__attribute__((noinline)) int judge_packet(struct __sk_buff *skb) {
+  struct context c = {};
+  __u32 result = read_context(skb, &c);
+  if (result != UNDECIDED) return result;
+  hide_values(skb, &c);
+  result = is_forged(&c) ? DENIED : decide(&c);
+  return result < DENIED && c.view.key.protocol != IPPROTO_TCP ? SETTLED : result;
+}
+
 SECTION("classifier") int policy(struct __sk_buff *skb) {
   __u32 class = (__u16)skb->tc_classid, hook = class >> NETWORK_BITS;
   if (hook == AFTER_BALANCER && skb->cb[POLICY_MARK_WORD] == POLICY_PASSED) return CONTINUE;
   skb->cb[POLICY_MARK_WORD] = POLICY_PASSED;
   if (skb->protocol == BIG16(ETH_P_ARP)) return CONTINUE;
-  struct context c = {.hook = hook, .file.number = class & ((1 << NETWORK_BITS) - 1)};
-  c.file.shift = hook & ENGINE_HOOK;
-  // After a rollback, release 0.3.0 removes this entry but not the filters on Docker's veths.
-  if (!(c.file.network = lookup(&networks_v1, &c.file.number)))
-    return c.file.shift ? CONTINUE : TC_ACT_SHOT;
-  c.view.key.network = c.file.number;
-  c.role = load(skb, 0, &c.now, 2 * ETH_ALEN) ? MALFORMED : parse(skb, ETH_HLEN, &c.view);
-  if (c.file.shift && !translate_macs(skb, &c)) return CONTINUE;
-  c.now.port = hook <= AFTER_BALANCER ? skb->ifindex : 0;
-  if (c.role == EXEMPT || (c.role == ERROR && !is_forged(&c) && is_related(skb, &c)))
-    return CONTINUE;
-  __u32 verdict = UNDECIDED;
-  if (c.role == MALFORMED) {
-    verdict = c.file.network->is_enforcing ? DENIED : ALLOWED;
-  } else {
-    c.now.generation = c.file.network->generation;
-    // 0.25 to 2.56 s, depending on the kernel's tick rate. Docker's veths have their own epochs.
-    c.now.epoch = (jiffies() >> 8) ^ c.file.shift << 29;
-    int is_established = 0;
-    struct flow *flow = may_continue(&c) ? find(&c.view.key, &is_established) : 0;
-    if (has_passed(&c, flow)) {
-      if (is_established && !(c.view.tcp_flags & (TCP_FIN | TCP_RST))) return CONTINUE;
-      verdict = ALLOWED;
-    } else if (flow || hook != BEFORE_BALANCER) {
-      verdict = judge_packet(&c);
-    }
-    if (verdict == OUTDATED && (c.file.network = lookup(&networks_v1, &c.file.number))) {
-      c.now.generation = c.file.network->generation;
-      verdict = judge_packet(&c);
-    }
-    if (verdict < DENIED && c.view.key.protocol == IPPROTO_TCP) track_connection(skb);
-  }
-  if (verdict == UNDECIDED) skb->cb[POLICY_MARK_WORD] = 0;
-  if (verdict != DENIED && verdict != OUTDATED) return CONTINUE;
-  struct denials *denials = lookup(&denials_v1, &c.file.number);
+  __u32 result = reuse_verdict(skb);
+  if (result == SETTLED) return CONTINUE;
+  // The agent can replace the tables during the first attempt.
+  if (result == OUTDATED) result = judge_packet(skb);
+  if (result == OUTDATED) result = judge_packet(skb);
+  if (result == NO_NETWORK) return TC_ACT_SHOT;
+  if (result < DENIED) track_connection(skb);
+  if (result == UNDECIDED) skb->cb[POLICY_MARK_WORD] = 0;
+  if (result != DENIED && result != OUTDATED) return CONTINUE;
+  __u32 number = class & ((1 << NETWORK_BITS) - 1);
+  struct denials *denials = lookup(&denials_v1, &number);
   if (denials) __sync_fetch_and_add(&denials->dropped, 1);
   return TC_ACT_SHOT;
 }
