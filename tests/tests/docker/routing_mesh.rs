@@ -52,7 +52,7 @@ async fn a_trace_through_the_mesh_leaves_no_flow_and_names_the_policy() {
     assert!(reporter::tcp(&host.namespace, to, ATTEMPT).is_err());
     eventually("the trace names the policy", async || {
         let trace = host.trace("h1", "h1:8080");
-        println!("{}", trace.report.verdict);
+        eprintln!("{}", trace.report.verdict);
         (trace.status == TraceStatus::Failed && trace.report.verdict.contains("policy `test`"))
             .then_some(())
     })
