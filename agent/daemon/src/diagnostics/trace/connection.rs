@@ -237,6 +237,13 @@ impl Diagnostics {
         let mut record = Record { client, port: *port, observations, paths, host_paths, entrances };
         let mut tested = Vec::new();
         record.judge_all(targets, attempts, &mut tested);
+        // NAT and the load balancer replace a source port that is in use, which hides the probe
+        // from the captures. A real misdirection recurs with new ports.
+        if tested.iter().any(|one| one.outcome == Outcome::Misdirected) {
+            let (attempts, observations) = self.connect(round).await?;
+            (record.observations, tested) = (observations, Vec::new());
+            record.judge_all(targets, attempts, &mut tested);
+        }
         let (mut faulty, mut untested) = record.inspect_unreached(&tested);
         for _ in 1..ROUNDS_MAX {
             if untested == 0 || begun.elapsed() > ROUNDS_TIMEOUT {

@@ -112,7 +112,6 @@ impl Record<'_> {
         attempts: Vec<Attempted>,
         all: &mut Vec<Tested>,
     ) {
-        let ports = Vec::from_iter(attempts.iter().map(|attempt| attempt.source_port));
         for (target, attempt) in targets.iter().zip(attempts) {
             let entrance = self.entrances.iter().find(|one| one.address == target.address);
             let source_port = attempt.source_port;
@@ -120,11 +119,6 @@ impl Record<'_> {
                 entrance.and_then(|one| Some((one, self.forwarded_to(one, source_port)?)))
             else {
                 let tested = self.judge(target, attempt, entrance);
-                // NAT replaces a source port that is in use, and no capture then sees the probe.
-                let forwards = |one| ports.iter().any(|it| self.forwarded_to(one, *it).is_some());
-                if tested.outcome == Outcome::Misdirected && entrance.is_some_and(forwards) {
-                    continue;
-                }
                 let is_same = |one: &Tested| {
                     (one.owner, &one.end, one.outcome)
                         == (tested.owner, &tested.end, tested.outcome)
