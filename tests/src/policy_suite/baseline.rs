@@ -3,15 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::probes::Servers;
+use super::probes::{Probe, Servers};
 use super::scene::{Path, PathKind, Scene};
 use crate::testbed::PATIENCE;
 
-const PAUSE: Duration = Duration::from_millis(400);
+const PAUSE: Duration = Duration::from_millis(200);
 /// The search ends after this many consecutive attempts without a new result.
 const IDLE_ATTEMPTS: usize = 2;
 /// The number of connections per attempt on a path that has reached only some of its backends.
 const REPETITIONS: usize = 8;
+
+/// Waits until no more requests or replies arrive, which takes longer on a busy machine.
+async fn settle(probes: &[Probe<'_>]) {
+    let mut previous = None;
+    loop {
+        // This task is queued behind those of the probes.
+        tokio::spawn(async { tokio::time::sleep(PAUSE).await }).await.expect("a pause");
+        let arrivals = probes.iter().filter_map(Probe::arrival);
+        let progress: usize = arrivals.map(|it| 1 + usize::from(it.is_answered)).sum();
+        if previous.replace(progress) == Some(progress) {
+            return;
+        }
+    }
+}
 
 /// Returns the working paths, with the addresses that both ends observed.
 ///
@@ -38,7 +52,7 @@ pub(super) async fn working_paths(
             std::iter::repeat_n(path, count)
         });
         let probes = servers.probe(scene, &Vec::from_iter(attempts));
-        tokio::time::sleep(PAUSE).await;
+        settle(&probes).await;
         idle += 1;
         for probe in &probes {
             let (Some(arrival), id) = (probe.arrival(), key(probe.path)) else { continue };
