@@ -32,8 +32,10 @@ pub(super) async fn set_up(docker: &mut Docker) {
     // `--init` is refused here: a worker cannot create the Weft cluster, and a second manager must
     // not create another one.
     docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
+    // Some tests start with release 0.3.0, which has no invitations.
+    let can_invite = docker.testbed.hosts[0].weft(&["invite", "ls"]).code == 0;
     for host in 1..docker.engines.len() {
-        let file = token_file(docker, if host == 1 { "invite" } else { "token" });
+        let file = token_file(docker, if host == 1 && can_invite { "invite" } else { "token" });
         // The command can be repeated, although the invitation has only one use.
         for _ in 0..2 {
             docker.weft_swarm(host, &["setup", "--token-file", &file]).done();
