@@ -73,13 +73,23 @@ impl Cluster {
                 };
                 let title = format!("doctor reports `{}`", check.check);
                 let has_failed = self.failures.iter().any(|failure| failure.contains(&title));
-                ensure(has_failed || predicted.iter().any(matches), || {
+                ensure(has_failed || self.names_absent_service(&check.detail) || predicted.iter().any(matches), || {
                     format!("{title}: {}", check.detail)
                 })?;
                 missing.retain(|warning| !matches(warning));
             }
         }
         ensure(missing.is_empty(), || format!("doctor does not report {missing:?}"))
+    }
+
+    /// The policies select each service by both of its names, and doctor reports the unused one.
+    fn names_absent_service(&self, detail: &str) -> bool {
+        let selector = detail.split_once("` matches no running container");
+        let Some((place, name)) = selector.and_then(|(text, _)| text.split_once("`service:")) else {
+            return false;
+        };
+        let stacks = self.model.stacks.iter().filter(|stack| place.contains(&stack.network()));
+        !stacks.flat_map(|stack| &stack.services).any(|it| it.name == name && it.replicas > 0)
     }
 
     pub(super) fn describe(&self) -> String {
