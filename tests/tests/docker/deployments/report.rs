@@ -73,9 +73,12 @@ impl Cluster {
                 };
                 let title = format!("doctor reports `{}`", check.check);
                 let has_failed = self.failures.iter().any(|failure| failure.contains(&title));
-                ensure(has_failed || self.names_absent_service(&check.detail) || predicted.iter().any(matches), || {
-                    format!("{title}: {}", check.detail)
-                })?;
+                ensure(
+                    has_failed
+                        || self.names_absent_service(&check.detail)
+                        || predicted.iter().any(matches),
+                    || format!("{title}: {}", check.detail),
+                )?;
                 missing.retain(|warning| !matches(warning));
             }
         }
@@ -85,7 +88,8 @@ impl Cluster {
     /// The policies select each service by both of its names, and doctor reports the unused one.
     fn names_absent_service(&self, detail: &str) -> bool {
         let selector = detail.split_once("` matches no running container");
-        let Some((place, name)) = selector.and_then(|(text, _)| text.split_once("`service:")) else {
+        let Some((place, name)) = selector.and_then(|(text, _)| text.split_once("`service:"))
+        else {
             return false;
         };
         let stacks = self.model.stacks.iter().filter(|stack| place.contains(&stack.network()));

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
@@ -121,9 +122,13 @@ impl Diagnostics {
     pub(in crate::diagnostics) async fn finish_watch(&self, id: u64) -> Answer<Observations> {
         let watch = locked(&self.watches.0).remove(&id);
         let observers = watch.map(|(_, observers)| observers).unwrap_or_default();
-        let finish = |(endpoint, observer): (_, Observer)| async move {
-            let chain = dropping_chain(observer.namespace(), Packets::Local).await;
-            spawn_blocking(move || (endpoint, observer.finish(chain))).await
+        // Entering a namespace waits for a thread, which on a busy host would stall the runtime.
+        let finish = |(endpoint, observer): (_, Observer)| {
+            spawn_blocking(move || {
+                let chain = dropping_chain(observer.namespace(), Packets::Local);
+                let chain = Handle::current().block_on(chain);
+                (endpoint, observer.finish(chain))
+            })
         };
         let mut all = Observations { denials: self.denied_probes(id).await?, ..Default::default() };
         for (endpoint, seen) in
