@@ -187,7 +187,8 @@ impl Record<'_> {
         if let Some(hop) = denial {
             tested.apply_policy(hop);
         }
-        if !tested.outcome.passes() {
+        // A denial was observed, whereas the access settings only suggest a cause.
+        if !tested.outcome.passes() && tested.finding.hop != "policy" {
             let cause = self.client.access.explain(&self.client.end, target, self.port);
             tested.finding = cause.unwrap_or(tested.finding);
         }
