@@ -180,12 +180,6 @@ impl Table {
         self.rules.verdict(self.class_at(from), self.class_at(to), port, Scope::Network)
     }
 
-    /// Like [`Self::verdict`], for a packet on `docker_gwbridge`.
-    #[doc(hidden)]
-    pub fn engine_verdict(&self, from: IpAddr, to: IpAddr, port: Port) -> Verdict {
-        self.rules.verdict(self.class_at(from), self.class_at(to), port, Scope::Engine)
-    }
-
     /// Lists the verdicts for a container's connections to each range that is no known container.
     #[doc(hidden)]
     pub fn verdicts_from(
