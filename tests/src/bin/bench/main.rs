@@ -39,7 +39,7 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race access policy idle metrics insight background trace
+parts: entries attach peers addresses race paths policy idle metrics insight background trace
        page strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ enum Part {
     Peers,
     Addresses,
     Race,
-    Access,
+    Paths,
     Policy,
     Idle,
     Metrics,
@@ -72,7 +72,7 @@ const PARTS: [(&str, Part); 19] = [
     ("peers", Part::Peers),
     ("addresses", Part::Addresses),
     ("race", Part::Race),
-    ("access", Part::Access),
+    ("paths", Part::Paths),
     ("policy", Part::Policy),
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
@@ -193,7 +193,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Peers => peers::measure().await,
         Part::Addresses => addresses::measure(&beds).await,
         Part::Race => race::measure().await,
-        Part::Access => race::access::measure().await,
+        Part::Paths => race::paths::measure().await,
         Part::Policy => race::policy::measure().await,
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,

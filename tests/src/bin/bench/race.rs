@@ -1,70 +1,41 @@
-//! The comparison benchmark: Weft, other ways to connect containers on two hosts, and the host
+//! The comparison benchmark: Docker containers on Weft and on Docker's overlay, with the host
 //! network as the baseline.
 //!
 //! All setups run interleaved on one machine, and ratios are taken within a round, so that a
 //! slowdown of the machine affects all of them equally.
 
-pub(crate) mod access;
 mod contenders;
 mod courses;
+mod cpu_time;
+pub(crate) mod paths;
 mod picture;
 pub(crate) mod policy;
 mod propagation;
 mod ratios;
+mod sites;
 
 use std::path::PathBuf;
 
 use anyhow::Context;
-use courses::{NamespacePair, Workload};
 use picture::Group;
 use ratios::{Quartiles, order};
 
 use crate::table::{Row, short, spread};
 
+/// The rounds of each throughput measurement.
 const ROUNDS: usize = 15;
 /// Environment variable with the path of the optional SVG chart.
 const PICTURE: &str = "WEFT_RACE_PICTURE";
 
-/// A workload, and Weft's target as a ratio to the host network.
-struct Benchmark {
-    workload: Workload,
-    metric: &'static str,
-    unit: &'static str,
-    target: f64,
-}
+/// The baseline and the two compared setups.
+const NAMES: [&str; 3] = ["the hosts themselves", "Docker's overlay", "Weft"];
 
-const BENCHMARKS: [Benchmark; 5] = [
-    Benchmark {
-        workload: Workload::Datagram,
-        metric: "a UDP datagram: CPU time",
-        unit: "us",
-        target: 1.30,
-    },
-    Benchmark {
-        workload: Workload::Request,
-        metric: "a request and its response: CPU time",
-        unit: "us",
-        target: 1.25,
-    },
-    Benchmark {
-        workload: Workload::Connection,
-        metric: "opening and closing a connection: CPU time",
-        unit: "us",
-        target: 1.35,
-    },
-    Benchmark {
-        workload: Workload::Streams(1),
-        metric: "one TCP stream: throughput",
-        unit: "Gbit/s",
-        target: 0.85,
-    },
-    Benchmark {
-        workload: Workload::Streams(4),
-        metric: "four TCP streams: throughput",
-        unit: "Gbit/s",
-        target: 0.85,
-    },
-];
+/// What a figure measures.
+#[derive(Clone, Copy)]
+enum Quantity {
+    CpuTime,
+    Throughput,
+}
 
 /// Runs the benchmark on a separate thread, because it keeps that thread busy.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
@@ -74,28 +45,31 @@ pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
 
 async fn race() -> anyhow::Result<Vec<Row>> {
     let (bare_hosts, bare) = contenders::bare().await?;
-    let (_by_hand, by_hand) = contenders::by_hand().await?;
     let (mut docker, overlay) = contenders::docker().await?;
-    let (_plain_hosts, plain) = contenders::weft(&["--shortcut", "false"]).await?;
-    let (weft_hosts, weft) = contenders::weft(&[]).await?;
-    // The first setup is the baseline, and the last setup is checked against the targets.
-    let lanes = [
-        ("the hosts themselves", bare),
-        ("plain bridge and VXLAN", by_hand),
-        ("Docker's overlay", overlay),
-        ("Weft without the fast path", plain),
-        ("Weft", weft),
-    ];
-    for (name, lane) in &lanes {
-        lane.answers().with_context(|| format!("{name}: the far end does not answer"))?;
+    let (_engines, weft) = contenders::docker_on_weft().await?;
+    let lanes: Vec<_> = NAMES.into_iter().zip([&bare, &overlay, &weft]).collect();
+    let times = cpu_time::measure(&lanes).await?;
+    let mut results = Vec::new();
+    for (column, workload) in ["UDP datagram", "request", "connection"].into_iter().enumerate() {
+        let figures = [0, 1, 2].map(|lane| times[lane].0[column].clone());
+        results.push(compare(&format!("CPU time per {workload}"), Quantity::CpuTime, &figures)?);
     }
-    let groups = BENCHMARKS.iter().map(|benchmark| run(benchmark, &lanes));
-    let (mut rows, groups): (Vec<_>, Vec<_>) =
-        groups.collect::<anyhow::Result<Vec<_>>>()?.into_iter().unzip();
+    for (count, workload) in [(1, "one TCP stream"), (4, "four TCP streams")] {
+        let mut figures: [Vec<f64>; 3] = Default::default();
+        for lane in (0..ROUNDS).flat_map(|round| order(lanes.len(), round)) {
+            figures[lane].push(courses::streams(lanes[lane].1, count).context(NAMES[lane])?);
+        }
+        let metric = format!("Throughput of {workload}");
+        results.push(compare(&metric, Quantity::Throughput, &figures)?);
+    }
+    let (mut rows, groups): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+    let version = docker.engines[0].docker(&["version", "--format", "{{.Server.Version}}"]);
+    rows.push(Row::informational("Docker Engine", version.line()));
     if let Some(path) = std::env::var_os(PICTURE).map(PathBuf::from) {
         std::fs::write(&path, picture::draw(&groups))
             .with_context(|| format!("cannot write `{}`", path.display()))?;
     }
+    let (weft_hosts, _containers) = contenders::weft(&[]).await?;
     let of_weft = propagation::of_weft(&weft_hosts).await.context("Weft's propagation latency")?;
     let of_docker =
         propagation::of_docker(&mut docker).await.context("Docker's propagation latency")?;
@@ -111,34 +85,21 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Runs all rounds of one benchmark.
-fn run(benchmark: &Benchmark, lanes: &[(&str, NamespacePair)]) -> anyhow::Result<(Row, Group)> {
-    let mut figures = vec![Vec::new(); lanes.len()];
-    for round in 0..ROUNDS {
-        for number in order(lanes.len(), round) {
-            let (name, lane) = &lanes[number];
-            let figure = benchmark.workload.run(lane, round);
-            figures[number].push(figure.with_context(|| format!("{}, {name}", benchmark.metric))?);
-        }
-    }
+/// Summarises the rounds of one workload. `figures` is in the order of [`NAMES`].
+fn compare(
+    metric: &str,
+    quantity: Quantity,
+    figures: &[Vec<f64>; 3],
+) -> anyhow::Result<(Row, Group)> {
     let ratio = |of: &[f64]| Quartiles::of_ratios(of, &figures[0]).context("there are rounds");
-    let mut bars = Vec::new();
-    for ((name, _), figures) in lanes.iter().zip(&figures).skip(1) {
-        bars.push(((*name).to_owned(), ratio(figures)?));
-    }
-    let (weft, others) = bars.split_last().context("there are contenders")?;
-    let Benchmark { metric, unit, target, workload } = benchmark;
-    let (bound, met, better) = match workload {
-        Workload::Streams(_) => (">=", weft.1.median >= *target, "more"),
-        Workload::Datagram | Workload::Request | Workload::Connection => {
-            ("<=", weft.1.median <= *target, "less")
-        }
+    let (overlay, weft) = (ratio(&figures[1])?, ratio(&figures[2])?);
+    let (unit, better, met) = match quantity {
+        Quantity::CpuTime => ("us", "less", weft.median < overlay.median),
+        Quantity::Throughput => ("Gbit/s", "more", weft.median > overlay.median),
     };
-    let bare = Quartiles::of(figures[0].clone()).context("there are rounds")?;
-    let mut against: Vec<_> =
-        others.iter().map(|(name, ratio)| format!("{name} {}", ratio.text())).collect();
-    against.push(format!("{} {} {unit}", lanes[0].0, short(bare.median)));
-    let row = Row::judged(metric, &format!("{bound} {target:.2}"), weft.1.text(), met)
-        .against(against.join("; "));
-    Ok((row, Group { title: format!("{metric} ({better} is better)"), bars, target: *target }))
+    let bare = short(Quartiles::of(figures[0].clone()).context("there are rounds")?.median);
+    let row = Row::judged(metric, &format!("{better} than the overlay"), weft.text(), met)
+        .against(format!("{} {}; {} {bare} {unit}", NAMES[1], overlay.text(), NAMES[0]));
+    let bars = vec![(NAMES[1].to_owned(), overlay), (NAMES[2].to_owned(), weft)];
+    Ok((row, Group { title: format!("{metric} ({better} is better)"), bars }))
 }

@@ -8,13 +8,13 @@ use super::courses::NamespacePair;
 
 /// The network's name, in setups that name it.
 pub(crate) const NETWORK: &str = "race";
-/// The subnet of Docker's overlay.
+/// The subnet of the Docker containers.
 pub(crate) const SUBNET: &str = "10.96.0.0/24";
 /// The underlay's MTU minus the VXLAN overhead.
 const MTU: &str = "1450";
 
 /// Two hosts without a container network.
-async fn hosts() -> Testbed {
+pub(super) async fn hosts() -> Testbed {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {
         testbed.add_host().await;
@@ -26,7 +26,7 @@ async fn hosts() -> Testbed {
 pub(crate) async fn bare() -> anyhow::Result<(Testbed, NamespacePair)> {
     let testbed = hosts().await;
     let [near, far] = [0, 1].map(|host| testbed.hosts[host].namespace.try_clone());
-    let lane = NamespacePair { near: near?, far: far?, to: testbed.hosts[1].address() };
+    let lane = NamespacePair { near: near?, far: far?, to: testbed.hosts[1].address(), port: 0 };
     Ok((testbed, lane))
 }
 
@@ -88,9 +88,20 @@ pub(crate) async fn docker() -> anyhow::Result<(Docker, NamespacePair)> {
     Ok((docker, lane))
 }
 
+/// Docker containers on a Weft network with the default options.
+pub(crate) async fn docker_on_weft() -> anyhow::Result<(Docker, NamespacePair)> {
+    let docker = Docker::cluster(2).await;
+    let [near, far] = [0, 1].map(|host| {
+        docker.engines[host].create_network(NETWORK, &["--subnet", SUBNET]);
+        docker.engines[host].run(&["--network", NETWORK])
+    });
+    let lane = between(&[near.sandbox(), far.sandbox()], far.addresses(NETWORK)[0])?;
+    Ok((docker, lane))
+}
+
 fn between(sandboxes: &[Sandbox; 2], to: std::net::IpAddr) -> anyhow::Result<NamespacePair> {
     let [near, far] = sandboxes.each_ref().map(|sandbox| sandbox.namespace().try_clone());
-    Ok(NamespacePair { near: near?, far: far?, to })
+    Ok(NamespacePair { near: near?, far: far?, to, port: 0 })
 }
 
 #[cfg(test)]
@@ -103,13 +114,13 @@ mod tests {
         let (_hand, hand) = by_hand().await.expect("a bridge by hand");
         let (_weft, weft) = weft(&[]).await.expect("agents");
         for lane in [bare, hand, weft] {
-            lane.answers().expect("the far end answers");
+            lane.connect().expect("the far end answers");
         }
     }
 
     #[tokio::test]
     async fn containers_on_dockers_overlay_reach_each_other() {
         let (_docker, lane) = docker().await.expect("engines in a Swarm");
-        lane.answers().expect("the far end answers");
+        lane.connect().expect("the far end answers");
     }
 }

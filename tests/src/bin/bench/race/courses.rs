@@ -1,92 +1,60 @@
-//! The workloads measured between two namespaces. One process holds the sockets of both ends,
+//! A path between two namespaces, and its throughput. One process holds the sockets of both ends,
 //! because a socket stays in the namespace in which it was opened.
 //!
-//! CPU time is that of one thread that drives both ends. It includes all kernel work along the
-//! packet's path, and no scheduler delay. Buffer offsets are random, because some CPUs copy several
-//! times more slowly between certain page offsets.
+//! Buffer offsets are random, because some CPUs copy several times more slowly between certain page
+//! offsets.
 
-use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
-use nix::time::{ClockId, clock_gettime};
-use nix::unistd::Pid;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use socket2::SockRef;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-use super::ratios::Quartiles;
-
-/// Duration of each CPU time measurement.
-const CPU_DURATION: Duration = Duration::from_millis(100);
 /// Duration of each throughput measurement, which begins after slow start and once queues are full.
 const STREAM_DURATION: Duration = Duration::from_millis(300);
 const WARM_UP: Duration = Duration::from_millis(150);
-/// Iterations between two clock reads.
-const BATCH: u32 = 50;
 const CHUNK: usize = 128 << 10;
-const DATAGRAM: usize = 64;
 const PAGE: usize = 4096;
 /// The CPU's cache line size in bytes. Buffer offsets are multiples of this size.
 const LINE: usize = 64;
 /// Connect, read and write timeout.
-const IO_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The two ends of a network, on different hosts.
 #[derive(Debug)]
 pub(crate) struct NamespacePair {
     pub(crate) near: Namespace,
     pub(crate) far: Namespace,
-    /// An IP address in the server's namespace, `far`.
+    /// The address at which the client in `near` reaches the server in `far`.
     pub(crate) to: IpAddr,
-}
-
-/// A workload to measure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Workload {
-    /// CPU time to deliver a 64-byte datagram.
-    Datagram,
-    /// CPU time of a one-byte request and response on a TCP connection.
-    Request,
-    /// CPU time of a TCP connection with one request, from its first packet to its reset.
-    Connection,
-    /// Throughput of this many parallel TCP streams, in Gbit/s.
-    Streams(usize),
-}
-
-impl Workload {
-    /// Measures once. Returns microseconds of CPU time, or Gbit/s.
-    pub(crate) fn run(self, lane: &NamespacePair, round: usize) -> anyhow::Result<f64> {
-        // Client sockets are opened in the near namespace.
-        run_in(&lane.near, || match self {
-            Self::Datagram => on_one_core(round).and_then(|()| datagram(lane, round)),
-            Self::Request => on_one_core(round).and_then(|()| request(lane)),
-            Self::Connection => on_one_core(round).and_then(|()| connection(lane)),
-            Self::Streams(count) => streams(lane, count),
-        })?
-    }
+    /// The server's port, or 0 for any.
+    pub(crate) port: u16,
 }
 
 impl NamespacePair {
-    /// Checks connectivity, and fills the neighbour caches of both ends.
-    pub(crate) fn answers(&self) -> anyhow::Result<()> {
-        let (near, mut far) = self.connect()?;
-        far.write_all(&[0])?;
-        Ok((&near).read_exact(&mut [0])?)
+    pub(super) fn new(near: &Namespace, far: &Namespace, to: IpAddr) -> anyhow::Result<Self> {
+        Ok(Self { near: near.try_clone()?, far: far.try_clone()?, to, port: 0 })
     }
 
-    fn listen(&self) -> anyhow::Result<(TcpListener, SocketAddr)> {
-        let listener = run_in(&self.far, || TcpListener::bind((self.to, 0)))??;
-        let at = listener.local_addr()?;
+    pub(super) fn with_port(self, port: u16) -> Self {
+        Self { port, ..self }
+    }
+
+    pub(super) fn listen(&self) -> anyhow::Result<(TcpListener, SocketAddr)> {
+        let any = (Ipv4Addr::UNSPECIFIED, self.port);
+        let listener = run_in(&self.far, || TcpListener::bind(any))??;
+        SockRef::from(&listener).set_read_timeout(Some(IO_TIMEOUT))?;
+        let at = SocketAddr::new(self.to, listener.local_addr()?.port());
         Ok((listener, at))
     }
 
-    fn connect(&self) -> anyhow::Result<(TcpStream, TcpStream)> {
+    pub(super) fn connect(&self) -> anyhow::Result<(TcpStream, TcpStream)> {
         let (listener, at) = self.listen()?;
         let near = run_in(&self.near, || TcpStream::connect_timeout(&at, IO_TIMEOUT))??;
         let (far, _) = listener.accept()?;
@@ -99,37 +67,6 @@ impl NamespacePair {
         }
         Ok((near, far))
     }
-}
-
-/// Pins this thread to one core, a different one each round, so that all packet processing runs on
-/// that core.
-fn on_one_core(round: usize) -> anyhow::Result<()> {
-    let this = Pid::from_raw(0);
-    let all = sched_getaffinity(this)?;
-    let cores: Vec<_> =
-        (0..CpuSet::count()).filter(|core| all.is_set(*core).unwrap_or(false)).collect();
-    let mut one = CpuSet::new();
-    one.set(cores[round % cores.len()])?;
-    Ok(sched_setaffinity(this, &one)?)
-}
-
-/// Repeats an operation and returns its CPU time in microseconds. Uses the first quartile of the
-/// batches, because interference can only add time.
-fn cost(mut once: impl FnMut() -> io::Result<()>) -> anyhow::Result<f64> {
-    for _ in 0..2 * BATCH {
-        once()?;
-    }
-    let now = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
-    let (end, mut costs) = (Instant::now() + CPU_DURATION, Vec::new());
-    while Instant::now() < end {
-        let before = now()?;
-        for _ in 0..BATCH {
-            once()?;
-        }
-        costs.push((now()? - before).as_secs_f64() * 1e6 / f64::from(BATCH));
-    }
-    let quartiles = Quartiles::of(costs);
-    Ok(quartiles.map_or(f64::NAN, |quartiles| quartiles.low))
 }
 
 /// A buffer that is accessed at a random offset.
@@ -151,44 +88,8 @@ impl Buffer {
     }
 }
 
-fn datagram(lane: &NamespacePair, round: usize) -> anyhow::Result<f64> {
-    let far = run_in(&lane.far, || UdpSocket::bind((lane.to, 0)))??;
-    far.set_read_timeout(Some(IO_TIMEOUT))?;
-    let near = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    near.connect(far.local_addr()?)?;
-    let (mut from, mut to) = (Buffer::new(DATAGRAM, round), Buffer::new(DATAGRAM, !round));
-    cost(|| {
-        near.send(from.somewhere())?;
-        far.recv(to.somewhere()).map(drop)
-    })
-}
-
-fn request(lane: &NamespacePair) -> anyhow::Result<f64> {
-    let (near, far) = lane.connect()?;
-    cost(|| exchange(&near, &far))
-}
-
-fn exchange(mut near: &TcpStream, mut far: &TcpStream) -> io::Result<()> {
-    near.write_all(&[1])?;
-    far.read_exact(&mut [0])?;
-    far.write_all(&[2])?;
-    near.read_exact(&mut [0])
-}
-
-fn connection(lane: &NamespacePair) -> anyhow::Result<f64> {
-    let (listener, at) = lane.listen()?;
-    cost(|| {
-        let near = TcpStream::connect(at)?;
-        let (far, _) = listener.accept()?;
-        exchange(&near, &far)?;
-        // Close with a reset, or closed connections would fill the kernel's tables.
-        SockRef::from(&near).set_linger(Some(Duration::ZERO))?;
-        drop(near);
-        Ok(())
-    })
-}
-
-fn streams(lane: &NamespacePair, count: usize) -> anyhow::Result<f64> {
+/// Measures the throughput of parallel TCP streams, in Gbit/s.
+pub(super) fn streams(lane: &NamespacePair, count: usize) -> anyhow::Result<f64> {
     let pairs: Vec<_> = (0..count).map(|_| lane.connect()).collect::<anyhow::Result<_>>()?;
     let received = &AtomicU64::new(0);
     thread::scope(|scope| {

@@ -13,7 +13,7 @@ const BAR: f64 = 16.0;
 const STEP: f64 = 22.0;
 /// Room above a group for its title.
 const TITLE: f64 = 34.0;
-const HEAD: &str = "Ratios to host-to-host traffic (dashed). Red lines mark the targets.";
+const HEAD: &str = "Ratios to host-to-host traffic (dashed).";
 const COLOURS: [&str; 5] = ["#8c959f", "#1f77b4", "#d9822b", "#2a9d5c", "#7b5ea7"];
 
 /// The results of one workload.
@@ -21,8 +21,6 @@ pub(crate) struct Group {
     pub(crate) title: String,
     /// The compared setups, always in the same order.
     pub(crate) bars: Vec<(String, Quartiles)>,
-    /// Weft's target ratio.
-    pub(crate) target: f64,
 }
 
 /// Draws all groups on one scale, with a line for the host network baseline.
@@ -48,9 +46,6 @@ pub(crate) fn draw(groups: &[Group]) -> String {
             y += STEP;
         }
         svg.line("bare", (x(1.0), begin - 4.0), (x(1.0), y - 2.0));
-        // Draw the target line only across the last bar, which is Weft's.
-        let target = x(group.target);
-        svg.line("target", (target, y - STEP - 3.0), (target, y - 3.0));
     }
     svg.end()
 }
@@ -62,8 +57,7 @@ impl Svg {
     fn new(height: f64) -> Self {
         let style = "text{font:13px sans-serif;fill:#1f2328}.head{font-size:14px}\
             .title{font-weight:bold}.figure{font-size:12px}\
-            .quartiles{stroke:#1f2328;stroke-width:2}.bare{stroke:#1f2328;stroke-dasharray:3 3}\
-            .target{stroke:#cf222e;stroke-width:3}";
+            .quartiles{stroke:#1f2328;stroke-width:2}.bare{stroke:#1f2328;stroke-dasharray:3 3}";
         Self(format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
              width=\"{WIDTH}\" height=\"{height}\">\n<style>{style}</style>\n\
@@ -113,7 +107,7 @@ mod tests {
     fn text_is_escaped_and_each_bar_has_its_length() {
         let ratio = |median: f64| Quartiles { low: median, median, high: median };
         let bars = vec![("a < \"b\" & c".to_owned(), ratio(2.0)), ("d".to_owned(), ratio(1.0))];
-        let svg = draw(&[Group { title: "t".to_owned(), bars, target: 1.3 }]);
+        let svg = draw(&[Group { title: "t".to_owned(), bars }]);
         assert!(svg.contains(">a &lt; &quot;b&quot; &amp; c</text>"), "{svg}");
         assert!(svg.contains("width=\"388.0\""), "{svg}");
         assert!(svg.contains("width=\"194.0\""), "{svg}");

@@ -8,8 +8,8 @@ use weft_agent_client::policy::{ApplyRequest, Policies, file};
 use weft_tests::testbed::policy::{Sender, Sink};
 use weft_tests::testbed::{Host, Testbed, knows};
 
-use super::access::compare;
 use super::contenders::{self, NETWORK};
+use super::cpu_time;
 use super::ratios::Quartiles;
 use crate::table::{Row, short};
 
@@ -61,13 +61,21 @@ async fn traffic() -> anyhow::Result<Vec<Row>> {
             .await?;
     }
     let took = apply(&large_hosts.hosts[0], "pair", rule).await?;
-    let mut rows = compare(&[
-        ("a cluster without policies", plain, None),
-        ("beside a network with a policy", beside, Some(1.02)),
-        ("with a policy", small, Some(1.15)),
-        ("with 100,000 rules", large, Some(1.15)),
-    ])
-    .await?;
+    let paths = [
+        ("a cluster without policies", &plain),
+        ("beside a network with a policy", &beside),
+        ("with a policy", &small),
+        ("with 100,000 rules", &large),
+    ];
+    let times = cpu_time::measure(&paths).await?;
+    let mut rows = Vec::new();
+    for (index, target) in [(1, 1.02), (2, 1.15), (3, 1.15)] {
+        let ratios = times[index].ratios_to(&times[0]);
+        let metric = format!("datagram / request / connection, {}", paths[index].0);
+        let met = ratios.iter().all(|ratio| *ratio <= target);
+        let row = Row::judged(&metric, &format!("<= {target}"), cpu_time::text(&ratios), met);
+        rows.push(row.against(paths[0].0.to_owned()));
+    }
     let result = format!("{} ms", short(took.as_secs_f64() * 1e3));
     rows.push(Row::informational("a policy change beside 100,000 rules, on two nodes", result));
     Ok(rows)
