@@ -12,6 +12,8 @@ pub mod access;
 pub mod catalog;
 mod codec;
 mod compat;
+#[doc(hidden)]
+pub mod conflicts;
 mod counters;
 mod definitions;
 mod descriptions;

@@ -64,8 +64,9 @@ fn has_icc_policy(network: &Definition) -> bool {
 /// Lists the policies of all networks, including removed ones. It does not decode their rules.
 pub fn versions(node: &Node) -> Versions {
     let own = stored(node).filter(|(network, _)| node.db().definition(*network).is_some());
-    let inherited = waiting::copies(node)
-        .filter_map(|(network, name, _)| Some((waiting::target(node, network)?.id, name)));
+    let inherited = waiting::copies(node).flat_map(|(network, name, _)| {
+        waiting::targets(node, network).map(move |one| (one.id, name))
+    });
     let keys: BTreeSet<_> = own.chain(inherited).collect();
     let stored = keys.into_iter().filter_map(|(network, name)| {
         Some((network, name, waiting::effective(node, network, name)?.version()))
@@ -130,8 +131,14 @@ pub fn write(
     policy: Option<&ScopedPolicy>,
     now: Instant,
 ) -> Result<Stamp, FactError> {
-    let copy = waiting::name_of(node, network).map(|of| (BY_NAME, waiting::key(of, name)));
-    let keys: Vec<_> = [(network, name.to_owned())].into_iter().chain(copy).collect();
+    let mut keys = vec![(network, name.to_owned())];
+    if let Some(of) = waiting::name_of(node, network) {
+        // Older releases ignore the copy, so each network of the name needs its own record.
+        let all = waiting::targets(node, of).map(|one| one.id);
+        let others = all.filter(|id| *id != network && !node.db().is_barred(*id));
+        keys.extend(others.map(|id| (id, name.to_owned())));
+        keys.push((BY_NAME, waiting::key(of, name)));
+    }
     let json = policy.map(ScopedPolicy::to_record).unwrap_or_default();
     let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
     let earliest = Stamp { lamport: node.db().lamport(), node: node.id() };

@@ -184,7 +184,7 @@ impl Node {
         let network = make.network;
         let definition = self.db.definition(network).ok_or(Refusal::NoNetwork(network))?;
         let network_name = definition.name.clone();
-        if self.db.is_frozen(network) {
+        if !crate::conflicts::accepts_endpoints(self, network) {
             return Err(Refusal::Frozen(network));
         }
         if make.engine.is_some() {

@@ -140,11 +140,8 @@ impl HostAccess {
             return Ok(());
         }
         let definition = self.definitions.resolve(&network).await?;
-        let (id, name) = (definition.id, definition.name.clone());
-        let named =
-            self.core.with_node(move |node, _| node.db().definition_by_name(&name).map(|it| it.id));
-        // A frozen network has lost its name to another network.
-        if named.await?.is_none_or(|named| named == id) {
+        // After a partition, the name may refer to another network.
+        if self.definitions.named(&definition.name).await?.is_none_or(|it| it.id == definition.id) {
             self.unexpose_name(&definition.name).await?;
         }
         if self.exposure(definition.id).await?.is_some() {

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_node::Node;
+use weft_node::{Node, conflicts};
 
 use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
 use crate::core::CoreHandle;
@@ -43,18 +43,22 @@ impl Definitions {
     /// Finds a network by its name.
     pub(crate) async fn named(&self, name: &str) -> Answer<Option<Definition>> {
         let name = name.to_owned();
-        self.core.with_node(move |node, _| node.db().definition_by_name(&name).cloned()).await
+        self.core.with_node(move |node, _| conflicts::named(node, &name).cloned()).await
     }
 
     /// Finds the network with exactly this subnet. After a network partition heals, two networks
-    /// may have the same subnet. The network that this host's Docker Engine uses is then preferred.
+    /// may have the same subnet. The one that this host's engine uses is preferred, then the winner.
     pub(crate) async fn with_subnet(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         self.core
             .with_node(move |node, _| {
                 let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
                 let is_held =
                     |d: &&Definition| node.endpoints().holds().any(|hold| hold.network == d.id);
-                node.db().definitions().filter(has).max_by_key(is_held).cloned()
+                node.db()
+                    .definitions()
+                    .filter(has)
+                    .min_by_key(|d| (!is_held(d), d.stamp, d.id))
+                    .cloned()
             })
             .await
     }
@@ -170,11 +174,11 @@ impl Definitions {
 }
 
 /// Finds a known network by id, prefix or name. If both sides of a partition created the name, it
-/// refers to the network that has kept it.
+/// refers to the network that this host uses, or else to the winner.
 pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
-    let winner = node.db().definition_by_name(network.as_str()).map(|winner| winner.id);
+    let named = conflicts::named(node, network.as_str()).map(|one| one.id);
     let all = node.db().definitions();
-    let candidates = all.filter(|one| one.name != network.as_str() || Some(one.id) == winner);
+    let candidates = all.filter(|one| one.name != network.as_str() || Some(one.id) == named);
     resolve("network", network.as_str(), candidates, |definition| {
         (definition.id.to_string(), definition.name.clone())
     })

@@ -160,7 +160,7 @@ pub struct NetworkResource {
     pub internal: bool,
     /// The node that created the network.
     pub creator: NodeId,
-    /// Whether the network is frozen, which means that it accepts no new endpoints.
+    /// Whether the network is frozen, which means that only its current hosts can add endpoints.
     ///
     /// This happens when two networks with the same name or overlapping pools were created on
     /// different sides of a network partition. Once the partition heals, one takes precedence and

@@ -187,7 +187,7 @@ impl Definitions {
     /// Finds a network with an earlier Lamport time that has the same name or an overlapping pool
     /// as network `id`.
     ///
-    /// Such a conflict freezes network `id`, which then refuses new endpoints. The returned network
+    /// Such a conflict freezes network `id`, which then refuses new hosts. The returned network
     /// may be frozen itself. Deleting a network can therefore unfreeze other networks, but never
     /// freeze one. A network becomes frozen only when a partition heals.
     pub(crate) fn frozen_by(&self, id: NetworkId) -> Option<&Definition> {
@@ -197,7 +197,7 @@ impl Definitions {
             .find(|other| conflict::clash(mine, other).is_some())
     }
 
-    /// Returns whether the network refuses new endpoints, because the other side of a partition
+    /// Returns whether the network refuses new hosts, because the other side of a partition
     /// created a network with the same name or pool at an earlier Lamport time.
     pub(crate) fn is_frozen(&self, id: NetworkId) -> bool {
         self.frozen_by(id).is_some()

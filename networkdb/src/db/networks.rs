@@ -67,13 +67,13 @@ impl NetworkDb {
         self.definitions.is_deleted(network)
     }
 
-    /// Returns whether a network refuses new endpoints, because the other side of a partition
+    /// Returns whether a network refuses new hosts, because the other side of a partition
     /// defined a network with the same name or pool.
     pub fn is_frozen(&self, network: NetworkId) -> bool {
         self.definitions.is_frozen(network)
     }
 
-    /// If `network` is frozen (refuses new endpoints), returns the conflicting network that has
+    /// If `network` is frozen (refuses new hosts), returns the conflicting network that has
     /// priority for the name or pool.
     pub fn frozen_by(&self, network: NetworkId) -> Option<&Definition> {
         self.definitions.frozen_by(network)

@@ -10,8 +10,8 @@ use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
 use super::port_conflicts::remove_losers;
 use super::{declarations, exposures, published};
-use crate::Node;
 use crate::catalog::{Container, Network, select_backends};
+use crate::{Node, conflicts};
 
 /// Returns the forwarding state that the data path planner must set up on this host.
 pub fn desired(node: &Node) -> Access {
@@ -28,6 +28,14 @@ pub fn desired(node: &Node) -> Access {
         }
     }
     let mut services = published(node);
+    let exposed = networks.iter().filter(|(_, access)| access.is_exposed).map(|(id, _)| *id);
+    let wanted: BTreeSet<_> = exposed.chain(services.keys().map(|(id, _)| *id)).collect();
+    for network in &wanted {
+        if !conflicts::can_forward(node, *network, |id| wanted.contains(&id)) {
+            networks.remove(network);
+            services.retain(|(id, _), _| id != network);
+        }
+    }
     remove_losers(&mut services);
     for ((network, name), published) in services {
         let access = networks.entry(network).or_default();

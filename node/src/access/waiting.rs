@@ -13,6 +13,7 @@ use weft_api::{Definition, NetworkId, NodeId};
 use weft_networkdb::FactError;
 
 use super::{BY_NAME, EXPOSURE, Exposure, exposures, is_docker_id, read, records, write};
+use crate::conflicts::{all_named, named};
 use crate::swarm::swarm_network_id;
 use crate::{Node, release};
 
@@ -113,8 +114,8 @@ pub fn is_being_released(node: &Node, network: NetworkId) -> bool {
 pub fn list(node: &Node) -> Vec<(String, NodeId, Exposure)> {
     let active = exposures(node);
     let waiting = declarations(node).filter(|(host, name, _)| {
-        let network = node.db().definition_by_name(name);
-        !release::is_mixed(node) && network.is_none_or(|it| !active.contains_key(&(it.id, *host)))
+        !release::is_mixed(node)
+            && !all_named(node, name).any(|it| active.contains_key(&(it.id, *host)))
     });
     waiting.map(|(host, name, one)| (name.to_owned(), host, one.exposure)).collect()
 }
@@ -149,18 +150,21 @@ pub fn unexpose(node: &mut Node, name: &str, now: Instant) -> Result<bool, FactE
     if is_declared {
         write(node, (BY_NAME, DECLARATION, &key(own, name)), None::<Declaration>, now)?;
     }
-    let network = node.db().definition_by_name(name).map(|network| network.id);
-    let exposed = network.filter(|id| own_exposure(node, *id).is_some());
-    if let Some(network) = exposed {
-        super::set_exposure(node, network, None, now)?;
+    let exposed: Vec<_> = exposed_named(node, name).map(|network| network.id).collect();
+    for network in &exposed {
+        super::set_exposure(node, *network, None, now)?;
     }
-    Ok(is_declared || exposed.is_some())
+    Ok(is_declared || !exposed.is_empty())
+}
+
+fn exposed_named<'a>(node: &'a Node, name: &str) -> impl Iterator<Item = &'a Definition> {
+    all_named(node, name).filter(|network| own_exposure(node, network.id).is_some())
 }
 
 /// Returns whether [`reconcile`] depends on the peers' attachments, which change without an event.
 pub fn follows_attachments(node: &Node) -> bool {
     let own = declarations(node).filter(|(host, ..)| *host == node.id());
-    own.filter_map(|(_, name, _)| node.db().definition_by_name(name)).any(belongs_to_engines)
+    own.flat_map(|(_, name, _)| all_named(node, name)).any(belongs_to_engines)
 }
 
 /// Declares, applies and withdraws this host's exposures. Returns whether a record has changed.
@@ -185,7 +189,14 @@ pub fn reconcile(
             write(node, (BY_NAME, DECLARATION, &key(own, &name)), wanted, now)?;
             is_changed = true;
         }
-        let Some(network) = node.db().definition_by_name(&name).map(|one| one.id) else { continue };
+        let Some(network) = named(node, &name).map(|one| one.id) else { continue };
+        // After a partition, the host may have moved here from another network of this name.
+        let former =
+            exposed_named(node, &name).find(|it| it.id != network && !can_expose(node, it));
+        if let Some(former) = former.map(|it| it.id).filter(|_| node.db().is_ready()) {
+            super::set_exposure(node, former, None, now)?;
+            is_changed = true;
+        }
         let exposure = wanted.filter(|one| one.applied_to == Some(network)).map(|one| one.exposure);
         if exposure != own_exposure(node, network) {
             write(node, (network, EXPOSURE, own.as_bytes()), exposure, now)?;
@@ -196,7 +207,7 @@ pub fn reconcile(
 }
 
 fn wanted(node: &Node, name: &str) -> Option<Declaration> {
-    let (known, network) = (declaration(node, node.id(), name), node.db().definition_by_name(name));
+    let (known, network) = (declaration(node, node.id(), name), named(node, name));
     let (id, is_ready) = (network.map(|one| one.id), node.db().is_ready());
     let active = id.and_then(|id| own_exposure(node, id));
     let is_user = network.is_some_and(|one| is_local_user(node, one));

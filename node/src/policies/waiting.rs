@@ -12,7 +12,7 @@ use weft_networkdb::{FactError, FactKind};
 use super::record::Record;
 use super::{Version, stored, stored_in, subject, write};
 use crate::access::{self, BY_NAME, is_docker_id};
-use crate::{Node, release};
+use crate::{Node, conflicts, release};
 
 /// The tag of the access record with the stamp of an edit that was lost with its network.
 const LOST: u8 = b'x';
@@ -50,15 +50,20 @@ pub(super) fn copies(node: &Node) -> impl Iterator<Item = (&str, &str, Record<'_
     })
 }
 
-/// Returns the network that the copies of this name apply to.
-pub(super) fn target<'a>(node: &'a Node, network: &str) -> Option<&'a Definition> {
-    node.db().definition_by_name(network).filter(|one| Definition::is_built_in(&one.driver))
+/// Lists the networks that the copies of this name apply to.
+pub(super) fn targets<'a>(node: &'a Node, network: &str) -> impl Iterator<Item = &'a Definition> {
+    conflicts::all_named(node, network).filter(|one| Definition::is_built_in(&one.driver))
 }
 
-/// Returns a network's name, unless the network lost it after a partition.
+/// Returns the target whose own records update the copies. Two would overwrite each other forever.
+fn target<'a>(node: &'a Node, network: &str) -> Option<&'a Definition> {
+    targets(node, network).min_by_key(|one| (one.stamp, one.id))
+}
+
+/// Returns the name of a network that can have policies.
 pub(super) fn name_of(node: &Node, network: NetworkId) -> Option<&str> {
-    let named = target(node, &node.db().definition(network)?.name)?;
-    (named.id == network).then_some(named.name.as_str())
+    let network = node.db().definition(network)?;
+    Definition::is_built_in(&network.driver).then_some(network.name.as_str())
 }
 
 fn lost_edit(node: &Node, key: &str) -> Option<Stamp> {
@@ -160,6 +165,9 @@ fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
         let Some((network, own)) = name_of(node, id).zip(stored_in(node, id, name)) else {
             continue;
         };
+        if target(node, network).is_none_or(|one| one.id != id) {
+            continue;
+        }
         let key = key(network, name);
         let copy = stored_in(node, BY_NAME, &key);
         let wanted = match copy.clone() {
@@ -172,9 +180,9 @@ fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
         }
     }
     for (network, name, copy) in copies(node) {
-        let (key, network) = (key(network, name), target(node, network));
-        let current =
-            network.and_then(|one| Some((one, effective_with(node, (one.id, name), can_wait)?)));
+        let key = key(network, name);
+        let effective_in = |one: &Definition| effective_with(node, (one.id, name), can_wait);
+        let current = target(node, network).and_then(effective_in);
         let is_lost = current.is_none() && copy.value().is_some() && !can_wait(node, &key, &copy);
         let lost = is_lost.then(|| copy.version().stamp);
         if lost != lost_edit(node, &key) {
@@ -182,11 +190,12 @@ fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
             writes.extend(marker.map(|(subject, state)| (FactKind::ACCESS, subject, state)));
         }
         // After a rollback, only the network's own record applies. One writer suffices.
-        if let Some((network, current)) = current
-            && stands_for_creator(node, network)
-            && stored_in(node, network.id, name).as_ref() != Some(&current)
-        {
-            writes.push((FactKind::POLICY, subject(network.id, name), current.encode()));
+        for network in targets(node, network).filter(|one| stands_for_creator(node, one)) {
+            if let Some(current) = effective_in(network)
+                && stored_in(node, network.id, name).as_ref() != Some(&current)
+            {
+                writes.push((FactKind::POLICY, subject(network.id, name), current.encode()));
+            }
         }
     }
     writes

@@ -8,6 +8,7 @@ mod names;
 mod networks;
 mod options;
 mod outages;
+mod partitions;
 mod policy;
 mod policy_dns;
 mod policy_interfaces;

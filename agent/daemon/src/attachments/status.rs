@@ -46,12 +46,12 @@ fn unready(reason: impl Into<String>) -> AttachmentStatus {
 /// missing network is fine, because its first container creates it.
 fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStatus> {
     let node = core.node().ok_or_else(|| unready("this node is not in a cluster"))?;
-    let named = network.and_then(|network| node.db().definition_by_name(network));
+    let named = network.and_then(|network| weft_node::conflicts::named(node, network));
     let Some(definition) = named else { return Ok(false) };
     let name = &definition.name;
-    if node.db().is_frozen(definition.id) {
+    if !weft_node::conflicts::accepts_endpoints(node, definition.id) {
         return Err(unready(format!(
-            "network `{name}` is frozen: its name or subnet conflicts with another network"
+            "network `{name}` is frozen on this host: it conflicts with another network"
         )));
     }
     if is_full(definition, &node.ipam().holdings()) {

@@ -153,12 +153,7 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
             let name = node.network_name(*network);
             ControlError::not_found(format!("network `{name}` no longer exists"))
         }
-        Refusal::Frozen(network) => ControlError::forbidden(format!(
-            "network `{}` is frozen: its name or subnet conflicts with a network from the other \
-             side of a partition",
-            node.network_name(*network)
-        ))
-        .with_hint("use the other network, or delete one of the two; `weft doctor` names them"),
+        Refusal::Frozen(network) => frozen(node, *network),
         Refusal::NoSubnet(network, pool) => {
             let name = node.network_name(*network);
             ControlError::not_found(format!("network `{name}` has no subnet `{pool}`"))
@@ -316,4 +311,19 @@ fn holder_by_purpose(purpose: &Purpose) -> Holder {
         Purpose::Endpoint(endpoint) => format!(" by endpoint `{}`", endpoint.short()),
     };
     Holder { what, hint: "choose another address in the subnet" }
+}
+
+fn frozen(node: &Node, network: weft_api::NetworkId) -> ControlError {
+    let cause = match weft_node::conflicts::excluded_by(node, network) {
+        Some((other, shared)) => format!(
+            "cannot be set up on this host, where network `{}` ({}) uses {shared}",
+            other.name,
+            other.id.short()
+        ),
+        None => "is frozen: its name, subnet or VNI conflicts with a network from the other side \
+                 of a partition"
+            .to_owned(),
+    };
+    ControlError::forbidden(format!("network `{}` {cause}", node.network_name(network)))
+        .with_hint("use the other network, or delete one of the two; `weft doctor` names them")
 }

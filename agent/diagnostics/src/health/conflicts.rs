@@ -5,6 +5,7 @@ use weft_api::control::Check;
 use weft_api::{Definition, NetworkId};
 use weft_node::access::port_conflicts::{LostPort, remove_losers};
 use weft_node::access::{self, declarations};
+use weft_node::conflicts::shared_resource;
 use weft_node::{Node, services};
 
 /// A conflict and its outcome.
@@ -40,7 +41,11 @@ impl OpenConflict {
 /// Lists the frozen networks, and the ports that two services publish.
 pub fn open(node: &Node) -> Vec<OpenConflict> {
     let networks = node.db().definitions().filter_map(|network| frozen(node, network));
-    let ports = remove_losers(&mut access::published(node)).into_iter();
+    // Networks that never share a host do not compete for its ports.
+    let ports = remove_losers(&mut access::published(node)).into_iter().filter(|port| {
+        let both = node.db().definition(port.loser.0).zip(node.db().definition(port.winner.0));
+        both.is_none_or(|(loser, winner)| shared_resource(loser, winner).is_none())
+    });
     networks.chain(ports.map(|port| closed(node, port))).collect()
 }
 
@@ -48,7 +53,7 @@ fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
     let (winner, id) = (node.db().frozen_by(network.id)?, network.id.short());
     let kept = if winner.name == network.name { "name" } else { "subnet or VNI" };
     let text = format!(
-        "is frozen and accepts no new containers: `{}` ({}) keeps the {kept}",
+        "is frozen and works only on its current hosts: `{}` ({}) keeps the {kept}",
         winner.name,
         winner.id.short()
     );

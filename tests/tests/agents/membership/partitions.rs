@@ -36,7 +36,7 @@ async fn has_event(host: &Host, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_two_networks_have_means_the_winner() {
+async fn a_name_that_two_networks_have_refers_to_the_hosts_own() {
     let testbed = Testbed::cluster(2).await;
     let hosts = &testbed.hosts;
     // Gives the second node a share of the VNIs.
@@ -64,34 +64,64 @@ async fn a_name_that_two_networks_have_means_the_winner() {
         host.finds("network blue", "is frozen").await;
     }
 
-    let winner: NetworkResource = weft(&hosts[0], "network inspect blue --json").json();
-    let lost = usize::from(sides[0].0 == winner.id);
-    for host in hosts {
-        assert!(!knows(&host.client, "blue").await.frozen);
+    let first: NetworkResource = weft(&hosts[0], "network inspect blue --json").json();
+    let lost = usize::from(!first.frozen);
+    for (host, (id, _)) in hosts.iter().zip(&sides) {
+        assert_eq!(knows(&host.client, "blue").await.id, *id);
         for command in ["network create blue", "ps blue", "expose blue", "unexpose blue"] {
             weft(host, command).done();
         }
         weft(host, "service inspect web --network blue").done();
     }
-    has_event(&hosts[0], &format!("`blue` ({}) keeps the name", winner.id.short())).await;
-    let (new, _) = testbed.attach(lost, "blue", "new").await;
-    new.reaches(&addresses(&sides[1 - lost].1.1)).await;
+    has_event(&hosts[0], &format!("`blue` ({}) keeps the name", sides[1 - lost].0.short())).await;
+    let (late, _) = testbed.attach(lost, "blue", "late").await;
+    late.reaches(&addresses(&sides[lost].1.1)).await;
 
-    hosts[lost].enforce(policy);
+    hosts[1 - lost].enforce(&policy.replace("80", "81"));
     for ((_, (client, _)), (db, ..)) in sides.iter().zip(&databases) {
-        reporter::reaches(client.namespace(), (*db, 80).into()).await;
-        reporter::tcp(client.namespace(), (*db, 81).into(), Duration::from_millis(500))
+        reporter::reaches(client.namespace(), (*db, 81).into()).await;
+        reporter::tcp(client.namespace(), (*db, 80).into(), Duration::from_millis(500))
             .unwrap_err();
     }
 
     let frozen = sides[lost].0.short();
     assert!(weft(&hosts[0], &format!("ps {frozen}")).stdout.contains("side"));
     weft(&hosts[lost], &format!("detach blue/side{lost}")).done();
+    weft(&hosts[1 - lost], &format!("endpoint create {frozen}")).refuses(&["is frozen"]);
     weft(&hosts[lost], "detach db").done();
+    weft(&hosts[lost], "detach late").done();
+    let (new, _) = testbed.attach(lost, "blue", "new").await;
+    new.reaches(&addresses(&sides[1 - lost].1.1)).await;
     weft(&hosts[lost], &format!("network rm {frozen}")).done();
     hosts[0].finds_well("network blue").await;
     let (db, ..) = databases[1 - lost];
-    reporter::tcp(new.namespace(), (db, 81).into(), Duration::from_millis(500)).unwrap_err();
+    reporter::tcp(new.namespace(), (db, 80).into(), Duration::from_millis(500)).unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_has_only_one_of_two_networks_with_the_same_subnet() {
+    let mut testbed = Testbed::cluster(2).await;
+    let outside = testbed.add_host().await;
+    let hosts = &testbed.hosts[..2];
+    weft(&hosts[1], "network create spare").done();
+    split(&testbed).await;
+    let (names, mut running) = (["blue", "red"], Vec::new());
+    for (index, (host, name)) in hosts.iter().zip(names).enumerate() {
+        weft(host, &format!("network create {name} --subnet 10.70.0.0/24")).done();
+        let (sandbox, _) = testbed.attach(index, name, name).await;
+        running.push((Reporter::start(sandbox.namespace(), name, 80), sandbox));
+        weft(host, &format!("service create {name} --network {name} -p 8080:80")).done();
+    }
+    heal(&testbed).await;
+    has_event(&hosts[0], "keeps the subnet").await;
+    for (index, host) in hosts.iter().enumerate() {
+        let (own, other) = (names[index], names[1 - index]);
+        weft(host, &format!("endpoint create {own}")).done();
+        weft(host, &format!("endpoint create {other}")).refuses(&[own, "uses subnet 10.70.0.0/24"]);
+        let from = &testbed.hosts[outside].namespace;
+        assert_eq!(reporter::reaches(from, (host.address(), 8080).into()).await.server, own);
+        host.finds_well("conflict").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
