@@ -404,7 +404,7 @@ impl Membership {
             .map(|member| member.id().node)
             .collect();
         let time = self.settings.suspect_to_down_after;
-        match self.confirmations.rule(suspect.node, &others, time, now) {
+        match self.confirmations.rule(suspect.node, &others, time, &mut self.health, now) {
             Decision::Dead => true,
             Decision::Ask(asked) => {
                 let message = |to| Output::Send { to, message: JoinMessage::WhoIs(suspect.node) };

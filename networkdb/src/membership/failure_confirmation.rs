@@ -52,11 +52,17 @@ impl Confirmations {
         suspect: NodeId,
         others: &[NodeId],
         suspicion: Duration,
+        health: &mut Health,
         now: Instant,
     ) -> Decision {
         let until = now + suspicion * Health::WORST;
         let doubt =
             self.confirmations.entry(suspect).or_insert(Confirmation { until, answered: false });
+        if doubt.answered {
+            // The probes failed because peers are dead. Without the reset, each dead peer would
+            // delay the detection of the next one.
+            health.reset();
+        }
         if doubt.answered || doubt.until <= now || others.is_empty() {
             self.confirmations.remove(&suspect);
             return Decision::Dead;
@@ -108,16 +114,28 @@ mod tests {
         let now = Instant::now();
         let mut confirmations = Confirmations::default();
         let others = [node(1), node(2), node(3), node(4)];
-        let asked = confirmations.rule(node(9), &others, SUSPICION, now);
+        let asked = confirmations.rule(node(9), &others, SUSPICION, &mut Health::default(), now);
         assert_eq!(asked, Decision::Ask(vec![node(1), node(2), node(3)]));
         // Records from the suspect itself, or about other nodes, do not count as replies.
         confirmations.on_records(node(9), &[record_of(node(9))]);
         confirmations.on_records(node(1), &[record_of(node(5))]);
-        let asked = confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD);
+        let asked = confirmations.rule(
+            node(9),
+            &others,
+            SUSPICION,
+            &mut Health::default(),
+            now + ASK_PERIOD,
+        );
         assert_eq!(asked, Decision::Ask(vec![node(4), node(1), node(2)]));
         confirmations.on_records(node(4), &[record_of(node(9))]);
         assert_eq!(
-            confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD),
+            confirmations.rule(
+                node(9),
+                &others,
+                SUSPICION,
+                &mut Health::default(),
+                now + ASK_PERIOD
+            ),
             Decision::Dead
         );
     }
@@ -128,7 +146,9 @@ mod tests {
         let mut now = Instant::now();
         let begin = now;
         let mut confirmations = Confirmations::default();
-        while confirmations.rule(node(9), &[node(1)], SUSPICION, now) != Decision::Dead {
+        while confirmations.rule(node(9), &[node(1)], SUSPICION, &mut Health::default(), now)
+            != Decision::Dead
+        {
             now += ASK_PERIOD;
         }
         assert_eq!(now - begin, SUSPICION * 7);
@@ -138,6 +158,9 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
     fn without_other_peers_a_suspect_is_declared_down_immediately() {
         let mut confirmations = Confirmations::default();
-        assert_eq!(confirmations.rule(node(9), &[], SUSPICION, Instant::now()), Decision::Dead);
+        assert_eq!(
+            confirmations.rule(node(9), &[], SUSPICION, &mut Health::default(), Instant::now()),
+            Decision::Dead
+        );
     }
 }

@@ -46,6 +46,11 @@ impl Health {
         self.score = self.score.saturating_sub(1);
     }
 
+    /// Clears the score, after evidence that this node is not the cause of the failed probes.
+    pub(crate) fn reset(&mut self) {
+        self.score = 0;
+    }
+
     /// Multiplies a delay by the local health score plus one, so an unhealthy node waits longer.
     pub(crate) fn stretch(self, delay: Duration) -> Duration {
         delay * (self.score + 1)

@@ -93,6 +93,19 @@ fn a_killed_member_is_found_failed_by_all() {
 }
 
 #[test]
+fn dead_peers_do_not_slow_the_detection_of_further_ones() {
+    for seed in 0..5 {
+        let mut cluster = Cluster::formed(seed, 19);
+        cluster.run(seconds(5));
+        (3..19).for_each(|host| cluster.crash(host));
+        cluster.until(seconds(50), "all see all failures", |c| {
+            c.running().all(|host| (3..19).all(|of| state(c, host, of) == MemberState::Failed))
+        });
+        assert!(cluster.running().all(|host| failures(&cluster, host) == 16), "seed {seed}");
+    }
+}
+
+#[test]
 fn nobody_is_declared_failed_under_heavy_loss() {
     for seed in 0..5 {
         let mut cluster = Cluster::formed(seed, 5);
