@@ -10,6 +10,7 @@ mod desired;
 mod entries;
 #[doc(hidden)]
 pub mod port_conflicts;
+pub mod port_edits;
 #[doc(hidden)]
 pub mod stopping;
 pub mod swarm_services;
@@ -207,7 +208,10 @@ pub fn set_published(
     published: Option<Published>,
     now: Instant,
 ) -> Result<(), FactError> {
-    write(node, (network, SERVICE, name.to_ascii_lowercase().as_bytes()), published, now)
+    let name = name.to_ascii_lowercase();
+    // The history serves only events, so a limit on it must not keep a port open.
+    let _ = port_edits::record(node, (network, name.as_bytes()), published.as_ref(), now);
+    write(node, (network, SERVICE, name.as_bytes()), published, now)
 }
 
 /// Ends all exposures and published services of a network, so that it can be deleted. The

@@ -1,6 +1,9 @@
 //! Dispatches events from the core and the data path to the drivers and components, in order.
 
+mod reconnections;
+
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -11,6 +14,7 @@ use weft_networkdb::{Cause, MemberEvent, TableEvent};
 use weft_node::NAMES_TABLE;
 use weft_node::endpoints::Endpoint;
 
+use self::reconnections::Reconnections;
 use crate::addresses::Addresses;
 use crate::core::{CoreEvent, CoreHandle};
 use crate::definitions::Definitions;
@@ -49,6 +53,7 @@ impl EventRouter {
         mut vanished: mpsc::Receiver<Vanished>,
         stop: CancellationToken,
     ) {
+        let mut reconnections = Reconnections::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -56,7 +61,7 @@ impl EventRouter {
                     let Some(batch) = batch else { return };
                     let has_members = batch.iter().any(|one| matches!(one, CoreEvent::Member(_)));
                     for event in batch {
-                        self.dispatch(event).await;
+                        self.dispatch(event, &mut reconnections).await;
                     }
                     if has_members {
                         self.restorer.report_unreachable().await;
@@ -70,15 +75,21 @@ impl EventRouter {
         }
     }
 
-    async fn dispatch(&self, event: CoreEvent) {
+    async fn dispatch(&self, event: CoreEvent, reconnections: &mut Reconnections) {
         match event {
-            CoreEvent::Table(event) => self.table(event).await,
+            CoreEvent::Table(event) => {
+                if reconnections.count_conflict(&event, Instant::now()) {
+                    self.note_lost_value(&event).await;
+                }
+                self.table(event).await;
+            }
             CoreEvent::Defined(_) => self.definitions.notify_changed(),
             CoreEvent::Deleted(network) => {
                 self.deleted(network).await;
                 self.definitions.notify_changed();
             }
             CoreEvent::Member(event) => {
+                reconnections.on_member(&event, Instant::now());
                 self.note_member(&event).await;
                 self.member(event);
             }
@@ -118,6 +129,17 @@ impl EventRouter {
         }
         let TableEvent { change, network, table, key, value, .. } = event;
         self.subscriptions.notify(change, network, &table, &key, &value).await;
+    }
+
+    async fn note_lost_value(&self, event: &TableEvent) {
+        let TableEvent { network, owner, .. } = *event;
+        let names = self
+            .core
+            .with_node(move |node, _| (node.network_name(network), node.member_name(owner)));
+        let Ok((network, winner)) = names.await else { return };
+        let subject = format!("entry {}/{}", event.table.escape_debug(), event.key.escape_debug());
+        let text = format!("was also written on `{winner}`, whose value is in force");
+        self.journal.record((Severity::Warning, Topic::Conflict), Some(&network), &subject, &text);
     }
 
     /// Reports a local endpoint whose name a peer gave to another endpoint during a partition.

@@ -4,7 +4,7 @@ use weft_agent_client::views::Severity;
 use weft_api::control::Check;
 use weft_api::{Definition, NetworkId};
 use weft_node::access::port_conflicts::{LostPort, remove_losers};
-use weft_node::access::{self, declarations};
+use weft_node::access::{self, declarations, port_edits};
 use weft_node::conflicts::shared_resource;
 use weft_node::{Node, services};
 
@@ -85,6 +85,20 @@ fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConfli
             network.short()
         ),
     }
+}
+
+/// Lists the services whose published ports two nodes changed concurrently, with their networks.
+pub fn overruled_ports(node: &Node) -> Vec<(NetworkId, Conflict)> {
+    let describe = |one: port_edits::Overruled| {
+        let (winner, loser) = (node.member_name(one.winner), node.member_name(one.loser));
+        let subject = format!("ports of service {}", one.service);
+        let text = format!(
+            "were changed concurrently on `{loser}` and `{winner}`; the change from `{winner}` is \
+             in force"
+        );
+        (one.network, Conflict { subject, text, severity: Severity::Warning })
+    };
+    port_edits::overruled(node).into_iter().map(describe).collect()
 }
 
 /// Lists a network's services that were created more than once. They need no operator.

@@ -181,6 +181,44 @@ async fn services_ports_and_endpoint_names_of_both_sides_are_merged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn events_name_the_winners_of_concurrent_table_writes_and_port_changes() {
+    let testbed = Testbed::cluster(2).await;
+    let _pair = Pair::attach(&testbed).await;
+    let hosts = &testbed.hosts;
+    let shows = async |host: &Host, command: &str, words: &str| {
+        eventually(command, async || weft(host, command).stdout.contains(words).then_some(()))
+            .await;
+    };
+    // Consecutive edits on different nodes are no conflict.
+    weft(&hosts[0], "service create web --network blue -p 8080:80").done();
+    weft(&hosts[0], "service create calm --network blue -p 9090:80").done();
+    weft(&hosts[0], "table create blue notes calm first").done();
+    shows(&hosts[1], "service ls", "9090").await;
+    shows(&hosts[1], "table get blue notes calm", "first").await;
+    weft(&hosts[1], "table update blue notes calm second").done();
+    shows(&hosts[0], "table get blue notes calm", "second").await;
+    split(&testbed).await;
+    weft(&hosts[1], "service create calm --network blue -p 9091:80").done();
+    for (host, port) in hosts.iter().zip([8081, 8082]) {
+        weft(host, &format!("table create blue notes key {}", host.name)).done();
+        weft(host, &format!("service create web --network blue -p {port}:80")).done();
+    }
+    heal(&testbed).await;
+
+    has_event(&hosts[0], "entry notes/key").await;
+    let winner = weft(&hosts[0], "table get blue notes key").stdout;
+    has_event(&hosts[0], &format!("`{winner}`, whose value is in force")).await;
+    has_event(&hosts[0], "ports of service web").await;
+    let winner = &hosts[usize::from(weft(&hosts[0], "service ls").stdout.contains("8082"))].name;
+    has_event(&hosts[0], &format!("the change from `{winner}` is in force")).await;
+    let events = weft(&hosts[0], "events").stdout;
+    assert!(
+        !events.contains("notes/calm") && !events.contains("ports of service calm"),
+        "{events}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn doctor_names_a_live_peer_whose_gossip_port_is_blocked() {
     let testbed = Testbed::cluster(3).await;
     let [other, peer, host] = &testbed.hosts[..] else { panic!("three hosts") };

@@ -92,7 +92,8 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
     let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
     let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
     let swarm = swarm_services::all(node);
-    let open = conflicts::open(node);
+    let mut losers = conflicts::overruled_ports(node);
+    losers.extend(conflicts::open(node).into_iter().map(|one| (one.network, one.conflict)));
     for network in db.definitions() {
         let attached = db.attached(network.id);
         let reporter = attached.iter().copied().find(|id| is_live(node, *id));
@@ -104,9 +105,8 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         if db.is_fetching(network.id, now) {
             return None;
         }
-        let lost = open.iter().filter(|one| one.network == network.id);
-        let all =
-            lost.map(|one| one.conflict.clone()).chain(conflicts::merged_services(node, network));
+        let lost = losers.iter().filter(|(id, _)| *id == network.id);
+        let all = lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(node, network));
         conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
         let containers = container_views(node, network);
         let own = weft_node::services::of_network(node, network);
