@@ -151,6 +151,10 @@ pub struct Ipam {
     deleted: BTreeSet<NetworkId>,
     /// Members removed with `weft forget` whose ranges this node takes over. Stored on disk.
     inherited: BTreeSet<NodeId>,
+    /// The lowest ownership version that a takeover writes.
+    takeover_version: u64,
+    /// See [`Ipam::set_paused`].
+    is_paused: bool,
     /// Live members other than this node.
     alive: BTreeSet<NodeId>,
     boot: u64,
@@ -242,6 +246,14 @@ impl Ipam {
         self.drive_releases(now);
         self.retry_held(now);
         self.top_up(now);
+    }
+
+    /// Stops or resumes new allocations and grants. Meanwhile, requests wait as during startup.
+    #[doc(hidden)]
+    pub fn set_paused(&mut self, is_paused: bool, now: Instant) {
+        if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
+            self.retry(|_| true, now);
+        }
     }
 
     /// The part of each address space that each node owns, for display.

@@ -57,6 +57,8 @@ pub struct NetworkDb {
     told_by: Option<SocketAddr>,
     /// See [`NetworkDb::second_cluster`].
     second_cluster: Option<(SocketAddr, Instant)>,
+    /// See [`NetworkDb::set_voters`].
+    voters: BTreeSet<NodeId>,
     streams: Streams,
     channels: BTreeMap<NodeId, Channel>,
     outbox: Outbox,
@@ -181,6 +183,7 @@ impl NetworkDb {
             asked_to_join: false,
             told_by: None,
             second_cluster: None,
+            voters: BTreeSet::new(),
             streams: Streams::new(
                 timing.stream_patience,
                 timing.stream_idle,

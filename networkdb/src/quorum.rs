@@ -1,4 +1,4 @@
-//! Agreement on the voters and on the removal of nodes (ADR 54). Agents do not use it yet.
+//! Agreement on the voters and on the removal of nodes (ADR 54).
 //!
 //! The cluster makes a sequence of decisions. Each is one instance of single-decree Paxos among the
 //! voters that the previous decision names, and any node can propose it.

@@ -4,6 +4,7 @@
 //! immutable snapshot that shares its memory with the original, so a reader keeps the last
 //! snapshot that it has applied, and asks a newer one for the differences.
 
+mod duplicates;
 mod storage;
 mod tracker;
 

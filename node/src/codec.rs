@@ -1,5 +1,5 @@
-//! Serialisation of the cluster-wide records that each host publishes about itself: bincode 2 with
-//! the standard configuration.
+//! Serialisation of the cluster-wide records that each host publishes about itself, and of the
+//! quorum's messages and records: bincode 2 with the standard configuration.
 
 use bincode::config::standard;
 use serde::{Serialize, de::DeserializeOwned};

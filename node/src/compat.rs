@@ -69,7 +69,8 @@ impl From<Effect> for Output {
             Effect::Member(value) => Self::Member(value),
             Effect::Claim { id, outcome, asked } => Self::Claim { id, outcome, asked },
             Effect::Granted { ticket, result } => Self::Granted { ticket, result },
-            Effect::TunnelEnds => Self::TunnelEnds,
+            // `Member` reports the removal itself, which also changes the tunnels.
+            Effect::TunnelEnds | Effect::Removed { .. } => Self::TunnelEnds,
             Effect::Defined(value) => Self::Defined(value),
             Effect::Deleted(value) => Self::Deleted(value),
             Effect::Joined => Self::Joined,

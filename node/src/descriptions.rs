@@ -73,8 +73,7 @@ impl Node {
                 self.member_name(*other)
             ),
             A::TakenOver { space, first, heir } => format!(
-                "{} was taken over by `{}`, which inherited the ranges of a node removed with \
-                 `weft forget`",
+                "{} was taken over by `{}`, which inherited the ranges of a removed node",
                 self.place(*space, *first),
                 self.member_name(*heir)
             ),

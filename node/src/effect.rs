@@ -100,6 +100,16 @@ pub enum Effect {
         /// The payload.
         bytes: Vec<u8>,
     },
+    /// The voters have removed members.
+    #[doc(hidden)]
+    Removed {
+        /// The members.
+        nodes: Vec<NodeId>,
+        /// The reason.
+        evidence: weft_networkdb::quorum::Evidence,
+        /// The node that takes over their ranges.
+        successor: NodeId,
+    },
     /// A condition to report to the operator.
     Alarm(String),
     /// The named limit was reached, so data was dropped. The agent logs and counts each such event.

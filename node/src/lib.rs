@@ -37,6 +37,8 @@ mod steps;
 pub mod swarm;
 pub mod tunnel_ends;
 mod usage;
+#[doc(hidden)]
+pub mod voting;
 
 use weft_api::Definition;
 

@@ -15,6 +15,7 @@ use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
+use crate::voting::{self, Voting};
 use crate::{counters, descriptions, joins, policies, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
@@ -73,6 +74,7 @@ pub struct Node {
     /// False once this host is known to lack eBPF, which network policies need.
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
+    pub(crate) voting: Voting,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
     /// A policy, network or member has changed since the policies were compared with their copies.
@@ -104,7 +106,9 @@ impl Node {
             .collect();
         let kept = restored.iter().filter(|(space, ..)| *space == Space::Controller);
         let endpoints = Endpoints::restore(kept.map(|(_, key, value)| (&key[..], &value[..])))?;
-        let db = NetworkDb::new(joins::db_config(config), restored, now)?;
+        let quorum = voting::restore(id, &restored)?;
+        let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
+        let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()
             .flat_map(|(kind, ours)| {
@@ -123,6 +127,7 @@ impl Node {
             outputs,
             can_enforce: true,
             tracker,
+            voting,
             are_services_outdated: true,
             are_policies_outdated: true,
             can_repair_policies: false,
@@ -210,23 +215,6 @@ impl Node {
         result
     }
 
-    /// Proposes to the cluster to forget (remove) members that are permanently down.
-    ///
-    /// The proposal also includes already removed members that still own address ranges. This
-    /// happens if the node that took over their ranges failed too, before it replicated the
-    /// takeover.
-    pub fn forget(
-        &mut self,
-        mut victims: Vec<NodeId>,
-        reach: weft_networkdb::Reach,
-        now: Instant,
-    ) -> weft_networkdb::ClaimId {
-        let forgotten = |node: &NodeId| self.db.standing(*node) == Some(MemberState::Forgotten);
-        let owners = self.ipam.holdings().into_iter().map(|holding| holding.owner);
-        victims.extend(owners.filter(forgotten));
-        self.with_db(now, |db| db.forget(victims, reach, now))
-    }
-
     /// Whether at least one peer is unreachable, and no peer is available to take over this node's
     /// data. If this node left in that state, the data that only it has would be lost.
     pub fn is_cut_off(&self) -> bool {
@@ -253,6 +241,7 @@ impl Node {
         self.endpoints.is_closed = true;
         self.drop_reservations(now);
         self.db.shut();
+        self.voting.start_leaving(now);
         self.with_ipam(now, |ipam| ipam.leave(now));
     }
 
@@ -276,6 +265,10 @@ impl Node {
         if self.ipam.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.ipam.handle_timeout(now);
         }
+        if self.voting.poll_timeout().is_some_and(|due| due <= now) {
+            self.exchange(now);
+            self.drive_voting(now);
+        }
         while self.endpoints.due.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, due)) = self.endpoints.due.pop_first() else { break };
             match due {
@@ -296,7 +289,8 @@ impl Node {
         let db = self.db.poll_timeout().map(|(due, _)| due);
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
-        [db, ipam, endpoints, self.tracker.poll_timeout()].into_iter().flatten().min()
+        let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
+        [db, ipam, endpoints, tracker, voting].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.
@@ -317,6 +311,7 @@ impl Node {
         }
         let deletions = self.tracker.advance(&self.db, self.id, now);
         self.outputs.extend(deletions.into_iter().map(Effect::Table));
+        self.resolve_duplicates(self.are_services_outdated);
         if std::mem::take(&mut self.are_services_outdated) {
             for network in self.db.definitions() {
                 let services = services::of_network(self, network);
@@ -353,6 +348,7 @@ impl Node {
             while let Some(output) = self.db.poll_output() {
                 idle = false;
                 self.update_catalog(&output, now);
+                self.update_voting(&output, now);
                 self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
@@ -423,6 +419,7 @@ impl Node {
                 match channel {
                     IPAM_CHANNEL => self.ipam.handle_message(from, &bytes, now),
                     AGENTS_CHANNEL => self.outputs.push_back(Effect::PeerMessage { from, bytes }),
+                    voting::CHANNEL => self.handle_voting_message(from, &bytes, now),
                     _ => {}
                 }
                 return;
@@ -432,6 +429,7 @@ impl Node {
                     return self.defined(*draft, outcome, asked, now);
                 }
                 self.inherit(&outcome, now);
+                self.finish_forced_removal(id, &outcome, now);
                 Effect::Claim { id, outcome, asked }
             }
             Db::Defined(definition) => {
@@ -499,8 +497,13 @@ impl Node {
                 return;
             }
             Ip::Done { ticket, result } => Effect::Granted { ticket, result },
-            Ip::Alarm(alarm) => Effect::Alarm(self.allocation_alarm(&alarm)),
-            Ip::LeaveDone { unacknowledged } => Effect::HandedOver(unacknowledged),
+            Ip::Alarm(alarm) => {
+                if let weft_ipam::Alarm::TakenOver { .. } = alarm {
+                    self.release_lost_addresses(now);
+                }
+                Effect::Alarm(self.allocation_alarm(&alarm))
+            }
+            Ip::LeaveDone { unacknowledged } => return self.handed_over(unacknowledged, now),
         };
         self.outputs.push_back(output);
     }

@@ -40,7 +40,7 @@ impl Node {
     /// schedules the deletion of its table entries.
     pub(crate) fn note_lost(&mut self, network: NetworkId, id: EndpointId) {
         if self.catalog().container(network, id).is_some() {
-            self.tracker.remove(network, id);
+            self.tracker.remove(&self.db, network, id);
             self.lost.entry(network).or_default().insert(id);
         }
     }

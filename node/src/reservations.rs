@@ -279,7 +279,7 @@ impl Node {
 
     /// Removes an unused reservation, and releases its address unless a Swarm's leader allocated
     /// it.
-    fn drop_reservation(&mut self, booking: &Reservation, now: Instant) {
+    pub(crate) fn drop_reservation(&mut self, booking: &Reservation, now: Instant) {
         let (network, address) = (booking.network, booking.address.ip());
         self.persist(booking.removal());
         self.endpoints.remove_reservation(network, address);

@@ -43,6 +43,7 @@ impl Node {
         for id in ids {
             self.queue(id, EndpointCommand::Resume { lost: lost.contains(&id) }, None);
         }
+        self.release_lost_addresses(now);
         self.end_resuming();
         self.settle(now);
     }

@@ -11,11 +11,12 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState};
+use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState, NetworkDb};
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
 use crate::Node;
 use crate::codec;
+use crate::voting::Declaration;
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
@@ -74,6 +75,20 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
+/// Returns a node's declaration, the third part of its record. Older releases declare nothing.
+pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Declaration {
+    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes()).unwrap_or_default();
+    let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
+    whole.map(|(.., declaration)| declaration).unwrap_or_default()
+}
+
+/// Updates the declaration in this host's record, if the host has published one.
+pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> {
+    let bytes = node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).unwrap_or_default();
+    let Some((plain, end)) = decode(bytes).ok().zip(encrypted(bytes)) else { return Ok(()) };
+    publish(node, plain.port, (end.key, end.port), now)
+}
+
 /// Publishes this host's tunnel ports and key if they have changed.
 ///
 /// # Errors
@@ -86,16 +101,18 @@ pub fn publish(
 ) -> Result<(), FactError> {
     let subject = node.id().as_bytes().to_vec();
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
-    let is_known = current
-        .and_then(encrypted)
-        .is_some_and(|known| (known.key, known.port) == (key, encrypted_port));
+    let declaration = node.voting.declaration.clone();
+    let is_known = declared(node.db(), node.id()) == declaration
+        && current
+            .and_then(encrypted)
+            .is_some_and(|known| (known.key, known.port) == (key, encrypted_port));
     let current = current.and_then(|bytes| decode(bytes).ok());
     if is_known && current.is_some_and(|current| current.port == port) {
         return Ok(());
     }
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
-    let fact = codec::encode(&(TunnelEnd { version, port }, end));
+    let fact = codec::encode(&(TunnelEnd { version, port }, end, declaration));
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 

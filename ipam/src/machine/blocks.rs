@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
+use super::inherit::VERSIONS_PER_DECISION;
 use super::range_requests::{Span, Target};
 use super::requests::{Attempt, Job, Wait};
 use super::shares::ADDRESSES_LOW;
@@ -94,8 +95,7 @@ impl Ipam {
                 return self.attempt_vni(space, u128::from(vni.get()), now);
             }
             let ranges = open(pool, avoid);
-            let free = ranges.iter().find_map(|&(low, high)| pool.first_free(low, high));
-            if let Some(at) = free {
+            if let Some(at) = self.select_block(pool, &ranges) {
                 return Attempt::Done(self.take(space, at));
             }
             if ranges.is_empty() {
@@ -105,6 +105,25 @@ impl Ipam {
             wait = Wait::Ask(Target { space, span: Span::Ranges(ranges) });
         }
         Attempt::Wait(wait)
+    }
+
+    /// Selects the lowest free value or, if that comes from a removed node, a pseudo-random one.
+    /// The removed node may have used its lowest values behind a partition.
+    fn select_block(&self, pool: &Pool, ranges: &[(u128, u128)]) -> Option<u128> {
+        let free = || ranges.iter().flat_map(|&(low, high)| pool.free_in(low, high));
+        let (lowest, _) = free().next()?;
+        if pool.marks.get(lowest)?.version < VERSIONS_PER_DECISION {
+            return Some(lowest);
+        }
+        let total = free().map(|(low, high)| width(low, high)).fold(0, u128::saturating_add);
+        // A constant fraction keeps the choices adjacent, so they do not fragment the ranges.
+        let fraction = u128::from(self.weight(&pool.space, self.node) as u32);
+        let mut skip = total.saturating_mul(fraction) >> u32::BITS;
+        free().find_map(|(low, high)| {
+            let found = (skip <= high - low).then(|| low + skip);
+            skip = skip.saturating_sub(width(low, high));
+            found
+        })
     }
 
     fn attempt_vni(&mut self, space: Space, vni: u128, now: Instant) -> Attempt {

@@ -95,7 +95,7 @@ impl Ipam {
         want: &AskWant,
         now: Instant,
     ) -> Result<(u128, u128), (Refusal, Option<u128>)> {
-        if self.phase != Phase::Ready {
+        if self.phase != Phase::Ready || self.is_paused {
             return Err((Refusal::NotReady, None));
         }
         let Some(pool) = self.pools.get(&space) else { return Err((Refusal::NotOwner, None)) };

@@ -8,12 +8,14 @@
 //! seen. The successor therefore raises the version by far more than an ordinary transfer does, so
 //! that such a node can recognise the takeover.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_api::{NodeId, Vni};
 
 use super::{Ipam, Phase};
-use crate::interval::{IntervalMap, IntervalSet, complement};
+use crate::interval::{IntervalMap, IntervalSet, complement, width};
 use crate::pool::{Cause, Pool};
 use crate::ranges::{Change, Mark};
 use crate::record::Key;
@@ -23,7 +25,50 @@ use crate::space::Space;
 /// member removed with `weft forget`.
 pub(super) const LEAP: u64 = 1 << 16;
 
+/// The upper half of an ownership version is the number of the quorum's decision that caused the
+/// last takeover, so that a later takeover overrides an earlier one that it does not know.
+pub(super) const VERSIONS_PER_DECISION: u64 = 1 << 32;
+
 impl Ipam {
+    /// Like [`Self::inherit`], for nodes that the quorum's decision with this number has assigned
+    /// to this node. Ranges that this node learns of later need another call.
+    #[doc(hidden)]
+    pub fn inherit_once(&mut self, nodes: &[NodeId], decision: u64, taken: &[Vni], now: Instant) {
+        let before = (self.inherited.clone(), self.takeover_version);
+        self.inherited.extend(nodes);
+        self.takeover_version = decision.saturating_mul(VERSIONS_PER_DECISION);
+        self.inherit(&[], taken, now);
+        (self.inherited, self.takeover_version) = before;
+    }
+
+    /// Returns the peer that owns an address, if a decision of the quorum has ever reassigned it.
+    #[doc(hidden)]
+    pub fn taken_over_by(&self, space: Space, address: IpAddr) -> Option<NodeId> {
+        let mark = self.pools.get(&space)?.marks.get(space.offset(address)?)?;
+        (mark.owner != self.node && mark.version >= VERSIONS_PER_DECISION).then_some(mark.owner)
+    }
+
+    /// Lists the nodes that own a part of the selected spaces. A network's creator owns the
+    /// addresses without a known owner.
+    #[doc(hidden)]
+    pub fn owners(&self, selects: impl Fn(Space) -> bool) -> BTreeSet<NodeId> {
+        let mut owners = BTreeSet::new();
+        for pool in self.pools.values().filter(|pool| selects(pool.space)) {
+            owners.extend(pool.marks.iter().map(|(_, _, mark)| mark.owner));
+        }
+        for definition in self.definitions.values() {
+            for subnet in &definition.subnets {
+                let space = Space::Subnet { network: definition.id, pool: subnet.pool };
+                let (first, last) = space.bounds();
+                let known = self.pools.get(&space).map_or(0, |pool| pool.marks.total());
+                if known < width(first, last) && selects(space) {
+                    owners.insert(definition.stamp.node);
+                }
+            }
+        }
+        owners
+    }
+
     /// Makes this node the successor of members that were removed with `weft forget`.
     ///
     /// This node takes over all their ranges, including ranges that it learns of later, and applies
@@ -100,12 +145,12 @@ impl Ipam {
         let mut delta = IntervalMap::default();
         for (low, high, mark) in pool.marks.within(first, last) {
             if inherited.contains(&mark.owner) {
-                let version = mark.version.saturating_add(LEAP);
+                let version = mark.version.saturating_add(LEAP).max(self.takeover_version);
                 delta.set(low, high, Mark { version, owner: node });
             }
         }
         for (low, high) in self.unowned_ranges(space) {
-            delta.set(low, high, Mark { version: 1 + LEAP, owner: node });
+            delta.set(low, high, Mark { version: self.takeover_version, owner: node });
         }
         if delta.is_empty() {
             return;

@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId};
 
-use super::inherit::LEAP;
 use super::{Ipam, Phase};
 use crate::allocation::{Allocation, Kind};
 use crate::error::Error;
@@ -123,7 +122,7 @@ impl Ipam {
             // If this node takes over from the network's removed creator, use a much higher
             // ownership version, so that this node's ownership overrides any records from the
             // creator that arrive later.
-            let version = if is_creator { 1 } else { 1 + LEAP };
+            let version = if is_creator { 1 } else { self.takeover_version };
             if !self.found(space, (low, high), version) {
                 // The subnet already has owners, because a network's ownership records can arrive
                 // before its definition. Take over only the parts that belonged to a removed

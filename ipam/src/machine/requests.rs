@@ -189,6 +189,10 @@ impl Ipam {
             Phase::Stopped => return Attempt::Done(Err(Error::RolledBack)),
             Phase::Ready => {}
         }
+        // A Swarm's new leader must be able to repeat its predecessor's allocations.
+        if self.is_paused && !matches!(job, Job::Address(Request { want: Want::Replay(_), .. })) {
+            return Attempt::Wait(Wait::Hold(Error::NotReady));
+        }
         match job {
             Job::Address(request) => self.attempt_address(request, now),
             Job::Block { want, avoid } => self.attempt_block(*want, avoid, now),

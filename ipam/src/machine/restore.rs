@@ -34,6 +34,8 @@ impl Ipam {
             definitions: BTreeMap::new(),
             deleted: BTreeSet::new(),
             inherited: BTreeSet::new(),
+            takeover_version: 1 + super::inherit::LEAP,
+            is_paused: false,
             alive: BTreeSet::new(),
             final_leave_sent: BTreeSet::new(),
             departing: BTreeMap::new(),

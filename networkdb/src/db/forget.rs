@@ -1,6 +1,7 @@
 //! Removing dead nodes with `weft forget`: the proposal, the transfer of address ownership records
 //! to the node that takes over, and the notification of the removed nodes.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -34,17 +35,48 @@ impl NetworkDb {
         self.submit(ClaimBody::Forget { victims, reach }, now)
     }
 
+    /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove half of them.
+    #[doc(hidden)]
+    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
+        self.voters = voters;
+    }
+
+    /// Records a removal that the voters have decided.
+    #[doc(hidden)]
+    pub fn record_removal(&mut self, node: NodeId, now: Instant) {
+        if !self.membership.roster().is_gone(node) {
+            // The record is valid, and the store itself reports an exceeded limit.
+            let _ = self.put_fact(FactKind::FORGOTTEN, node.as_bytes(), &claims::TOMBSTONE, now);
+        }
+    }
+
+    /// Compares the cluster-wide records with every live peer again.
+    /// [`facts_synced`](Self::facts_synced) reports the progress.
+    #[doc(hidden)]
+    pub fn resync_facts(&mut self, now: Instant) {
+        self.sync.resync_facts();
+        self.settle(now);
+    }
+
     /// Returns the VNIs of all known networks, including deleted ones.
     pub fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
         self.definitions.vnis()
     }
 
     /// Returns whether to ignore a message because a pending proposal would remove its sender from
-    /// the cluster.
+    /// the cluster, or because it proposes to remove half of the voters.
     pub(super) fn refuses(&self, from: NodeId, message: &Message) -> bool {
         match message {
             // Membership messages are never ignored, because they show whether the sender is alive.
             Message::Membership(_) | Message::Join(_) => false,
+            Message::Claims(claims::Message::Propose {
+                body: ClaimBody::Forget { victims, reach: Reach::Everyone },
+                ..
+            }) if self.voters.iter().filter(|voter| victims.contains(voter)).count() * 2
+                >= self.voters.len().max(1) =>
+            {
+                true
+            }
             Message::Claims(_) => self.claims.is_outside(from),
             Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
         }

@@ -39,6 +39,8 @@ pub enum Evidence {
     Swarm,
     /// The node is disposable, and has been unreachable for the time that it declared.
     Expired,
+    /// The node has left or was removed outside this protocol, but its ranges have no successor.
+    Departed,
 }
 
 /// A change that a node can propose.
@@ -65,6 +67,11 @@ pub enum Change {
         targets: BTreeSet<NodeId>,
         /// The reason.
         evidence: Evidence,
+    },
+    /// Selects new voters after half of them have departed. Every member must accept.
+    Reelect {
+        /// A hash of the member list, which must be the same on every member.
+        members: u64,
     },
 }
 

@@ -11,7 +11,8 @@ use super::{Decision, Epoch};
 pub struct History {
     /// Sorted by epoch.
     decisions: Vec<Decision>,
-    removed_by: BTreeMap<NodeId, NodeId>,
+    /// The author and the number of each node's removal.
+    removed_by: BTreeMap<NodeId, (NodeId, u64)>,
 }
 
 impl History {
@@ -33,9 +34,15 @@ impl History {
     /// Returns the node that takes over a removed node's ranges: the author of the removal or, if
     /// that node was removed too, its successor.
     pub fn successor(&self, node: NodeId) -> Option<NodeId> {
-        let chain = std::iter::successors(self.removed_by.get(&node), |by| self.removed_by.get(by));
+        self.succession(node).map(|(successor, _)| successor)
+    }
+
+    /// Returns a removed node's successor, and the number of the decision that appointed it.
+    pub fn succession(&self, node: NodeId) -> Option<(NodeId, u64)> {
+        let removal = |node| self.removed_by.get(&node).copied();
+        let chain = std::iter::successors(removal(node), |(by, _)| removal(*by));
         // Forced removals can form a cycle.
-        chain.take(self.removed_by.len()).copied().find(|by| !self.is_removed(*by))
+        chain.take(self.removed_by.len()).find(|(by, _)| !self.is_removed(*by))
     }
 
     /// Lists the kept decisions that follow an epoch, in order.
@@ -46,7 +53,8 @@ impl History {
     /// Appends a later decision, and returns the epoch of the one that it makes obsolete.
     pub(super) fn push(&mut self, decision: Decision) -> Option<Epoch> {
         let obsolete = self.decisions.pop_if(|last| last.removed().next().is_none());
-        self.removed_by.extend(decision.removed().map(|node| (node, decision.author)));
+        let by = (decision.author, decision.epoch.number);
+        self.removed_by.extend(decision.removed().map(|node| (node, by)));
         self.decisions.push(decision);
         obsolete.map(|decision| decision.epoch)
     }

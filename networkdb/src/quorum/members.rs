@@ -42,14 +42,18 @@ impl Members {
     pub fn next_change(&self, history: &History, author: NodeId) -> Option<Change> {
         let voters = history.voters()?;
         let remaining = || self.current().filter(|node| !history.is_removed(*node));
-        let new = remaining().find(|node| self.can_vote(*node) && !voters.contains(node));
+        let mut spare = remaining().filter(|node| self.can_vote(*node) && !voters.contains(node));
+        let new = spare.next();
+        // An even number of voters survives no more failures than one voter fewer. And a spare node
+        // replaces a failed voter at once, whereas a demotion takes minutes.
+        let promoted = new.filter(|_| voters.len().is_multiple_of(2) || spare.next().is_some());
         let absent = || voters.iter().copied().filter(|node| !self.can_vote(*node));
         let targets: BTreeSet<NodeId> =
             remaining().filter(|node| self.is_expired(*node)).take(TARGETS_MAX).collect();
-        absent()
-            .filter_map(|old| Some(Change::Replace { old, new: new? }))
+        std::iter::once(Change::Reelect { members: self.hash() })
+            .chain(absent().filter_map(|old| Some(Change::Replace { old, new: new? })))
             .chain(absent().map(Change::Leave))
-            .chain(new.map(Change::Promote))
+            .chain(promoted.map(Change::Promote))
             .chain([Change::Remove { targets, evidence: Evidence::Expired }])
             .chain(absent().map(Change::Demote))
             .find(|change| rules::apply(history, author, change.clone(), self).is_ok())
@@ -59,13 +63,14 @@ impl Members {
     pub(super) fn supports(&self, change: &Change, author: NodeId) -> bool {
         match change {
             Change::Enable => !self.is_mixed(),
+            Change::Reelect { members } => *members == self.hash(),
             Change::Promote(node) => self.can_vote(*node),
             Change::Demote(node) => self.is_failed_for(*node, DEMOTION_DELAY),
             Change::Replace { old, new } => !self.can_vote(*old) && self.can_vote(*new),
             Change::Leave(node) => *node == author || self.health(*node) == Some(Health::Gone),
             Change::Remove { targets, evidence } => {
                 let is_dead = |node: &NodeId| match evidence {
-                    Evidence::Operator | Evidence::Swarm => {
+                    Evidence::Operator | Evidence::Swarm | Evidence::Departed => {
                         self.health(*node) != Some(Health::Live)
                     }
                     Evidence::Expired => self.is_expired(*node),
@@ -80,11 +85,29 @@ impl Members {
         self.0.iter().filter(|(_, one)| one.health != Health::Gone).map(|(node, _)| *node)
     }
 
+    /// Lists the live and the failed members that have this protocol.
+    pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.current().filter(|node| self.0[node].has_protocol)
+    }
+
+    /// Returns the hash for [`Change::Reelect`].
+    pub fn hash(&self) -> u64 {
+        let ids: Vec<u8> = self.current().flat_map(|node| *node.as_bytes()).collect();
+        xxhash_rust::xxh3::xxh3_64(&ids)
+    }
+
+    /// Returns whether too few of the voters are left ever to form a majority.
+    pub(super) fn has_lost(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let gone = voters.iter().filter(|node| self.health(**node) == Some(Health::Gone));
+        gone.count() * 2 >= voters.len()
+    }
+
     fn health(&self, node: NodeId) -> Option<Health> {
         self.0.get(&node).map(|member| member.health)
     }
 
-    fn can_vote(&self, node: NodeId) -> bool {
+    /// Returns whether a node is live and has this protocol.
+    pub fn can_vote(&self, node: NodeId) -> bool {
         self.0.get(&node).is_some_and(|one| one.has_protocol && one.health == Health::Live)
     }
 

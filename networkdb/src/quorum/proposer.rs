@@ -11,6 +11,8 @@ use super::{Ballot, Body, Change, Decision, Members, Output, Quorum, Refusal, ru
 pub(super) struct Attempt {
     pub(super) ballot: Ballot,
     decision: Decision,
+    /// The change that the acceptors check in the first phase.
+    change: Option<Change>,
     phase: Phase,
     acceptors: BTreeSet<NodeId>,
     /// The number of replies that complete a phase.
@@ -53,6 +55,14 @@ impl Quorum {
         Ok(())
     }
 
+    /// Tests a change without proposing it.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub fn check(&self, change: Change, members: &Members) -> Result<(), Refusal> {
+        rules::apply(&self.history, self.node, change, members).map(drop)
+    }
+
     /// Starts an attempt to complete the proposal that this node has accepted, if there is one. Its
     /// proposer may have failed.
     pub fn resume(&mut self, members: &Members) {
@@ -67,12 +77,14 @@ impl Quorum {
         let ballot = Ballot { round, node: self.node };
         // A proposer without a vote also stores its ballot, so that it never reuses one.
         self.promise(ballot);
-        let voters = self.history.voters();
-        let acceptors = voters.cloned().unwrap_or_else(|| members.current().collect());
+        let is_election = matches!(decision.change, Change::Reelect { .. });
+        let voters = self.history.voters().filter(|_| !is_election);
+        let acceptors = voters.cloned().unwrap_or_else(|| members.participants().collect());
         let needed = voters.map_or(acceptors.len(), |voters| voters.len() / 2 + 1);
         let (phase, replied) = (Phase::Prepare { adopted: None }, BTreeSet::new());
-        self.attempt = Some(Attempt { ballot, decision, phase, acceptors, needed, replied });
-        self.ask_acceptors(&Body::Prepare { ballot, change }, members);
+        self.attempt =
+            Some(Attempt { ballot, decision, change, phase, acceptors, needed, replied });
+        self.ask_acceptors(members);
     }
 
     pub(super) fn on_promise(
@@ -92,8 +104,7 @@ impl Quorum {
         if attempt.count(from) {
             attempt.phase = Phase::Accept;
             attempt.replied.clear();
-            let decision = attempt.decision.clone();
-            self.ask_acceptors(&Body::Accept { ballot, decision }, members);
+            self.ask_acceptors(members);
         }
     }
 
@@ -116,10 +127,21 @@ impl Quorum {
         }
     }
 
-    /// This node's own reply completes a phase only if there is no other acceptor.
-    fn ask_acceptors(&mut self, body: &Body, members: &Members) {
-        let acceptors = self.attempt.as_ref().map(|attempt| attempt.acceptors.clone());
-        for to in acceptors.into_iter().flatten() {
+    /// Returns whether an attempt of this node is waiting for replies.
+    pub const fn is_proposing(&self) -> bool {
+        self.attempt.is_some()
+    }
+
+    /// Sends the current attempt's request to the acceptors that have not replied.
+    pub fn ask_acceptors(&mut self, members: &Members) {
+        let Some(attempt) = self.attempt.clone() else { return };
+        let Attempt { ballot, change, decision, .. } = attempt;
+        let body = match attempt.phase {
+            Phase::Prepare { .. } => Body::Prepare { ballot, change },
+            Phase::Accept => Body::Accept { ballot, decision },
+        };
+        // This node's own reply completes a phase only if there is no other acceptor.
+        for &to in attempt.acceptors.difference(&attempt.replied) {
             self.deliver(to, body.clone(), members);
         }
     }

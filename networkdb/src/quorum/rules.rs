@@ -50,6 +50,11 @@ pub(super) fn apply(
             require(before == 0, Refusal::Outdated)?;
             voters.extend(members.current().take(VOTERS_MAX));
         }
+        Change::Reelect { .. } => {
+            require(members.has_lost(&voters), Refusal::Outdated)?;
+            let remaining = members.participants().filter(|node| !history.is_removed(*node));
+            voters = remaining.take(VOTERS_MAX).collect();
+        }
         Change::Promote(node) => require(voters.insert(*node), Refusal::Outdated)?,
         Change::Demote(node) => {
             require(voters.remove(node), Refusal::Outdated)?;
@@ -59,9 +64,10 @@ pub(super) fn apply(
             require(voters.insert(*new) && voters.remove(old), Refusal::Outdated)?;
         }
         Change::Leave(node) => require(voters.remove(node), Refusal::Outdated)?,
-        Change::Remove { targets, .. } => {
+        Change::Remove { targets, evidence } => {
             voters.retain(|voter| !targets.contains(voter));
-            require(before >= VOTERS_MIN && voters.len() * 2 > before, Refusal::TooFewVoters)?;
+            let has_enough = before >= VOTERS_MIN || *evidence == Evidence::Departed;
+            require(has_enough && voters.len() * 2 > before, Refusal::TooFewVoters)?;
         }
     }
     require(!voters.is_empty(), Refusal::TooFewVoters)?;
@@ -91,7 +97,7 @@ fn check_nodes(
     let remains = |node: &NodeId| require(!history.is_removed(*node), Refusal::Removed(*node));
     remains(&author)?;
     match change {
-        Change::Enable | Change::Demote(_) | Change::Leave(_) => {}
+        Change::Enable | Change::Reelect { .. } | Change::Demote(_) | Change::Leave(_) => {}
         Change::Promote(new) | Change::Replace { new, .. } => remains(new)?,
         Change::Remove { targets, .. } => {
             require((1..=TARGETS_MAX).contains(&targets.len()), Refusal::Limit)?;

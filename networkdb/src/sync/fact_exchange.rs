@@ -79,6 +79,13 @@ impl Sync {
         self.peers.get(node).is_some_and(|peer| peer.facts_synced)
     }
 
+    pub(crate) fn resync_facts(&mut self) {
+        for node in self.peers.up().collect::<Vec<_>>() {
+            self.peers.add(node).facts_synced = false;
+            self.check(node);
+        }
+    }
+
     pub(crate) fn take_facts(&mut self, relay: Relay, facts: Vec<WireFact>, now: Instant) {
         for fact in facts {
             match self.join_fact(&fact) {

@@ -4,7 +4,7 @@ use weft_networkdb::quorum::Change;
 
 use self::Request::{Propose, Resume};
 use crate::bugs::Bug;
-use crate::host::{id, remove};
+use crate::host::{all_live, id, remove};
 use crate::model::check;
 
 #[derive(Debug)]
@@ -20,6 +20,8 @@ pub(crate) struct Scenario {
     pub(crate) voters: usize,
     /// Pairs of a node and a peer that is missing from its member list.
     pub(crate) unknown: Vec<(usize, usize)>,
+    /// Nodes that have left when a new election starts. Their earlier votes can still arrive.
+    pub(crate) departing: Vec<usize>,
     pub(crate) requests: Vec<(usize, Request)>,
     /// Some run must reach this many decisions, including the one that enables the quorum.
     pub(crate) epochs: usize,
@@ -137,4 +139,11 @@ fn a_removed_node_tries_to_remove_its_successor() {
 #[test]
 fn a_node_without_a_vote_changes_its_proposal() {
     Scenario::new(4, 3, 2).with(3, remove(&[1])).with(3, remove(&[2])).with_resume(0).verify();
+}
+
+#[test]
+fn an_election_races_with_the_last_votes_of_departed_voters() {
+    let election = Change::Reelect { members: all_live([2, 3]).hash() };
+    let scenario = Scenario { departing: vec![0, 1], ..Scenario::new(4, 3, 2) };
+    scenario.with(2, election).with(3, Change::Promote(id(3))).with_resume(2).verify();
 }

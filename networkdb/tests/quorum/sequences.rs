@@ -103,7 +103,7 @@ fn a_node_returns_after_all_its_peers_were_replaced_many_times() {
         cluster.start(Host::new(id(old + 3)));
     }
     cluster.start(absent);
-    assert_eq!(cluster.voters(), [0, 201, 202, 203]);
+    assert_eq!(cluster.voters(), [201, 202, 203]);
     assert_eq!(cluster.running[&0].quorum.history(), cluster.history());
     assert_eq!(cluster.running[&0].decisions.len(), 201);
     assert_eq!(cluster.history().successor(id(1)), Some(id(201)));
@@ -171,4 +171,17 @@ fn an_older_release_gets_no_vote_and_suspends_automatic_removal() {
     cluster.member(3).health = Health::Gone;
     cluster.settle();
     assert!(cluster.history().is_removed(id(0)));
+}
+
+#[test]
+fn all_remaining_members_elect_new_voters_after_a_majority_has_left() {
+    let mut cluster = Cluster::new(4);
+    for node in [0, 1] {
+        cluster.running.remove(&node);
+        cluster.member(node).health = Health::Gone;
+    }
+    let absent = cluster.fail(2, MINUTE).unwrap();
+    assert_eq!(cluster.voters(), [0, 1, 2]);
+    cluster.start(absent);
+    assert_eq!(cluster.voters(), [2, 3]);
 }

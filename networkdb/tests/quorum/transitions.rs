@@ -128,10 +128,15 @@ fn drop_unused_vote(host: &mut Host) {
 fn worst_view(scenario: &Scenario, node: usize, change: Option<&Change>) -> Members {
     let known = (0..scenario.nodes).filter(|peer| !scenario.unknown.contains(&(node, *peer)));
     let mut members = all_live(known);
+    if !matches!(change, Some(Change::Leave(_) | Change::Promote(_))) {
+        let gone = Member { health: Health::Gone, ..LIVE };
+        members.0.extend(scenario.departing.iter().map(|peer| (id(*peer), gone)));
+    }
     let failed = match change {
         Some(Change::Demote(old) | Change::Replace { old, .. }) => vec![*old],
         Some(Change::Remove { targets, .. }) => targets.iter().copied().collect(),
-        Some(Change::Enable | Change::Promote(_) | Change::Leave(_)) | None => Vec::new(),
+        Some(Change::Enable | Change::Reelect { .. } | Change::Promote(_) | Change::Leave(_))
+        | None => Vec::new(),
     };
     for peer in failed.into_iter().filter(|peer| *peer != id(node)) {
         members.0.insert(peer, Member { health: Health::Failed(DEMOTION_DELAY), ..LIVE });

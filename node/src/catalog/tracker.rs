@@ -7,6 +7,7 @@ use weft_api::{Boot, EndpointId, NetworkId, NodeId};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
 
+use super::duplicates::Duplicates;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
 use crate::services::Service;
@@ -23,6 +24,7 @@ const RETURN_DELAY: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     pub(crate) catalog: Catalog,
+    pub(super) duplicates: Duplicates,
     /// The peers whose records come from the stored catalog, each with the sequence number up to
     /// which its log must arrive to replace them.
     restored: BTreeMap<(NetworkId, NodeId), u64>,
@@ -74,6 +76,7 @@ impl Tracker {
             let stored = stored.filter_map(|(id, one)| one.forwarding_entry(network, id));
             entries.extend(stored.filter(|entry| !keys.contains(&entry.key)));
         }
+        entries.retain(|entry| !self.duplicates.withholds(network, table, &entry.key));
         entries
     }
 
@@ -85,6 +88,7 @@ impl Tracker {
         if matches!(event.cause, Cause::Hidden | Cause::Returned) {
             return;
         }
+        self.reinstate(db, network);
         let mut container = self.catalog.container(network, endpoint).cloned().unwrap_or_default();
         // A third node's copy of the owner's log can be older than the stored record.
         if self.is_restored(network, owner) && db.log_progress(network, owner).1 < container.seq {
@@ -102,6 +106,7 @@ impl Tracker {
         network: NetworkId,
         selects: impl Fn(EndpointId, NodeId) -> bool,
     ) {
+        self.reinstate(db, network);
         let known = self.catalog.network(network);
         let known = known.records().filter(|(endpoint, one)| selects(*endpoint, one.node));
         let mut all: BTreeMap<_, _> = known.map(|(id, _)| (id, Container::default())).collect();
@@ -122,12 +127,25 @@ impl Tracker {
         new.seq = old.map_or(0, |old| old.seq);
         if old != Some(&new) {
             (_, new.seq) = db.log_progress(network, new.node);
+            if old.is_none_or(|old| old.addresses != new.addresses) {
+                self.duplicates.check_later(network, &new.addresses);
+            }
             let exists = new.mac.is_some() || !new.names.is_empty();
             self.catalog.set(network, id, exists.then_some(new));
         }
     }
 
-    pub(crate) fn remove(&mut self, network: NetworkId, endpoint: EndpointId) {
+    /// Returns a network's excluded duplicates to the catalog, until the end of the current input.
+    pub(super) fn reinstate(&mut self, db: &NetworkDb, network: NetworkId) {
+        for (id, container) in self.duplicates.excluded.remove(&network).unwrap_or_default() {
+            self.duplicates.check_later(network, &container.addresses);
+            let is_reachable = self.is_reachable(db, &container);
+            self.catalog.set(network, id, Some(Container { is_reachable, ..container }));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, db: &NetworkDb, network: NetworkId, endpoint: EndpointId) {
+        self.reinstate(db, network);
         self.catalog.set(network, endpoint, None);
     }
 
@@ -239,7 +257,7 @@ impl Container {
         self.host_boot.zip(current).is_some_and(|(then, current)| then != current)
     }
 
-    fn forwarding_entry(&self, network: NetworkId, id: EndpointId) -> Option<Entry> {
+    pub(super) fn forwarding_entry(&self, network: NetworkId, id: EndpointId) -> Option<Entry> {
         let value = self.peer_record.as_deref()?.into();
         let (table, key) = (PEER_TABLE.into(), id.to_string().into());
         Some(Entry { network, table, key, value, owner: self.node, seq: self.seq, stamp: 0 })

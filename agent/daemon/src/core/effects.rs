@@ -54,6 +54,7 @@ impl Core {
                 self.pending_events.push(CoreEvent::Ready);
             }
             Effect::RolledBack(reason) => self.rolled_back(reason),
+            Effect::Removed { .. } => {}
             Effect::Keys(ring) => self.use_keys(ring),
             Effect::PeerMessage { from, bytes } => {
                 // Messages may be dropped. A sender that needs a response retries or gives up.

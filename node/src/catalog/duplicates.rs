@@ -1,0 +1,108 @@
+//! Uses only one of the containers that have the same address on different nodes.
+//!
+//! That happens if a node was removed behind a partition (ADR 54). The container whose node owns
+//! the address wins. The others get no forwarding entry, name or policy identity on this host, so
+//! it does not matter how long their nodes take to detach them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_networkdb::{Cause, Change, Entry, TableEvent};
+use weft_planner::PEER_TABLE;
+
+use super::Container;
+use crate::{Effect, Node};
+
+#[derive(Debug, Default)]
+pub(super) struct Duplicates {
+    /// The records that are kept out of the catalog.
+    pub(super) excluded: BTreeMap<NetworkId, Vec<(EndpointId, Container)>>,
+    /// The endpoints whose forwarding entries the network driver does not have.
+    withheld: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
+    unchecked: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
+}
+
+impl Duplicates {
+    pub(super) fn check_later(&mut self, network: NetworkId, addresses: &[IpAddr]) {
+        self.unchecked.entry(network).or_default().extend(addresses);
+    }
+
+    pub(super) fn withholds(&self, network: NetworkId, table: &str, key: &str) -> bool {
+        let withheld = self.withheld.get(&network).filter(|_| table == PEER_TABLE);
+        withheld.is_some_and(|all| key.parse::<EndpointId>().is_ok_and(|id| all.contains(&id)))
+    }
+}
+
+impl Node {
+    /// Call this after each input, before the catalog or the effects are read.
+    pub(crate) fn resolve_duplicates(&mut self, have_owners_changed: bool) {
+        if have_owners_changed {
+            for network in Vec::from_iter(self.tracker.duplicates.excluded.keys().copied()) {
+                self.tracker.reinstate(&self.db, network);
+            }
+        }
+        for (network, addresses) in std::mem::take(&mut self.tracker.duplicates.unchecked) {
+            let losers = self.find_losers(network, &addresses);
+            let before = self.tracker.duplicates.withheld.remove(&network).unwrap_or_default();
+            for &id in losers.difference(&before) {
+                self.emit_forwarding_event(network, id, Change::Delete);
+            }
+            for &id in before.difference(&losers) {
+                self.emit_forwarding_event(network, id, Change::Create);
+            }
+            if !losers.is_empty() {
+                self.exclude(network, losers);
+            }
+        }
+    }
+
+    fn find_losers(&self, network: NetworkId, among: &BTreeSet<IpAddr>) -> BTreeSet<EndpointId> {
+        let mut losers = BTreeSet::new();
+        let has_owners = self.db.definition(network).is_some_and(|one| one.ipam == crate::IPAM);
+        if !has_owners || !self.voting.is_enabled() {
+            return losers;
+        }
+        let mut holders: BTreeMap<IpAddr, Vec<(EndpointId, NodeId)>> = BTreeMap::new();
+        for (id, container) in self.catalog().network(network).containers() {
+            for address in container.addresses.iter().filter(|one| among.contains(one)) {
+                holders.entry(*address).or_default().push((id, container.node));
+            }
+        }
+        holders.retain(|_, all| all.iter().any(|(_, node)| *node != all[0].1));
+        for (address, all) in holders {
+            // A Swarm's leader assigns its addresses to tasks on any node.
+            let space = self.space_of(network, address);
+            if let Some(space) = space.filter(|one| self.ipam.allocation(*one, address).is_none()) {
+                let owner = self.ipam.owner(space, address);
+                losers.extend(all.iter().filter(|(_, node)| Some(*node) != owner).map(|one| one.0));
+            }
+        }
+        losers
+    }
+
+    fn emit_forwarding_event(&mut self, network: NetworkId, id: EndpointId, change: Change) {
+        let container = self.catalog().container(network, id).filter(|one| one.node != self.id);
+        let Some(entry) = container.and_then(|one| one.forwarding_entry(network, id)) else {
+            return;
+        };
+        let Entry { table, key, value, owner, .. } = entry;
+        let (cause, prev) = (Cause::Superseded, (change == Change::Delete).then(|| value.clone()));
+        let event = TableEvent { network, table, key, change, cause, owner, value, prev };
+        self.outputs.push_back(Effect::Table(event));
+    }
+
+    fn exclude(&mut self, network: NetworkId, losers: BTreeSet<EndpointId>) {
+        let (catalog, duplicates) = (&mut self.tracker.catalog, &mut self.tracker.duplicates);
+        for &id in &losers {
+            let record = catalog.container(network, id).cloned();
+            duplicates.excluded.entry(network).or_default().extend(record.map(|one| (id, one)));
+            catalog.set(network, id, None);
+        }
+        duplicates.withheld.insert(network, losers);
+        self.outputs.retain(|effect| {
+            !matches!(effect, Effect::Table(event) if event.change != Change::Delete
+                && duplicates.withholds(event.network, &event.table, &event.key))
+        });
+    }
+}
