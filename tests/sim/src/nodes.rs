@@ -23,6 +23,7 @@ mod mend;
 mod model;
 mod mutation;
 mod policy;
+mod removal;
 mod restarts;
 pub mod schedule;
 mod step;
@@ -106,6 +107,12 @@ pub struct Nodes {
     pub odd_engines: bool,
     /// Whether containers exit while the agent is down.
     pub vanishing: bool,
+    /// Whether `weft init` enables the quorum. If not, the cluster behaves like an upgraded one.
+    pub starts_with_quorum: bool,
+    /// The `forget_after_seconds` of the agents that start from now on.
+    pub forget_after_seconds: Option<u32>,
+    /// The VNIs that `weft init` gives the cluster.
+    vnis: std::ops::RangeInclusive<u32>,
     /// Whether the caller catches invariant violations and reports them itself. Otherwise, a
     /// violation panics with the full report.
     is_watched: bool,
@@ -141,6 +148,9 @@ impl Nodes {
             odd_drivers: false,
             odd_engines: false,
             vanishing: false,
+            starts_with_quorum: true,
+            forget_after_seconds: None,
+            vnis: Self::pools().vnis,
             is_watched: false,
         }
     }

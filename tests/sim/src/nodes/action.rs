@@ -34,10 +34,15 @@ impl Nodes {
         let identity = self.new_identity();
         self.start(host, identity);
         let now = self.local(host);
+        let pools = ClusterPools { vnis: self.vnis.clone(), ..Self::pools() };
+        let has_quorum = self.starts_with_quorum && !self.planted.is(Mutation::SkipsQuorum);
         let process = self.process_mut(host);
         process.is_resumed = true;
         process.writes.push(super::host::Host::joined_mark());
-        process.node.found_cluster(&Self::pools(), now);
+        process.node.found_cluster(&pools, now);
+        if has_quorum {
+            self.enable_quorum(host);
+        }
         self.drain(host);
         // The operator has received the response, so a simulated crash must not lose the disk
         // writes made so far. Discard the writes that would undo them.

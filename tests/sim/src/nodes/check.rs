@@ -106,7 +106,8 @@ impl Nodes {
                 })?;
             }
             for space in self.spaces(host) {
-                let (owned, all) = (owned.get(&space).copied().unwrap_or(0), size(&space));
+                let (owned, all) =
+                    (owned.get(&space).copied().unwrap_or(0), size(&space, &self.vnis));
                 ensure(owned == all, &|| {
                     format!("{owned} of {all} in {space:?} have an owner on host {host}")
                 })?;
@@ -202,13 +203,13 @@ fn difference(is: &BTreeMap<String, NodeId>, must: &BTreeMap<String, NodeId>) ->
     format!("unexpected {:?}, missing {:?}", only(is, must), only(must, is))
 }
 
-fn size(space: &Space) -> u128 {
+fn size(space: &Space, vnis: &std::ops::RangeInclusive<u32>) -> u128 {
     match space {
         Space::Subnet { pool, .. } => {
             let bits = if pool.is_ipv4() { 32 } else { 128 };
             1 << (bits - pool.prefix())
         }
-        Space::Vni => Nodes::pools().vnis.count() as u128,
+        Space::Vni => u128::from(vnis.end() - vnis.start()) + 1,
         Space::Blocks(blocks) => 1 << (blocks.block_prefix - blocks.pool.prefix()),
     }
 }

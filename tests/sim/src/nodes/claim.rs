@@ -27,6 +27,9 @@ impl Nodes {
             }
             (Claimed::Forget(victims), Outcome::Forgotten(nodes)) => {
                 self.note_on(host, format!("is the successor of {victims:?}"));
+                if self.planted.is(super::Mutation::SkipsQuorum) {
+                    self.removed(host, &nodes, self.node(host).id());
+                }
                 self.ledger.tally.forgotten += nodes.len() as u64;
             }
             (claimed, Outcome::Refused(error)) => {
@@ -71,6 +74,8 @@ impl Nodes {
         let subject: (FactKind, [u8; 16]) = match outcome {
             Outcome::Defined(definition) => (FactKind::DEFINITION, *definition.id.as_bytes()),
             Outcome::Deleted(network) => (FactKind::DELETED, *network.as_bytes()),
+            // A decision needs only a majority of the voters.
+            Outcome::Forgotten(_) if self.node(host).quorum_status().voters.is_some() => return,
             Outcome::Forgotten(nodes) => match nodes.first() {
                 Some(node) => (FactKind::FORGOTTEN, *node.as_bytes()),
                 None => return,

@@ -6,6 +6,7 @@ use rand::Rng;
 use weft_api::{Boot, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamInput};
 use weft_node::catalog::Catalog;
+use weft_node::voting::Declaration;
 use weft_node::{Node, NodeConfig};
 use weft_planner::{Host as OverlayHost, Planner};
 
@@ -165,6 +166,8 @@ impl Nodes {
                 self.fail(Invariant::NoFault, what);
             }
         };
+        let forget_after_seconds = self.forget_after_seconds;
+        node.declare(Declaration { forget_after_seconds, swarm: None }, self.local(host));
         let stored = std::mem::take(&mut self.hosts[host].stored_catalog);
         if self.hosts[host].id() == Some(identity.node) {
             node.restore_catalog(&Catalog::decode(&stored), self.local(host));

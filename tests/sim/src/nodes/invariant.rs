@@ -7,6 +7,10 @@ use std::fmt;
 pub enum Invariant {
     /// No IP address is assigned to two existing endpoints.
     OneEndpointAnAddress,
+    /// No host forwards to or resolves two running containers with the same address.
+    OneReachableHolder,
+    /// Without `--force`, no two groups remove each other, and a removal has one author.
+    NoMutualRemoval,
     /// A released address is not reused during the reuse delay, unless the node has no other free
     /// address.
     AddressesRest,
@@ -58,8 +62,10 @@ pub enum Invariant {
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::OneEndpointAnAddress,
+        Self::OneReachableHolder,
+        Self::NoMutualRemoval,
         Self::AddressesRest,
         Self::NamedIsGiven,
         Self::EndpointsSettle,

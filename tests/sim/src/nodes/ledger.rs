@@ -29,7 +29,8 @@ pub(super) struct Allowance {
     /// network with the same name or pool.
     pub(super) partitioned: bool,
     /// Whether two endpoints may share an address, because a node was removed with
-    /// `weft forget --force`, or kept running after `weft forget` removed it.
+    /// `weft forget --force`, or kept running after its removal, or because a node was absent when
+    /// the removed node's ranges were taken over.
     pub(super) forced: bool,
     /// Whether address ranges may stay assigned to a node that is no longer a member. This happens
     /// if a peer did not acknowledge that node's leave, or if a disk was lost.
@@ -45,6 +46,8 @@ pub(super) struct Ledger {
     pub(super) allowance: Allowance,
     /// Nodes that any member has removed with `weft forget`. The checks ignore these nodes' disks.
     pub(super) forgotten: BTreeSet<NodeId>,
+    /// The author of each removal that the voters have decided.
+    pub(super) removed_by: BTreeMap<NodeId, NodeId>,
     /// The changes that needed the peers' agreement (claims) and have succeeded. Each is identified
     /// by the kind of record that it wrote, and the id of the network or node.
     pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
@@ -212,6 +215,7 @@ impl Ledger {
         let holders = self.bound.entry(key).or_default();
         let other = holders.iter().map(|(of, _)| *of).find(|of| *of != id);
         let was_its = !holders.insert((id, new.record)) || holders.len() > 1;
+        self.tally.duplicates += u64::from(other.is_some() && is_new);
         if let Some(other) = other.filter(|_| !self.allowance.forced) {
             let what = format!(
                 "{} of {} is bound to {} and {}",

@@ -38,6 +38,11 @@ impl Nodes {
             self.run(Duration::from_millis(200));
         }
         self.forget_lost();
+        self.remove_unused_endpoints();
+    }
+
+    /// Removes the endpoints of deleted networks, and those that engines abandoned.
+    pub(super) fn remove_unused_endpoints(&mut self) {
         for host in 0..self.len() {
             for (endpoint, network) in self.endpoints(host) {
                 if self.node(host).db().is_deleted(network) {

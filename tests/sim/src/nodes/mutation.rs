@@ -73,11 +73,15 @@ pub enum Mutation {
     AcknowledgesRefused,
     /// The disk cuts a record in half.
     DamagesRecord,
+    /// A removal needs a majority of the local member list, instead of the voters.
+    SkipsQuorum,
+    /// The driver also receives the entries of containers whose nodes have lost their addresses.
+    ForwardsToDuplicates,
 }
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -105,12 +109,16 @@ impl Mutation {
         Self::Floods,
         Self::AcknowledgesRefused,
         Self::DamagesRecord,
+        Self::SkipsQuorum,
+        Self::ForwardsToDuplicates,
     ];
 
     /// Returns the invariant whose check must detect this bug.
     pub const fn breaks(self) -> Invariant {
         match self {
             Self::HandsOutTwice | Self::KeepsRecord => Invariant::OneEndpointAnAddress,
+            Self::SkipsQuorum => Invariant::NoMutualRemoval,
+            Self::ForwardsToDuplicates => Invariant::OneReachableHolder,
             Self::SkipsRest => Invariant::AddressesRest,
             Self::RefusesNamed => Invariant::NamedIsGiven,
             Self::NeverMakes | Self::NeverJoins | Self::NeverLeaves | Self::NeverEnds => {

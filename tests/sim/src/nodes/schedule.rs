@@ -1,6 +1,7 @@
 //! Random schedules of actions and faults, generated from one seed.
 
 mod knobs;
+mod replacement;
 mod turn;
 
 use std::any::Any;
@@ -85,11 +86,22 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.odd_drivers = knobs.odd_drivers != Faults::Never;
     nodes.odd_engines = knobs.odd_engines != Faults::Never;
     nodes.vanishing = knobs.vanishing != Faults::Never;
+    if knobs.replacements > 0 {
+        return replacement::run(nodes, rng, knobs);
+    }
+    // A quarter of the clusters are upgraded ones, half of which try to enable the quorum midway.
+    nodes.starts_with_quorum = nodes.seed % 4 != 3;
+    let enable_at = (nodes.seed % 8 == 7).then_some(knobs.actions / 2);
     nodes.init(0);
     nodes.run(millis(rng.random_range(0..200)));
     gather(nodes, rng);
     let mut scheduler = Scheduler { nodes, rng, knobs, snapshots: Vec::new() };
-    for _ in 0..knobs.actions {
+    for action in 0..knobs.actions {
+        if enable_at == Some(action)
+            && let Some(host) = scheduler.member()
+        {
+            scheduler.nodes.enable_quorum(host);
+        }
         scheduler.act();
         scheduler.remember_disk();
         let pause = if scheduler.rng.random_bool(0.2) { 4000 } else { 600 };

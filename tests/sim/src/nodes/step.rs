@@ -195,6 +195,7 @@ impl Nodes {
         }
         self.publish_catalog(host);
         self.program(host);
+        self.check_reachable_holders(host);
         self.plan_wake(host);
     }
 
@@ -248,6 +249,7 @@ impl Nodes {
         self.trace.add(host, at, &write.key);
         self.trace.add(host, at, write.value.as_deref().unwrap_or_default());
         let undo = self.hosts[host].disk.exchange(write.clone());
+        self.ledger.allowance.forced |= self.is_uninformed_takeover(host, &write, &undo);
         let reuse_delay = REUSE_DELAY.mul_f64(1.0 - 2.0 * f64::from(self.drift_ppm) / 1e6);
         let node = node.filter(|_| !self.hosts[host].is_stale);
         let is_last = why == WriteCause::Written && self.is_last(host, &write);
@@ -351,6 +353,7 @@ impl Nodes {
                 let at = self.now + TABLES_SETTLE;
                 self.schedule(at, Event::TablesSettled { host, generation });
             }
+            Effect::Removed { nodes, successor, .. } => self.removed(host, &nodes, successor),
             Effect::RolledBack(by) => self.rolled_back(host, by),
             Effect::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
             Effect::Member(MemberEvent::Failed(_)) => self.partitioned(),

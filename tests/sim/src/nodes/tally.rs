@@ -27,6 +27,12 @@ macro_rules! tally {
 }
 
 tally! {
+    /// Hosts that were destroyed and replaced.
+    replacements,
+    /// Nodes that the voters removed.
+    removals,
+    /// Addresses that two members had at once, on different sides of a partition.
+    duplicates,
     /// Events processed.
     events,
     /// Endpoints whose record was committed.

@@ -6,6 +6,7 @@ mod hostile;
 mod key_rotation;
 mod networkdb;
 mod policies;
+mod quorum;
 mod simulator;
 mod swarm;
 mod tables;

@@ -93,6 +93,9 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
     let knobs = match mutation {
         // Enable no other faults, so that only the mutation can cause the failure.
         Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
+        Mutation::SkipsQuorum | Mutation::ForwardsToDuplicates => {
+            with(&[("replacements", "4"), ("splits", "always")])
+        }
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

@@ -16,6 +16,8 @@ macro_rules! knobs {
         pub struct Knobs {
             /// Number of actions.
             pub actions: u32,
+            /// If not zero, the run replaces this many hosts instead of performing `actions`.
+            pub replacements: u32,
             /// The range for the number of hosts. `None` means 3 to 25, with small clusters more
             /// likely.
             pub hosts: Option<RangeInclusive<usize>>,
@@ -38,6 +40,7 @@ macro_rules! knobs {
             /// Settings without faults.
             pub const CALM: Self = Self {
                 actions: 40,
+                replacements: 0,
                 hosts: None,
                 loss: 0.0,
                 duplicate: 0.0,
@@ -147,6 +150,7 @@ impl Knobs {
         let millis = || value.parse().map(Duration::from_millis).map_err(|_| bad());
         match name {
             "actions" => self.actions = value.parse().map_err(|_| bad())?,
+            "replacements" => self.replacements = value.parse().map_err(|_| bad())?,
             "hosts" => {
                 let (from, to) = value.split_once("..").unwrap_or((value, value));
                 let number = |text: &str| text.parse::<usize>().map_err(|_| bad());
@@ -176,6 +180,7 @@ impl Knobs {
     /// Selects the number of hosts for one seed.
     pub(super) fn hosts(&self, rng: &mut ChaCha8Rng) -> usize {
         match &self.hosts {
+            _ if self.replacements > 0 => super::replacement::HOSTS,
             Some(hosts) => rng.random_range(hosts.clone()),
             None => match rng.random_range(0..100) {
                 0..70 => rng.random_range(3..=7),

@@ -54,7 +54,7 @@ impl Scheduler<'_> {
     }
 
     /// Picks a running member that is not stalled.
-    fn member(&mut self) -> Option<usize> {
+    pub(super) fn member(&mut self) -> Option<usize> {
         let nodes = &self.nodes;
         let members: Vec<usize> = nodes.members().filter(|host| !nodes.is_stalled(*host)).collect();
         members.choose(self.rng).copied()
