@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use weft_api::NodeId;
+use weft_api::{EndpointId, NodeId};
 use weft_networkdb::quorum::{
     self, Change, Decision, Evidence, Health, Member, Members, Quorum, Refusal,
 };
@@ -67,6 +67,8 @@ pub(crate) struct Voting {
     is_stopped: bool,
     /// The members whose removal is news, unlike the removals that a new node catches up on.
     unreported: BTreeSet<NodeId>,
+    /// The endpoints that are being deleted because their addresses were taken over.
+    detaching: BTreeSet<EndpointId>,
     failures: failures::Failures,
     heartbeat: messages::Heartbeat,
     lease: lease::Lease,
@@ -85,6 +87,7 @@ impl Voting {
             due: Some(now),
             is_stopped: false,
             unreported: db.members().filter(|one| !one.state.is_gone()).map(|one| one.id).collect(),
+            detaching: BTreeSet::new(),
             failures: failures::Failures::default(),
             heartbeat: messages::Heartbeat::default(),
             lease: lease::Lease::default(),

@@ -3,7 +3,7 @@
 //! The work follows from the decisions and the ownership records alone. So it continues after a
 //! restart, and passes to another node if the successor departs too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
@@ -115,7 +115,7 @@ impl Node {
     /// Deletes the local endpoints and reservations whose addresses a successor has taken over.
     /// This node received those addresses from a removed node, unknown to the majority.
     pub(crate) fn release_lost_addresses(&mut self, now: Instant) {
-        let mut ended = BTreeSet::new();
+        self.voting.detaching.retain(|id| self.endpoints.life(*id).is_some());
         for (space, address, purpose) in self.ipam.endpoint_allocations() {
             let (Space::Subnet { network, .. }, Purpose::Endpoint(id)) = (space, purpose) else {
                 continue;
@@ -124,7 +124,7 @@ impl Node {
             if let Some(reservation) = self.endpoints.booking(network, address).cloned() {
                 self.drop_reservation(&reservation, now);
             }
-            if self.endpoints.life(id).is_some() && ended.insert(id) {
+            if self.endpoints.life(id).is_some() && self.voting.detaching.insert(id) {
                 self.queue(id, EndpointCommand::End(End::Always), None);
                 self.outputs.push_back(Effect::Alarm(format!(
                     "a container was detached from network `{}`, because its address {address} \

@@ -354,6 +354,14 @@ impl Ledger {
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }
 
+    /// Ends [`Allowance::forced`] in a converged cluster. A node that lost an address released it
+    /// without the owner's knowledge, so no reuse delay follows from the earlier releases.
+    pub(super) fn forbid_duplicates(&mut self) {
+        if std::mem::take(&mut self.allowance.forced) {
+            self.freed.clear();
+        }
+    }
+
     fn unbind(&mut self, gone: &Bound, at: Option<Duration>) {
         let key = (gone.network, gone.address);
         let Some(holders) = self.bound.get_mut(&key) else { return };

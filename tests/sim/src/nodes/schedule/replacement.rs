@@ -215,7 +215,8 @@ impl Autoscaler<'_> {
         self.nodes.quiet(Duration::ZERO);
         let has_caught_up = self.has_caught_up();
         self.nodes.until(Duration::ZERO, "the voters follow the members", |_| has_caught_up);
-        (self.nodes.network.loss, self.nodes.ledger.allowance.forced) = (self.knobs.loss, false);
+        self.nodes.network.loss = self.knobs.loss;
+        self.nodes.ledger.forbid_duplicates();
         self.nodes.now - begin
     }
 
