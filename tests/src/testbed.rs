@@ -32,6 +32,7 @@ mod process;
 mod program;
 mod release;
 pub mod reporter;
+pub mod router;
 mod runtime;
 mod sandbox;
 mod server;

@@ -274,7 +274,15 @@ impl Filters {
         let links = Target::list(connection).await?;
         let indexes: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link.index)).collect();
         let devices = self.networks.entry(namespace.to_owned()).or_default();
-        devices.gateway = links.iter().find(|it| it.role == LinkRole::Gateway).map(|it| it.index);
+        let first = |role| links.iter().find(|it| it.role == role).map(|it| it.index);
+        devices.gateway = first(LinkRole::Gateway);
+        devices.first_tunnel = first(LinkRole::Tunnel);
+        if let Some(link) = devices.gateway.filter(|_| !devices.can_filter_gateway)
+            && matches!(self.desired.fast_path, FastPathMode::On(_))
+        {
+            let qdisc = tc::qdisc(connection, link).await;
+            devices.can_filter_gateway = matches!(qdisc, Ok(Some(Qdisc::Clsact)));
+        }
         devices.unrestored.retain(|name| indexes.contains_key(name));
         let gone = devices.ports.extract_if(.., |name, it| indexes.get(name) != Some(&it.index));
         for (_, port) in gone.collect::<Vec<_>>() {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use weft_api::access::Publication;
 use weft_api::{Mac, NetworkId, NodeId};
 
-/// The first two bytes of the MAC address from which a host sends into networks. `fast_path.c`
+/// The first two bytes of the MAC address from which a host sends into networks. `host_frames.h`
 /// contains the same bytes.
 const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
 /// The number of hash buckets of a sticky service. Changing it reassigns clients to backends.

@@ -3,6 +3,7 @@
 
 mod expose;
 mod failures;
+mod fast_path;
 mod fixture;
 mod flows;
 mod publish;

@@ -25,9 +25,9 @@ allow: [{from: name:web, to: name:db, ports: [5432/udp]}]
 const PROGRAMS: [(&str, &[&str], usize); 5] = [
     ("port_filter", &["7900"], 3),
     ("policy", &["7905", "7930"], 9),
-    ("return_path", &["7910"], 6),
+    ("return_path", &["7910"], 7),
     ("balancer", &["7920"], 5),
-    ("fast_path", &["7950"], 4),
+    ("fast_path", &["7950"], 5),
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -293,7 +293,10 @@ async fn connections_verdicts_and_filters_stay_in_an_upgrade() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.upgrade_to(&Release::Last.binary()).await;
     let mut fixture = Fixture::on(testbed).await;
-    fixture.has_filters(&BTreeSet::new()).await;
+    // Release 0.3.0 lacks the two filters of the gateway's fast path.
+    let count = PROGRAMS.iter().map(|(.., count)| count).sum::<usize>() - 2;
+    let is_complete = async || (fixture.filters().len() >= count).then_some(());
+    eventually("the last release has its filters", is_complete).await;
     let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
     let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
     fixture.testbed.upgrade_to(&weft_binary()).await;
@@ -301,7 +304,8 @@ async fn connections_verdicts_and_filters_stay_in_an_upgrade() {
     stream.lost_nothing().await;
     assert!(flood.end() > 0);
     fixture.assert_working(&open).await;
-    assert!(fixture.filters().keys().eq(before.keys()), "names, priorities and class ids stay");
+    let after = fixture.filters();
+    assert!(before.keys().all(|it| after.contains_key(it)), "names, priorities and class ids stay");
 }
 
 #[tokio::test(flavor = "multi_thread")]

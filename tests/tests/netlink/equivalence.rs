@@ -1,6 +1,8 @@
 //! The fast path delivers what the bridge path delivers. Every scenario runs once on each path,
 //! with the same packets, which are counted at the receiver.
 
+mod gateway;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};

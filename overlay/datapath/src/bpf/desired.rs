@@ -64,6 +64,10 @@ pub(crate) struct Devices {
     pub(crate) ports: BTreeMap<String, Port>,
     /// The index of the egress link.
     pub(crate) gateway: Option<u32>,
+    /// The egress link is new or has a `clsact` qdisc. Adding one to a running link drops packets.
+    pub(crate) can_filter_gateway: bool,
+    /// The index of the first VXLAN device.
+    pub(crate) first_tunnel: Option<u32>,
     /// The previous agent's ports that are not in `ports` yet.
     pub(crate) unrestored: BTreeSet<String>,
 }

@@ -109,7 +109,7 @@ impl Filters {
             let removed = async {
                 let connection = &mut sockets.network(&namespace).await?.connection;
                 let mut links = Target::list(connection).await?;
-                links.retain(|link| link.role == LinkRole::Port);
+                links.retain(|link| matches!(link.role, LinkRole::Port | LinkRole::Gateway));
                 self.attach((&namespace, connection), &links).await.map(drop)
             };
             outcome = outcome.and(removed.await.or_else(ignore_missing_namespace));

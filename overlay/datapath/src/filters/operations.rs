@@ -87,7 +87,8 @@ impl Filters {
         let is_inherited = devices.unrestored.remove(&link.name);
         let ends_restore = is_inherited && devices.unrestored.is_empty();
         if link.role == LinkRole::Gateway {
-            devices.gateway = Some(link.index);
+            devices.can_filter_gateway |= is_new;
+            self.list_links((namespace, connection)).await?;
         }
         if let Some(container) = container {
             // A program that loads later then finds the qdisc. A port also works without one.

@@ -6,6 +6,7 @@
 //! starting agent removes the previous fast path and builds a new one. While no agent runs, the
 //! programs and maps keep working.
 
+mod gateway;
 mod host;
 mod maps;
 mod route_check;
@@ -17,6 +18,7 @@ use std::net::IpAddr;
 
 use weft_planner::op::{FdbEntry, KernelOp, Origin, Vxlan};
 
+use self::gateway::Gateways;
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Settings, Use};
 use crate::bpf;
@@ -38,6 +40,7 @@ pub(crate) static SPEC: Spec = Spec {
     hooks: &[
         Hook::new(LinkRole::Transit, tc::FAST_PATH, "to_endpoint"),
         Hook::new(LinkRole::HostTransit, tc::FAST_PATH, "to_host"),
+        Hook::new(LinkRole::Gateway, tc::FAST_PATH, "from_gateway"),
         Hook::new(LinkRole::Port, tc::FAST_PATH, "from_endpoint"),
         Hook::new(LinkRole::Uplink, tc::UPLINK, "from_host"),
         Hook::new(LinkRole::Uplink, tc::FAST_PATH, "enable"),
@@ -105,6 +108,7 @@ pub enum Obstacle {
 pub(crate) struct FastPath {
     own: LocalVtep,
     maps: Maps,
+    gateways: Gateways,
     uplink: Option<u32>,
     /// The uplink was replaced by another link, which has no eBPF program yet.
     uplink_changed: bool,
@@ -151,10 +155,11 @@ impl FastPath {
         let FastPathMode::On(own) = desired.fast_path else {
             unreachable!("the fast path is loaded only while it is on")
         };
-        let maps = Maps::take(maps)?;
+        let (gateways, maps) = (Gateways::take(maps)?, Maps::take(maps)?);
         Ok(Box::new(Self {
             own,
             maps,
+            gateways,
             uplink: None,
             uplink_changed: false,
             receiver: None,
@@ -236,6 +241,7 @@ impl FastPath {
         for (endpoint, _) in self.local_ports.extract_if(.., |key, _| key.0 == segment.number) {
             self.maps.set_location(endpoint, None)?;
         }
+        self.gateways.set(segment.number, &Devices::default())?;
         self.maps.remove_segment(segment.transit.vni)
     }
 
@@ -247,6 +253,12 @@ impl FastPath {
     ) -> Option<u16> {
         let mut own = network.devices.tunnels.keys().filter_map(|name| self.segments.get(name));
         own.find(|it| it.network == network.number && matches(it)).map(|it| it.number)
+    }
+
+    fn set_gateway(&mut self, network: Context<'_>) -> Result<(), NetlinkError> {
+        let own = network.devices.tunnels.keys().filter_map(|name| self.segments.get(name));
+        own.filter(|segment| segment.network == network.number)
+            .try_for_each(|segment| self.gateways.set(segment.number, network.devices))
     }
 
     fn set_port(
@@ -384,7 +396,11 @@ fn is_eligible(port: &Port) -> bool {
 impl Program for FastPath {
     fn apply(&mut self, network: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
         match change {
-            Change::Tunnel(vxlan, fdb, _) => self.set_segment(network.number, vxlan, fdb),
+            Change::Tunnel(vxlan, fdb, _) => {
+                self.set_segment(network.number, vxlan, fdb)?;
+                self.set_gateway(network)
+            }
+            Change::Bridge(_) | Change::Links(_) => self.set_gateway(network),
             Change::TunnelDown(device) => self.close_segment(device),
             Change::Port(port) => self.set_port(network, port, is_eligible(port)),
             Change::PortRemoved(port) => self.set_port(network, port, false),
@@ -406,6 +422,9 @@ impl Program for FastPath {
         let segment = match network.devices.ports.get(&link.name) {
             Some(port) if !is_eligible(port) => None,
             Some(port) => self.find_segment(network, |it| it.bridge == port.container.bridge),
+            None if link.role == LinkRole::Gateway => {
+                self.find_segment(network, |_| network.devices.can_filter_gateway)
+            }
             None => {
                 self.find_segment(network, |it| transit::inner_name(it.transit.vni) == link.name)
             }

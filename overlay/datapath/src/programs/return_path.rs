@@ -31,6 +31,7 @@ pub(crate) static SPEC: Spec = Spec {
     hooks: &[
         Hook::new(LinkRole::Tunnel, tc::RETURN_PATH, "from_tunnel"),
         Hook::new(LinkRole::Tunnel, tc::RETURN_PATH_OUT, "to_tunnel"),
+        Hook::new(LinkRole::Transit, tc::RETURN_PATH, "from_tunnel"),
         Hook::new(LinkRole::Gateway, tc::RETURN_PATH, "from_host"),
         Hook::new(LinkRole::Port, tc::RETURN_PATH, "from_port"),
     ],

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use weft_overlay::netlink::Namespace;
+use weft_tests::testbed::router::forwarded;
 use weft_tests::testbed::{Sandbox, eventually};
 
 use super::fixture::{Fixture, PORT, arrives, exchange, never_arrives, route_by_default, sh, udp};
@@ -22,10 +23,12 @@ async fn networks_stay_closed_with_the_ruleset_flushed_and_the_agent_dead() {
     sh(&fixture.host().namespace, "nft flush ruleset");
     for (target, other) in [(&fixture.blue, &fixture.green), (&fixture.green, &fixture.blue)] {
         let receiver = udp(target.sandbox.namespace(), "::", PORT);
+        let before = forwarded(&fixture.testbed.hosts);
         for outsider in [&fixture.lan().namespace, other.sandbox.namespace()] {
             never_arrives(&udp(outsider, "::", 0), &target.addresses, &receiver).await;
         }
         arrives(&udp(&fixture.host().namespace, "::", 0), &target.addresses, &receiver).await;
+        assert_eq!(forwarded(&fixture.testbed.hosts), before, "the fast path is in use");
     }
 }
 

@@ -6,6 +6,9 @@
 //   endpoint ─ port ▸ from_endpoint ─┬─ port ─ endpoint                  on the same host
 //                                    └─ transit ▸ to_host ─ uplink ─ ─   to another host
 //   ─ ─ uplink ▸ from_host ─ transit ▸ to_endpoint ─ port ─ endpoint
+//   host ─ egress link ▸ from_gateway ─ port or transit
+//
+// `from_endpoint` and `to_endpoint` pass frames for the gateway to the egress link (`gateway.h`).
 //
 // Each program runs at the ingress (▸) of a link. A transit veth connects a
 // segment's namespace with the host's, because a program can redirect into another namespace only
@@ -15,6 +18,7 @@
 // `scripts/ebpf` compiles this.
 
 #include "encapsulation.h"
+#include "gateway.h"
 
 SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   __u32 number = skb->tc_classid;
@@ -23,7 +27,8 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   if (!own || own->used == NOTHING || !eth || skb->vlan_present) return BRIDGE_PATH;
   if (skb->protocol != BIG16(ETH_P_IP) && skb->protocol != BIG16(ETH_P_IPV6)) return BRIDGE_PATH;
   struct location *to = location(number, eth->h_dest);
-  if (!to || to->port == skb->ifindex || !has_valid_source(eth)) return BRIDGE_PATH;
+  if (!to) return to_gateway(skb, own);
+  if (to->port == skb->ifindex || !has_valid_source(eth)) return BRIDGE_PATH;
   if (skb->protocol == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN)) return BRIDGE_PATH;
   struct segment *segment = standing(number);
   if (!segment || !fits(skb, segment->mtu)) return BRIDGE_PATH;
@@ -123,15 +128,19 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   __u32 inner_length = skb->len - ETH_HLEN - added;
   if (BIG16(tunnel->udp.len) != TUNNEL_BYTES + inner_length) return BRIDGE_PATH;
   if (tunnel->vni & RESERVED_AFTER_VNI || !has_valid_source(&tunnel->inner)) return BRIDGE_PATH;
-  // The return path's filter on the VXLAN device has to see the frames that hosts send.
-  if (tunnel->inner.h_source[0] == 0x0e && tunnel->inner.h_source[1] == 0x77) return BRIDGE_PATH;
   __u32 vni = BIG32(tunnel->vni) >> 8;
   struct ethhdr inner = tunnel->inner;
   __u32 *number = lookup(&numbers, &vni);
   if (!number) return BRIDGE_PATH;
   struct location *to = location(*number, inner.h_dest);
   struct traffic *member = lookup(&members, from);
-  if (!to || !to->port || !member) return BRIDGE_PATH;
+  if (!member || (to ? !to->port : !is_host_mac(tunnel->inner.h_dest))) return BRIDGE_PATH;
+  if (!to || is_host_mac(tunnel->inner.h_source)) {
+    struct gateway *gateway = lookup(&gateways, number);
+    if (!gateway) return BRIDGE_PATH;
+    if (!to && !is_for_gateway(skb, ETH_HLEN + added, tunnel, gateway, own)) return BRIDGE_PATH;
+    skb->cb[HOST_NOTE_WORD] = 0;
+  }
   struct segment *segment = standing(*number);
   if (!segment || !segment->outer) return BRIDGE_PATH;
   if (skb->gso_size ? !is_merged_tcp(skb, ETH_HLEN + added, inner.h_proto)
@@ -210,8 +219,16 @@ SECTION("classifier") int from_host(struct __sk_buff *skb) {
 
 SECTION("classifier") int to_endpoint(struct __sk_buff *skb) {
   struct ethhdr *eth = head(skb, ETH_HLEN);
-  struct location *to = eth ? location(skb->tc_classid, eth->h_dest) : 0;
-  return to && to->port ? redirect_peer(to->port, 0) : TC_ACT_SHOT;
+  if (!eth) return TC_ACT_SHOT;
+  // After a restart, only the VXLAN device has the return path's filter at first.
+  if (is_host_mac(eth->h_source) && skb->cb[HOST_NOTE_WORD] != HOST_TRACKED)
+    return to_tunnel_device(skb);
+  struct location *to = location(skb->tc_classid, eth->h_dest);
+  if (to) return to->port ? redirect_peer(to->port, 0) : TC_ACT_SHOT;
+  // The return path has replaced this host's MAC address with the gateway's.
+  struct settings *own = settings();
+  int verdict = own ? to_gateway(skb, own) : BRIDGE_PATH;
+  return verdict == BRIDGE_PATH ? to_tunnel_device(skb) : verdict;
 }
 
 // The route lookup helper requires a GPL-compatible licence.

@@ -1,4 +1,4 @@
-//! The maps of `fast_path.c`.
+//! The maps of `maps.h`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ const SENDS_TO_HOSTS: Release = (6, 1);
 
 c_struct! {
     /// An IPv4 address is four octets followed by zeros, which no host's IPv6 address is.
-    struct HostAddress { words: [u8; 16] }
+    pub(super) struct HostAddress { words: [u8; 16] }
     struct LocationKey { segment: u16, mac: [u8; 6] }
     struct Location { port: u32, host: HostAddress }
     struct Counters { packets: u64, bytes: u64, dropped: u64 }
@@ -217,7 +217,7 @@ impl Maps {
     }
 }
 
-fn address(ip: IpAddr) -> HostAddress {
+pub(super) fn address(ip: IpAddr) -> HostAddress {
     let words = match ip {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),

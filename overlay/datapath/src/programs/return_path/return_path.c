@@ -6,10 +6,12 @@
 //   host ─ egress link ▸ from_host ─ bridge ▸ to_tunnel ─ VXLAN ▸ from_tunnel ─ bridge ─ port
 //   container ─ port ▸ from_port ─ the stored MAC address
 //
+// On the fast path, `from_host` stands in for `to_tunnel`, and `from_tunnel` runs on the transit.
 // The class id of each filter is the number of its network. `scripts/ebpf` compiles this.
 
 #include "../packet.h"
 #include "../connection_table.h"
+#include "../host_frames.h"
 
 // Makes the network's namespace route a packet to the host, even if it is for another container.
 #define TO_HOST_MARK 0x1000
@@ -228,6 +230,10 @@ SECTION("classifier") int from_host(struct __sk_buff *skb) {
   enum packet_kind kind = parse(skb, ETH_HLEN, INBOUND, &packet);
   if (!network || (kind != COMPLETE && kind != FIRST_FRAGMENT)) return CONTINUE;
   int flags = flags_of(skb, &packet.to);
+  if (network->flags & EXPOSED || flags & BACKEND) {
+    skb->cb[HOST_NOTE_WORD] = HOST_FORWARDS;
+    skb->cb[HOST_MAC_WORD] = network->own.words[1] | (__u32)network->own.words[2] << 16;
+  }
   if (!(flags & LOCAL)) return CONTINUE;
   // A backend may have seen the same client through another host. A client in the pool would get
   // its reply directly, without the host's reverse NAT.
@@ -247,9 +253,14 @@ SECTION("classifier") int to_tunnel(struct __sk_buff *skb) {
 }
 
 SECTION("classifier") int from_tunnel(struct __sk_buff *skb) {
+  const struct frame *start = (void *)(long)skb->data;
+  if ((void *)(start + 1) > (void *)(long)skb->data_end) return CONTINUE;
+  struct frame frame = *start;
+  if (frame.to.words[0] != HOST_MAC_PREFIX && frame.from.words[0] != HOST_MAC_PREFIX)
+    return CONTINUE;
   struct network *network = network_of(skb);
-  struct frame frame;
-  if (!network || load(skb, 0, &frame, sizeof frame)) return CONTINUE;
+  if (!network) return CONTINUE;
+  skb->cb[HOST_NOTE_WORD] = HOST_TRACKED;
   if (same_mac(&frame.to, &network->own)) return send_to(skb, network, &frame.to);
   struct host_key sender = {.network = skb->tc_classid, .mac = frame.from};
   if (!lookup(&hosts, &sender)) return CONTINUE;

@@ -1,0 +1,27 @@
+//! Counts the packets that networks' namespaces route. The gateway's fast path bypasses them.
+
+use std::fs;
+
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+
+use super::Host;
+
+/// The number of IPv4 and IPv6 packets that a namespace has forwarded.
+pub fn forwarded_in(namespace: &Namespace) -> u64 {
+    let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).expect("a file");
+    let [v4, v6] = run_in(namespace, || ["snmp", "snmp6"].map(read)).expect("the namespace");
+    let row = |index| v4.lines().nth(index).expect("a row").split(' ');
+    let ipv4 = row(0).zip(row(1)).find(|(name, _)| *name == "ForwDatagrams").map(|it| it.1);
+    let ipv6 = v6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams"));
+    [ipv4, ipv6]
+        .iter()
+        .map(|it| it.expect("a counter").trim().parse::<u64>().expect("a number"))
+        .sum()
+}
+
+/// The sum of [`forwarded_in`] over all networks of these hosts.
+pub fn forwarded(hosts: &[Host]) -> u64 {
+    let pins = hosts.iter().flat_map(|it| fs::read_dir(it.run_dir().join("netns"))).flatten();
+    pins.flatten().flat_map(|pin| Namespace::open(pin.path())).map(|it| forwarded_in(&it)).sum()
+}
