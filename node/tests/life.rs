@@ -525,3 +525,26 @@ fn revision_increases_only_for_the_endpoint_that_changes() {
     let after = revisions(&host);
     assert!(after[0] > before[0] && after[1] == before[1], "{before:?}, then {after:?}");
 }
+
+#[test]
+fn a_network_with_the_vni_of_a_local_network_is_refused_although_it_wins() {
+    let mut host = Host::new();
+    let blue = host.network();
+    let attach = |host: &mut Host, network: &Definition, id| {
+        host.ask(|node, call, now| node.make_endpoint(make(network, id), call, now)).unwrap()
+    };
+    attach(&mut host, &blue, 1).unwrap();
+    let (id, stamp) = (weft_api::NetworkId::from_bytes([8; 16]), weft_api::Stamp::default());
+    let mut red = Definition { id, stamp, name: "red".to_owned(), ..blue.clone() };
+    (red.subnets[0].pool, red.subnets[0].gateway) = ("10.2.0.0/29".parse().unwrap(), None);
+    let record = bincode::serde::encode_to_vec(&red, bincode::config::standard()).unwrap();
+    let (kind, now) = (weft_networkdb::FactKind::DEFINITION, host.now);
+    host.node.with_db(now, |db| db.put_fact(kind, id.as_bytes(), &record, now)).unwrap();
+    host.drain();
+
+    assert!(host.node.db().is_frozen(blue.id));
+    assert_eq!(attach(&mut host, &red, 2), Err(Refusal::Frozen(id)));
+    let cause = format!("VNI {}", blue.subnets[0].vni);
+    assert_eq!(weft_node::conflicts::excluded_by(&host.node, id), Some((&blue, cause)));
+    attach(&mut host, &blue, 3).unwrap();
+}

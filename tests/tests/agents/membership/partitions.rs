@@ -6,7 +6,7 @@ use std::time::Duration;
 use weft_api::control::{EndpointResource, NetworkResource, ServiceResource};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Cut, Host, Ran, Testbed, addresses, eventually, knows};
+use weft_tests::testbed::{Cut, Host, Ran, Release, Testbed, addresses, eventually, knows};
 
 use super::fixture::{Pair, accept, invite, node_id, sees_failed};
 
@@ -96,6 +96,40 @@ async fn a_name_that_two_networks_have_refers_to_the_hosts_own() {
     hosts[0].finds_well("network blue").await;
     let (db, ..) = databases[1 - lost];
     reporter::tcp(new.namespace(), (db, 80).into(), Duration::from_millis(500)).unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
+    let mut testbed = Testbed::cluster(2).await;
+    testbed.hosts[1].stop();
+    testbed.hosts[1].install(&Release::Last.binary());
+    testbed.hosts[1].start(&[]);
+    testbed.settled().await;
+    let hosts = &testbed.hosts;
+    weft(&hosts[1], "network create spare").done();
+    split(&testbed).await;
+    let policy = |port: usize| {
+        format!(
+            "network: blue\nisolate: {{ingress: all}}\nallow: [{{from: all, to: all, ports: {port}}}]"
+        )
+    };
+    let mut sides = Vec::new();
+    for (index, host) in hosts.iter().enumerate() {
+        weft(host, &format!("network create blue --subnet 10.7{index}.0.0/24")).done();
+        let (db, endpoint) = testbed.attach(index, "blue", &format!("db{index}")).await;
+        let (client, _) = testbed.attach(index, "blue", &format!("client{index}")).await;
+        host.apply_policy(&policy(80 + index), &[]).done();
+        let servers = [80, 81, 82].map(|port| Reporter::start(db.namespace(), "db", port));
+        sides.push((client, addresses(&endpoint)[0], servers, db));
+    }
+    heal(&testbed).await;
+    hosts[0].finds("network blue", "is frozen").await;
+    hosts[0].enforce(&policy(82));
+    for ((client, db, ..), closed) in sides.iter().zip([80, 81]) {
+        reporter::reaches(client.namespace(), (*db, 82).into()).await;
+        reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
+            .unwrap_err();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
