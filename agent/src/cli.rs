@@ -17,6 +17,7 @@ mod network;
 mod ping;
 mod pod;
 mod policy;
+mod quorum;
 mod service;
 mod swarm;
 mod table;
@@ -66,6 +67,7 @@ pub(crate) use policy::{
     FlowsArgs, PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
     PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
+pub(crate) use quorum::{QuorumArgs, QuorumCommand};
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 pub(crate) use service::{ServiceInspectArgs, ServiceOptions};
 pub(crate) use swarm::{SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
@@ -121,6 +123,7 @@ pub fn definition() -> clap::Command {
     let command = Cli::command()
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
         .subcommand(InviteArgs::augment_args(clap::Command::new("invite")))
+        .subcommand(QuorumArgs::augment_args(clap::Command::new("quorum")))
         .subcommand(BugreportArgs::augment_args(clap::Command::new("bugreport")))
         .subcommand(ExposeArgs::augment_args(clap::Command::new("expose")))
         .subcommand(UnexposeArgs::augment_args(clap::Command::new("unexpose")))
@@ -168,6 +171,7 @@ pub(crate) enum Invocation {
     KubernetesInstall(CniInstallArgs, KubernetesArgs),
     NomadInstall(CniInstallArgs),
     Policy(PolicyArgs),
+    Quorum(QuorumArgs),
     ServiceCreate(ServiceCreateArgs, ServiceOptions),
     ServiceInspect(ServiceInspectArgs),
     Swarm(SwarmArgs),
@@ -207,6 +211,7 @@ impl Invocation {
                 Ok(Self::KubernetesInstall(CniInstallArgs::from_arg_matches(args)?, kubernetes))
             }
             Some(("policy", args, _)) => PolicyArgs::from_arg_matches(args).map(Self::Policy),
+            Some(("quorum", args, _)) => QuorumArgs::from_arg_matches(args).map(Self::Quorum),
             Some(("flows", args, _)) => FlowsArgs::from_arg_matches(args).map(Self::Flows),
             Some(("swarm", args, _)) => SwarmArgs::from_arg_matches(args).map(Self::Swarm),
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),

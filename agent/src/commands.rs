@@ -35,6 +35,7 @@ mod pod;
 mod policy;
 mod progress;
 mod ps;
+mod quorum;
 mod resolve;
 mod service;
 mod status;
@@ -114,6 +115,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         | Invocation::Expose(_)
         | Invocation::Flows(_)
         | Invocation::Invite(_)
+        | Invocation::Quorum(_)
         | Invocation::Policy(_)
         | Invocation::KubernetesInstall(..)
         | Invocation::NomadInstall(_)
@@ -142,6 +144,7 @@ where
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::Expose(args) => return expose::exec(args).await,
         Invocation::Flows(args) => return flows::exec(args).await,
+        Invocation::Quorum(args) => return quorum::exec(args.command).await,
         Invocation::Invite(args) => return invite::exec(args).await,
         Invocation::Policy(args) => return policy::exec(args).await,
         Invocation::Unexpose(args) => return expose::undo(args).await,

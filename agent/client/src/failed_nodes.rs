@@ -102,7 +102,7 @@ impl FailedNodes {
     }
 }
 
-/// Returns whether removing all failed nodes needs `--force`, given the state of each member.
+/// Returns whether removing all failed nodes needs `--force` if all members must agree.
 pub fn needs_force(states: impl IntoIterator<Item = MemberState>) -> bool {
     let (mut failed, mut live) = (0, 0);
     for state in states {
@@ -123,7 +123,7 @@ pub const fn remedy(needs_force: bool) -> &'static str {
     }
 }
 
-fn abridged(items: &[String]) -> String {
+pub(crate) fn abridged(items: &[String]) -> String {
     let (listed, rest) = items.split_at(items.len().min(LISTED_MAX));
     match rest.len() {
         0 => listed.join(", "),

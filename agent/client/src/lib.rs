@@ -16,6 +16,7 @@ pub mod logging;
 pub mod network_options;
 pub mod policy;
 pub mod ports;
+pub mod quorum;
 pub mod reference;
 pub mod runtime_info;
 pub mod seed;

@@ -25,7 +25,7 @@ use crate::cluster::Cluster;
 use crate::containers::list_containers;
 use crate::control::{
     AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
-    InvitationApi, NetworkRef, PolicyApi,
+    InvitationApi, NetworkRef, PolicyApi, QuorumApi,
 };
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
@@ -93,6 +93,10 @@ impl<S: HandlerSource> ControlApi for S {
 
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
         Some(self.handlers().access.clone()?)
+    }
+
+    fn quorum(&self) -> Option<Arc<dyn QuorumApi>> {
+        Some(self.handlers().cluster.clone())
     }
 
     fn invitations(&self) -> Option<Arc<dyn InvitationApi>> {

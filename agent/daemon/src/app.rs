@@ -34,7 +34,7 @@ use crate::catalog::CatalogHandle;
 use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
 use crate::controller::Controller;
-use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task, removal};
 use crate::diagnostics::MetricsServer;
 use crate::discovery::{Balancing, DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
@@ -143,6 +143,13 @@ impl App {
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let overlay = overlay.with_journal(journal.clone());
+        let declared = removal::Declared {
+            forget_after_seconds: None,
+            has_engine: config.docker.is_some(),
+            vxlan_port: config.vxlan_port,
+            wireguard_port: config.wireguard_port,
+        };
+        removal::configure(&mut core, declared, journal.clone(), now);
         let own = std::iter::once(&config.socket)
             .chain(config.docker.as_ref().map(|docker| &docker.socket));
         let plugins =

@@ -32,6 +32,7 @@ mod forget;
 mod invitee;
 mod issuer;
 mod keys;
+mod voters;
 
 pub(crate) use forget::only_named;
 

@@ -10,6 +10,7 @@ mod extract;
 mod invitation_api;
 mod listening;
 mod policy_api;
+mod quorum_api;
 mod respond;
 mod routes;
 mod server;
@@ -38,6 +39,8 @@ pub use access_api::AccessApi;
 pub use invitation_api::InvitationApi;
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use policy_api::PolicyApi;
+#[doc(hidden)]
+pub use quorum_api::QuorumApi;
 pub use respond::{Refusal, Reply};
 pub use server::{Server, ServerLimits};
 pub use views::ClusterViews;
@@ -65,6 +68,12 @@ pub trait ControlApi: Send + Sync + 'static {
     /// implementations return `None`.
     #[doc(hidden)]
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
+        None
+    }
+
+    /// Returns the operations on the quorum. Only Weft's own agent has them.
+    #[doc(hidden)]
+    fn quorum(&self) -> Option<Arc<dyn QuorumApi>> {
         None
     }
 

@@ -23,6 +23,7 @@ use crate::catalog::{CatalogHandle, Publisher};
 use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::invitations::Ledger;
+use crate::journal::Journal;
 use crate::store::{Store, StoreError};
 use crate::tunnel_keys::TunnelKeys;
 use calls::Decision;
@@ -36,6 +37,7 @@ mod handle;
 mod operations;
 mod queries;
 mod rate_limit;
+pub(crate) mod removal;
 #[cfg(test)]
 mod tests;
 
@@ -103,6 +105,9 @@ pub struct Settings {
 /// sockets.
 pub struct Core {
     settings: Settings,
+    /// `None` until [`removal::configure`].
+    declared: Option<removal::Declared>,
+    journal: Journal,
     store: Store,
     udp: Arc<UdpSocket>,
     limit: RateLimit,
@@ -196,6 +201,8 @@ impl Core {
         let (queue, operations) = OperationQueue::new(OPERATIONS_PENDING_MAX);
         let mut core = Self {
             settings,
+            declared: None,
+            journal: Journal::default(),
             store,
             udp: Arc::new(udp),
             limit: RateLimit::new(now),

@@ -31,6 +31,7 @@ mod settings;
 mod swarm;
 mod swarm_deletion;
 mod swarm_listing;
+mod swarm_removals;
 mod swarm_repair;
 mod swarm_services;
 mod tasks;

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use weft_agent_client::failed_nodes::{self, Capacity, FailedNode, FailedNodes};
+use weft_agent_client::quorum::RECONNECT;
 use weft_api::{NetworkId, NodeId};
 use weft_ipam::{BlockWant, Error, Holding, Space};
-use weft_networkdb::MemberState;
+use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
 use weft_node::swarm::has_swarm_ipam;
 
 use crate::core::CoreHandle;
+use crate::quorum;
 
 /// The pools from which a request allocates.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +44,7 @@ pub(crate) fn remedy(node: &Node) -> &'static str {
     failed_nodes::remedy(needs_force(node))
 }
 
-/// Returns the hint for an allocation that failed because failed nodes hold the capacity.
+/// Returns the hint for an allocation that failed because other nodes are unreachable.
 pub(crate) async fn allocation_hint(
     core: &CoreHandle,
     error: &Error,
@@ -53,7 +55,7 @@ pub(crate) async fn allocation_hint(
     } else if let Error::OwnerAway { owner, .. } = error {
         vec![*owner]
     } else {
-        return None;
+        return quorum::is_pause(core, error).await.then(|| RECONNECT.to_owned());
     };
     let failed = core.with_node(move |node, _| count(node, |space| pools.contains(space)));
     let failed = failed.await.ok()?;
@@ -62,7 +64,10 @@ pub(crate) async fn allocation_hint(
 }
 
 fn needs_force(node: &Node) -> bool {
-    failed_nodes::needs_force(node.db().members().map(|member| member.state))
+    let is_failed = |member: &Member| member.state == MemberState::Failed;
+    let states = node.db().members().map(|member| member.state);
+    quorum::lacks_voters(node, is_failed)
+        || (!quorum::decides(node, is_failed) && failed_nodes::needs_force(states))
 }
 
 fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {

@@ -275,6 +275,9 @@ async fn refused_with_hint(core: &CoreHandle, error: weft_ipam::Error, pools: Po
 pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamError {
     use weft_api::error::Error;
     use weft_ipam::Error as Ip;
+    if crate::quorum::is_pause(core, &error).await {
+        return IpamError::Other(Error::unavailable(weft_agent_client::quorum::PAUSED));
+    }
     let names = core.call(|core, _| {
         let members = core.node().into_iter().flat_map(|node| node.db().members());
         members.map(|member| (member.id, member.name.clone())).collect::<BTreeMap<_, _>>()

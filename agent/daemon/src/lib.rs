@@ -45,6 +45,7 @@ pub mod overlay_driver;
 pub mod panics;
 pub mod plugins;
 mod policies;
+mod quorum;
 pub mod registry;
 mod requests;
 mod restore;

@@ -15,6 +15,7 @@ pub mod membership;
 pub mod merge;
 pub mod policy;
 pub mod programs;
+pub mod quorum;
 pub mod shortage;
 pub mod swarm;
 pub mod tunnels;
@@ -32,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
+use weft_agent_client::failed_nodes::{needs_force, remedy};
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_overlay::mtu::overhead;
 use weft_overlay::netlink::egress::stands_for_default;
@@ -348,12 +350,16 @@ pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
 
 /// Returns a summary check for all peers, and one check for each peer with a problem.
 pub fn peers(members: &[MemberResource]) -> Vec<Check> {
-    peer_checks(members, &[])
+    peer_checks(members, &[], remedy(needs_force(members.iter().map(|member| member.state))))
 }
 
 /// Like [`peers`], but also uses `foreign`, the hosts known to be in another cluster, to explain
-/// failed peers.
-pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<Check> {
+/// failed peers. `forget` is the hint that removes them.
+pub fn peer_checks(
+    members: &[MemberResource],
+    foreign: &[ForeignHost],
+    forget: &str,
+) -> Vec<Check> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
     let alive = others.iter().filter(|member| member.state == MemberState::Alive).count();
     let expected = others
@@ -380,7 +386,9 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
                 format!("{} has missed a recent probe", member.address),
                 "check again in a few seconds",
             )),
-            MemberState::Failed => checks.push(membership::failed_peer(member, members, foreign)),
+            MemberState::Failed => {
+                checks.push(membership::failed_peer(member, members, foreign, forget))
+            }
         }
     }
     checks.extend(membership::duplicate_names(members));

@@ -125,8 +125,8 @@ pub struct LeaveArgs {
 ///
 /// This node becomes the successor: it takes over the forgotten node's addresses and can allocate
 /// them. The forgotten node's endpoints are removed from all tables, and you can then remove
-/// networks that only that node used. Every other node must agree, including unreachable nodes,
-/// unless you pass `--force`.
+/// networks that only that node used. A majority of at least three voters must agree (`weft quorum
+/// status`). If the quorum is not enabled, or a node runs 0.3.0, all other nodes must agree.
 ///
 /// If a forgotten node starts again, its peers notify it, and it rejoins as a new node without its
 /// endpoints. To prevent a host from rejoining, use `weft evict`.
@@ -136,7 +136,7 @@ Examples:
   weft forget node-c
   weft forget --failed --dry-run          # list the failed nodes and what they hold
   weft forget --failed
-  weft forget node-c node-d --force       # even if other nodes are unreachable
+  weft forget node-c node-d --force       # even without a majority
   weft forget 3f9a1c --json")]
 pub struct ForgetArgs {
     /// How to reach the agent.
@@ -145,7 +145,7 @@ pub struct ForgetArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Do not wait for unreachable nodes, and allow removing half of the nodes or more
+    /// Do not wait for unreachable nodes, and do not require a majority
     #[arg(long)]
     pub force: bool,
     /// Nodes to forget: names, IDs or ID prefixes

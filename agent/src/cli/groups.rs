@@ -10,7 +10,10 @@ pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Access control", &["policy", "flows", "expose", "unexpose"]),
     (
         "Cluster",
-        &["init", "invite", "join", "members", "leave", "forget", "evict", "key", "token", "swarm"],
+        &[
+            "init", "invite", "join", "members", "leave", "forget", "evict", "quorum", "key",
+            "token", "swarm",
+        ],
     ),
     ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui", "bugreport"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),

@@ -41,8 +41,8 @@ pub(crate) async fn failed(args: ForgetArgs, flags: ForgetFailed) -> Result<(), 
     if !flags.dry_run {
         if failed.needs_force && !args.force {
             let error = format!(
-                "cannot forget {count} node(s): removing half of the nodes or more, or more than \
-                 {BATCH}, needs --force"
+                "cannot forget {count} node(s) without --force: too few of the nodes that must \
+                 agree are reachable"
             );
             return Err(Failure::failed(error).with_hint(failed.remedy()));
         }

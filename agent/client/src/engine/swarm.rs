@@ -36,6 +36,7 @@ pub struct Membership {
     pub is_manager: bool,
     node_addr: String,
     remote_managers: Option<Vec<Manager>>,
+    cluster: Value,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -50,6 +51,16 @@ impl Membership {
     /// Returns the address that this node advertises to the Swarm.
     pub fn address(&self) -> Option<IpAddr> {
         self.node_addr.parse().ok()
+    }
+
+    /// Returns the Swarm's id, which only a manager knows.
+    pub fn swarm_id(&self) -> Option<&str> {
+        self.cluster["ID"].as_str().filter(|id| !id.is_empty())
+    }
+
+    /// Returns whether the Swarm node with this id is one of this node's managers.
+    pub fn has_manager(&self, node_id: &str) -> bool {
+        self.remote_managers.iter().flatten().any(|one| one.node_id == node_id)
     }
 
     /// Lists the addresses of the managers other than this node.

@@ -1,6 +1,7 @@
 //! Reports whether a container could be attached now (CNI STATUS). Uses only in-memory state,
 //! because runtimes poll every few seconds.
 
+use weft_agent_client::quorum::PAUSED;
 use weft_api::Definition;
 use weft_api::control::{AttachmentStatus, ClusterState};
 use weft_ipam::{Holding, Space};
@@ -24,6 +25,9 @@ impl Attachments {
                 let limited_connectivity = core.node().is_some_and(is_isolated);
                 let syncing = unready("this node is still syncing with its cluster");
                 Err(AttachmentStatus { limited_connectivity, ..syncing })
+            }
+            ClusterState::Ready if core.node().is_some_and(crate::quorum::is_paused) => {
+                Err(AttachmentStatus { limited_connectivity: true, ..unready(PAUSED) })
             }
             ClusterState::Ready => of_network(core, network.as_deref()),
         });

@@ -11,12 +11,14 @@ use weft_api::NodeId;
 use weft_api::control::{
     ControlError, ForgetRequest, KeyQuery, KeyRole, MemberResource, RotateRequest,
 };
-use weft_networkdb::{Eviction, EvictionStep, NetworkDb};
+use weft_networkdb::{Eviction, EvictionStep, Member, NetworkDb};
+use weft_node::Node;
 
 use super::Cluster;
 use super::forget::find_member;
 use crate::control::{Answer, ErrorKind};
 use crate::errors::listed;
+use crate::quorum;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for all nodes that stay in the cluster to acknowledge one step of an eviction.
@@ -37,8 +39,9 @@ impl Cluster {
             let ids: Vec<String> = plan.evicted().iter().map(|node| node.short()).collect();
             ControlError::new(error.kind, format!("the eviction is not finished: {}", error.error))
                 .with_hint(format!(
-                    "no node can join until `weft evict {}` succeeds",
-                    ids.join(" ")
+                    "no node can join until `weft evict {}{}` succeeds",
+                    ids.join(" "),
+                    if request.force { " --force" } else { "" }
                 ))
         })?;
         let mut members = self.members().await?;
@@ -67,6 +70,8 @@ impl Cluster {
             .await?;
         if !request.force {
             check_safety(&plan, &members)?;
+            let evicted = plan.evicted().clone();
+            self.core.with_node(move |node, _| check_voters(node, &evicted)).await??;
         }
         self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
             error.with_hint(
@@ -169,6 +174,17 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
         let error = format!("{} of {total} nodes would be evicted", evicted.len());
         return Err(ControlError::forbidden(error)
             .with_hint("to evict half of the cluster or more, add --force"));
+    }
+    Ok(())
+}
+
+/// Refuses an eviction whose removal would fail after the nodes have been disconnected.
+fn check_voters(node: &Node, evicted: &BTreeSet<NodeId>) -> Answer<()> {
+    let is_target = |member: &Member| evicted.contains(&member.id) && !member.state.is_gone();
+    if node.db().members().any(is_target) && quorum::lacks_voters(node, is_target) {
+        let error = "an eviction needs three voters, and must leave a majority of them";
+        return Err(ControlError::forbidden(error)
+            .with_hint("evict fewer voters at a time (`weft quorum status`), or add --force"));
     }
     Ok(())
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 
 use weft_api::NodeId;
 use weft_api::control::{ControlError, ForgetRequest, MemberResource, MemberState};
-use weft_networkdb::{ClaimError, Outcome};
+use weft_networkdb::{ClaimError, Member, Outcome};
 use weft_node::Node;
 
 use super::Cluster;
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::errors::{Names, listed};
-use crate::requests;
+use crate::{quorum, requests};
 
 const FORCE: &str = "\
     or add --force if all named members are permanently stopped; addresses that an \
@@ -40,7 +40,14 @@ impl Cluster {
                 tracing::warn!(members = names.join(", "), "members forgotten");
             }
             Outcome::Refused(ClaimError::AlreadyGone { .. }) => {}
-            Outcome::Refused(error) => return Err(refused(&error, &self.core.node_names().await)),
+            Outcome::Refused(error) => {
+                let names = self.core.node_names().await;
+                let explain = move |node: &mut Node, _| {
+                    let by_voters = refused_by_voters(node, &victims, &error, &names);
+                    by_voters.filter(|_| !request.force).unwrap_or_else(|| refused(&error, &names))
+                };
+                return Err(self.core.with_node(explain).await?);
+            }
             Outcome::Defined(_)
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
@@ -101,6 +108,43 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
             .with_hint("run `weft leave` to remove this node from the cluster"));
     }
     Ok(member.id)
+}
+
+/// Explains the refusals whose meaning differs if the cluster has voters.
+fn refused_by_voters(
+    node: &Node,
+    targets: &BTreeSet<NodeId>,
+    error: &ClaimError,
+    names: &Names,
+) -> Option<ControlError> {
+    let is_target = |member: &Member| targets.contains(&member.id);
+    let voters = node.quorum_status().voters?;
+    let refusal = if let ClaimError::Half { named, members } = error
+        && (quorum::decides(node, is_target) || quorum::lacks_voters(node, is_target))
+    {
+        ControlError::forbidden(format!(
+            "cannot forget {named} of {members} members: a removal needs three voters and must \
+             leave a majority of them, but {} of {} would remain",
+            voters.difference(targets).count(),
+            voters.len()
+        ))
+    } else if let ClaimError::Unanswered { members } = error
+        && quorum::decides(node, is_target)
+    {
+        ControlError::unavailable(format!(
+            "the removal is not confirmed: no answer from {}, and a majority of the voters must \
+             agree; it may still take effect",
+            listed(members, names)
+        ))
+    } else {
+        return None;
+    };
+    let remedy = if node.quorum_status().has_majority && matches!(error, ClaimError::Half { .. }) {
+        "add nodes until three are running"
+    } else {
+        "start the unreachable voters (`weft quorum status`)"
+    };
+    Some(refusal.with_hint(format!("{remedy} and try again, {FORCE}")))
 }
 
 fn refused(error: &ClaimError, names: &Names) -> ControlError {

@@ -8,6 +8,7 @@ mod event;
 mod invitation;
 mod network;
 mod policy;
+mod quorum;
 mod service;
 mod table;
 mod view;
@@ -38,6 +39,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/evict", post(cluster::evict))
         .route("/cluster/keys", get(cluster::keys).post(cluster::rotate_key))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
+        .route("/cluster/quorum", get(quorum::status).post(quorum::enable))
         .route("/cluster/token", get(cluster::token))
         .route("/cluster/invitations", get(invitation::list).post(invitation::create))
         .route("/cluster/invitations/{id}", delete(invitation::revoke))

@@ -12,7 +12,7 @@ use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBa
 use weft_node::policies::waiting::end_after_rollback;
 use weft_node::{Effect, Node, NodeConfig};
 
-use super::{Core, CoreEvent, Settings};
+use super::{Core, CoreEvent, Settings, removal};
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
 use crate::invitations::Ledger;
@@ -146,6 +146,7 @@ impl Core {
         let Identity { node, cluster, boot, .. } = &identity;
         tracing::info!(%node, %cluster, boot = boot.counter, "node started");
         self.identity = Some(identity);
+        removal::declare(self, now);
         Ok(())
     }
 
@@ -160,6 +161,7 @@ impl Core {
         self.start_node(identity, now)?;
         if let Some(node) = &mut self.node {
             node.found_cluster(pools, now);
+            node.enable_quorum(now).context("cannot enable the quorum")?;
         }
         Ok(())
     }
@@ -285,6 +287,7 @@ impl Core {
             let now = Instant::now();
             node.with_db(now, |db| db.end_join(now));
         }
+        removal::publish(self, Instant::now());
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
             drop(answer.send(Ok(())));
@@ -443,8 +446,8 @@ fn rollback_explanation(name: &str, id: weft_api::NodeId, reason: RolledBackBy) 
         RolledBackBy::Record => "other nodes have writes by this node that its disk lacks",
         RolledBackBy::Forgotten => {
             return format!(
-                "{node} was forgotten by the other members (`weft forget`), which may now reuse \
-                 its addresses"
+                "{node} was forgotten by the other members (`weft events` gives the reason), which \
+                 may now reuse its addresses"
             );
         }
     };

@@ -1,13 +1,14 @@
 //! Applies the outputs (`Effect`s) of the `Node` once its disk writes are committed: sends packets,
 //! responses and events.
 
+use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_networkdb::{MemberEvent, TableEvent};
 use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
 
 use super::calls::Decision;
-use super::{Core, CoreEvent};
+use super::{Core, CoreEvent, removal};
 
 impl Core {
     pub(super) fn apply_effect(&mut self, effect: Effect) {
@@ -54,7 +55,9 @@ impl Core {
                 self.pending_events.push(CoreEvent::Ready);
             }
             Effect::RolledBack(reason) => self.rolled_back(reason),
-            Effect::Removed { .. } => {}
+            Effect::Removed { nodes, evidence, successor } => {
+                removal::report(self, &nodes, evidence, successor);
+            }
             Effect::Keys(ring) => self.use_keys(ring),
             Effect::PeerMessage { from, bytes } => {
                 // Messages may be dropped. A sender that needs a response retries or gives up.
@@ -64,6 +67,10 @@ impl Core {
             }
             Effect::Alarm(alarm) => {
                 tracing::warn!(%alarm, "alarm");
+                if !self.alarms.contains_key(&alarm) {
+                    let text = format!("raised an alarm: {alarm}");
+                    self.journal.record((Severity::Error, Topic::Agent), None, "the agent", &text);
+                }
                 *self.alarms.entry(alarm).or_default() += 1;
             }
             Effect::Operation { id, operation } => self.start_operation(id, operation),

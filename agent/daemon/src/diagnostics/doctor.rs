@@ -87,7 +87,8 @@ impl Diagnostics {
             vec![doctor::mtu(self.uplink.mtu(), self.settings.advertise.ip(), &networks)];
         let members = self.cluster.members().await?;
         let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
-        checks.extend(doctor::peer_checks(&members, &foreign));
+        let failed = self.core.with_node(|node, _| crate::failed_nodes::all(node)).await?;
+        checks.extend(doctor::peer_checks(&members, &foreign, failed.remedy()));
         checks.extend(membership::other_clusters(&foreign, &members));
         if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
             checks.extend(membership::second_cluster(from, at.elapsed(), &members));
@@ -107,7 +108,8 @@ impl Diagnostics {
         checks.extend(self.wireguard.checks(&networks, depth).await);
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
-        let failed = self.core.with_node(|node, _| crate::failed_nodes::all(node)).await?;
+        let quorum = self.core.with_node(|node, _| crate::quorum::status(node)).await?;
+        checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));
         let conflicts = self.core.with_node(|node, _| open(node)).await?;
         checks.extend(conflicts.into_iter().map(OpenConflict::into_check));

@@ -96,6 +96,7 @@ impl Plugin {
                     self.state.follows_engine.store(false, Ordering::Relaxed);
                     self.dns.containers_mut().forget_details();
                     calls.mark_unchanged();
+                    self.report_swarm_removals(Default::default()).await;
                     if let Err(error) = ended {
                         self.note_unreadable(&error);
                     }
@@ -157,7 +158,8 @@ impl Plugin {
         let local_driver = self.activate_local_driver(&engine.client).fuse();
         let services = self.publish_services(&engine.client);
         let aliases = self.find_unpublished_aliases();
-        tokio::pin!(tasks, aliases, services, managers, local_driver);
+        let removals = self.follow_swarm_removals(engine.client.on_one_connection().await?);
+        tokio::pin!(tasks, aliases, removals, services, managers, local_driver);
         loop {
             let is_loading = !loading.is_empty();
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
@@ -199,6 +201,7 @@ impl Plugin {
                 () = &mut local_driver => {}
                 never = &mut tasks => match never {},
                 never = &mut aliases => match never {},
+                never = &mut removals => match never {},
                 never = &mut services => match never {},
                 never = &mut managers => match never {},
             }

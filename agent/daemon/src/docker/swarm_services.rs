@@ -38,8 +38,10 @@ impl Plugin {
         let wait = async {
             loop {
                 sleep(READ_INTERVAL_MIN).await;
-                let exists =
-                    |node: &mut Node, _| node.db().is_ready() && !networks(node).is_empty();
+                let exists = |node: &mut Node, _| {
+                    let was_in_swarm = node.declaration_of(node.id()).swarm.is_some();
+                    node.db().is_ready() && (was_in_swarm || !networks(node).is_empty())
+                };
                 if self.core.with_node(exists).await.unwrap_or_default() {
                     break;
                 }

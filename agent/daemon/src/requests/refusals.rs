@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weft_agent_client::quorum::{PAUSED, RECONNECT};
 use weft_api::control::{ControlError, MemberState};
 use weft_api::ipam::IpamError;
 use weft_api::{Definition, NetworkId, NodeId, Subnet};
@@ -22,6 +23,9 @@ pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError
         Refusal::Table(error) => table_error(error),
         Refusal::Claim(error) => proposal_error(core, error).await,
         Refusal::Block(want, error) => {
+            if crate::quorum::is_pause(core, &error).await {
+                return ControlError::unavailable(PAUSED).with_hint(RECONNECT);
+            }
             let hint = allocation_hint(core, &error, Pools::Blocks(want)).await;
             let refused = refused_block(want, &error);
             ControlError { hint: hint.or(refused.hint), ..refused }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use weft_agent_client::failed_nodes::{FailedNodes, needs_force, remedy};
+use weft_agent_client::failed_nodes::FailedNodes;
 use weft_api::control::{Check, MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 
@@ -44,10 +44,10 @@ pub(super) fn failed_peer(
     peer: &MemberResource,
     members: &[MemberResource],
     foreign: &[ForeignHost],
+    forget: &str,
 ) -> Check {
     let check = format!("peer {}", peer.name);
     let (address, id) = (peer.address, peer.id.short());
-    let forget = remedy(needs_force(members.iter().map(|member| member.state)));
     if let Some(new) = replacement(peer, members) {
         return Check::fail(
             check,
