@@ -21,6 +21,8 @@ use super::ground::{BRIDGE, GOSSIP_PORT, UPLINK, port};
 pub enum Cut {
     /// Drops all packets from and to a host.
     Both(usize),
+    /// Drops all packets between these hosts and the others.
+    Group(&'static [usize]),
     /// Drops all packets from a host. Packets to it still pass.
     From(usize),
     /// Drops the packets that a host's agent sends on the gossip port. All other packets pass,
@@ -43,6 +45,11 @@ impl Cut {
             Self::Both(host) => {
                 let port = port(host + 1);
                 format!("iifname \"{port}\" drop; oifname \"{port}\" drop;")
+            }
+            Self::Group(hosts) => {
+                let ports = hosts.iter().map(|host| format!("\"{}\"", port(host + 1)));
+                let set = format!("{{ {} }}", ports.collect::<Vec<_>>().join(", "));
+                format!("iifname {set} oifname != {set} drop; oifname {set} iifname != {set} drop;")
             }
             Self::From(host) => format!("iifname \"{}\" drop;", port(host + 1)),
             Self::Mute(host) => {

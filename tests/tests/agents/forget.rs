@@ -35,6 +35,7 @@ const CONFIG: &str = "rest_seconds = 2\n";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forgotten_nodes_addresses_are_reused_and_it_returns_with_a_new_id() {
     let mut testbed = Testbed::configured(3, CONFIG).await;
+    testbed.has_voters(3).await;
     // The node that creates a network initially owns all its addresses.
     let lost = with_subnets("blue", &[POOL]);
     testbed.hosts[2].client.create_network(&lost).await.expect("blue");
@@ -112,8 +113,9 @@ async fn a_forgotten_nodes_addresses_are_reused_and_it_returns_with_a_new_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unreachable_member_blocks_forget_unless_forced() {
+async fn another_unreachable_member_does_not_block_forget() {
     let mut testbed = Testbed::configured(5, CONFIG).await;
+    testbed.has_voters(5).await;
     for host in [3, 4] {
         testbed.hosts[host].kill();
     }
@@ -121,11 +123,10 @@ async fn an_unreachable_member_blocks_forget_unless_forced() {
         is_failed(&testbed.hosts[host], "h4").await;
         is_failed(&testbed.hosts[host], "h5").await;
     }
-    testbed.hosts[0].weft(&["forget", "h5"]).refuses(&["no answer from `h4`", "--force"]);
     testbed.hosts[0].weft(&["forget", "nobody"]).fails(1, "`nobody` does not exist");
     testbed.hosts[0].weft(&["forget", "h1"]).fails(1, "`h1` is this node");
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Failed]);
-    let ran = testbed.hosts[0].weft(&["forget", "--force", "h5"]);
+    let ran = testbed.hosts[0].weft(&["forget", "h5"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
     assert!(ran.stderr.contains("forgot h5 ("), "{ran:?}");
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Forgotten]);

@@ -7,4 +7,6 @@ mod fixture;
 mod invitations;
 mod panics;
 mod partitions;
+mod quorum;
 mod replacement;
+mod turnover;

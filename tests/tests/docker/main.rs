@@ -20,3 +20,4 @@ mod standalone;
 mod swarm;
 mod swarm_dns;
 mod testbed;
+mod turnover;

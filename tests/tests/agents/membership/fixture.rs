@@ -29,6 +29,15 @@ impl Pair {
     }
 }
 
+pub(super) fn weft(host: &Host, line: &str) -> Ran {
+    host.weft(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Repeats a command until it succeeds, for example after the reuse delay.
+pub(super) async fn succeeds(host: &Host, line: &str) {
+    eventually(line, async || (weft(host, line).code == 0).then_some(())).await;
+}
+
 pub(super) async fn node_id(host: &Host) -> NodeId {
     eventually("the host has a node id", async || host.client.status().await.ok()?.node).await
 }

@@ -1,17 +1,12 @@
 //! Hosts that are replaced without leaving, and `weft forget --failed`.
 
 use serde_json::Value;
-use weft_api::control::IpamPool;
 use weft_tests::testbed::{Host, Ran, Testbed, eventually, knows};
 
-use super::fixture::{node_id, sees_failed, start};
+use super::fixture::{node_id, sees_failed, start, succeeds, weft};
 
 /// Four default subnets, and a short reuse delay.
 const CONFIG: &str = "rest_seconds = 1\ndefault4 = \"10.64.0.0/18\"\n";
-
-fn weft(host: &Host, line: &str) -> Ran {
-    host.weft(&line.split(' ').collect::<Vec<_>>())
-}
 
 /// Replaces a node, other than the second, by an empty one with the same name and address.
 async fn replace(testbed: &mut Testbed, number: usize) {
@@ -26,6 +21,7 @@ async fn replace(testbed: &mut Testbed, number: usize) {
     for host in &testbed.hosts {
         sees_failed(host, old).await;
     }
+    testbed.has_voters(3).await;
 }
 
 /// Checks that status and doctor suggest this command, and no other that removes nodes.
@@ -48,15 +44,15 @@ fn exhaust(host: &Host, line: &str) -> Ran {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_suggested_command_recovers_the_capacity_of_replaced_hosts() {
     let mut testbed = Testbed::configured(3, CONFIG).await;
+    testbed.has_voters(3).await;
     weft(&testbed.hosts[0], "network create blue --subnet 10.66.0.0/28").done();
     knows(&testbed.hosts[1].client, "blue").await;
     for _ in 0..2 {
         replace(&mut testbed, 0).await;
     }
-    suggests(&testbed.hosts[1], "weft forget --failed");
     replace(&mut testbed, 2).await;
     let host = &testbed.hosts[1];
-    let command = "weft forget --failed --force";
+    let command = "weft forget --failed";
     suggests(host, command);
     host.finds("capacity", "most of 10.66.0.0/28 in `blue`").await;
 
@@ -71,19 +67,36 @@ async fn the_suggested_command_recovers_the_capacity_of_replaced_hosts() {
     for misuse in ["forget", "forget --failed h1", "forget --dry-run h3", "forget --dry-run"] {
         assert_eq!(weft(host, misuse).code, 2, "{misuse}");
     }
-    weft(host, "forget --failed --json").refuses(&[command]);
-    let listed = weft(host, "forget --failed --force --dry-run");
+    let listed = weft(host, "forget --failed --dry-run");
     assert_eq!(listed.stdout.lines().filter(|row| row.starts_with("h1 ")).count(), 2, "{listed:?}");
-    let forgot = weft(host, "forget --failed --force");
+    let forgot = weft(host, "forget --failed");
     assert_eq!((forgot.code, &forgot.stdout), (0, &listed.stdout), "{forgot:?}");
 
-    let members = host.client.members().await.expect("the members");
-    let is_live = |node| members.iter().any(|one| one.id == node && one.state.is_live());
-    let pools: Vec<IpamPool> = weft(host, "ipam ls --json").json();
-    assert!(pools.iter().flat_map(|pool| &pool.shares).all(|one| is_live(one.node)), "{pools:?}");
+    testbed.has_all_capacity().await;
     for line in ["endpoint create blue", "network create red"] {
-        eventually(line, async || (weft(host, line).code == 0).then_some(())).await;
+        succeeds(host, line).await;
     }
     assert!(["status", "doctor"].iter().all(|line| !weft(host, line).stdout.contains("forget")));
     assert!(weft(host, "forget --failed").stderr.contains("no node has failed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_suggested_command_restores_a_lost_majority() {
+    let mut testbed = Testbed::configured(3, CONFIG).await;
+    testbed.has_voters(3).await;
+    weft(&testbed.hosts[0], "network create blue").done();
+    let ids = [node_id(&testbed.hosts[0]).await, node_id(&testbed.hosts[1]).await];
+    testbed.hosts[..2].iter_mut().for_each(Host::kill);
+    let (host, command) = (&testbed.hosts[2], "weft forget --failed --force");
+    for id in ids {
+        sees_failed(host, id).await;
+    }
+    host.finds("quorum", "1 of 3 voters reachable").await;
+    suggests(host, command);
+    weft(host, "forget --failed --json").refuses(&[command]);
+    weft(host, "forget h1").refuses(&["no answer from `h2`", "majority of the voters"]);
+    weft(host, "forget --failed --force").done();
+    testbed.has_voters(1).await;
+    testbed.has_all_capacity().await;
+    host.finds_well("quorum").await;
 }
