@@ -216,10 +216,17 @@ impl Destination {
 pub(crate) async fn of_others(
     connection: &mut Connection,
 ) -> Result<Vec<Destination>, NetlinkError> {
+    Ok(by_owner(connection).await?.1)
+}
+
+/// Reads the routes of all tables: those that Weft added, and the others.
+pub(crate) async fn by_owner(
+    connection: &mut Connection,
+) -> Result<(Vec<Destination>, Vec<Destination>), NetlinkError> {
     let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
     let is_ours =
         |route: &Destination| TABLES.contains(&route.table) || route.metric == POOL_METRIC;
-    Ok(all.filter(|route| !is_ours(route)).collect())
+    Ok(all.partition(is_ours))
 }
 
 /// Reads the unicast routes with an output link, from all tables: `ip route show table all`.

@@ -18,7 +18,7 @@ use super::error::{NetlinkError, Tolerate};
 use super::identifiers::PRIORITIES;
 
 /// Priorities of each namespace's initial rules, for the tables `local`, `main` and `default`.
-const KERNELS_OWN: [u32; 3] = [0, 32766, 32767];
+pub(crate) const KERNELS_OWN: [u32; 3] = [0, 32766, 32767];
 
 /// The rule `to DESTINATION lookup TABLE` at a priority.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

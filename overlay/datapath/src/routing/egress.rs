@@ -11,6 +11,7 @@
 //! both ends have permanent neighbour entries. So no ARP is needed, and the host's reverse path
 //! filter accepts the packets.
 
+mod aggregate;
 pub(crate) mod precedence;
 pub(crate) mod rules;
 pub mod unreachable;

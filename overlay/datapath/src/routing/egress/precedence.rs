@@ -3,18 +3,20 @@
 //!
 //! ```text
 //! 5269: from all fwmark 0x1000/0x1000 lookup 7950
-//! 5269: from all to POOL iif lo lookup 7950     # unless a route of the host overlaps the pool
-//! 5269: from all to POOL lookup 7951            # likewise
+//! 5269: from all to POOLS iif lo lookup 7950    # except pools that a route of the host overlaps
+//! 5269: from all to POOLS lookup 7951           # likewise
 //! 5270: from all lookup 52                      # the VPN's rule
 //! ```
 //! Both tables have routes only to pools, so no packet leaves the host around a VPN.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
 use tokio::time::Instant;
 
+use super::aggregate::{covers, merge, overlap};
 use super::{GROUP, rules, stands_for_default};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
@@ -46,13 +48,16 @@ impl Precedence {
     pub(crate) async fn reconcile(&mut self, host: &mut Connection) -> Result<(), NetlinkError> {
         let (rules, mut others) = rule::with_third_party(host).await?;
         others.retain(|rule| (PRIORITY_MIN + 1..MARK_PRIORITY).contains(&rule.lookup.priority));
-        let needs_routes = rules::pools(&rules).any(|pool| pool.is_ipv6() || !others.is_empty());
-        let mut routes = if needs_routes { route::of_others(host).await? } else { Vec::new() };
+        let is_used = rules.iter().any(rules::is_ours);
+        let (own, mut routes) =
+            if is_used { route::by_owner(host).await? } else { Default::default() };
+        let own = own.iter().filter(|route| route.kind == RouteType::Unicast);
+        let all_pools: BTreeSet<_> = own.map(|route| route.to).collect();
         routes.retain(|Destination { table, .. }| {
             [MAIN, LOCAL].contains(table) || others.iter().any(|rule| rule.lookup.table == *table)
         });
         for (is_ipv6, limit) in [(false, &mut self.ipv4), (true, &mut self.ipv6)] {
-            let pools: Vec<_> = rules::pools(&rules).filter(|to| to.is_ipv6() == is_ipv6).collect();
+            let pools: Vec<_> = all_pools.iter().copied().filter(|to| to.is_ipv6() == is_ipv6).collect();
             let present = rules.iter().filter(|rule| rule.lookup.to.is_ipv6() == is_ipv6);
             let present: Vec<_> = present.filter(|rule| is_ours(rule)).collect();
             let current = present.first().map(|rule| rule.lookup.priority);
@@ -64,7 +69,7 @@ impl Precedence {
                 limit.select(current.filter(|at| *at < MARK_PRIORITY), needed, Instant::now());
             replace(host, &present, &wanted(&pools, &routes, priority)).await?;
         }
-        Ok(())
+        rules::merge_own_routes(host, &all_pools, &rules, &routes).await
     }
 }
 
@@ -75,10 +80,6 @@ pub(super) fn is_ours(rule: &Policy) -> bool {
     is_ahead && rule.is_protected && [TABLE, DISCARD_TABLE].contains(&table)
 }
 
-fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    one.contains(other.network()) || other.contains(one.network())
-}
-
 /// Returns the priority of the first rule that Weft must precede. Weft overtakes a blocking rule
 /// only if packets for a Docker bridge would not reach that rule either.
 fn first_diverting(
@@ -87,9 +88,7 @@ fn first_diverting(
     routes: &[Destination],
 ) -> Option<u32> {
     let overlaps_some = |to| pools.iter().any(|pool| overlap(to, *pool));
-    let covers_all = |to: IpNetwork| {
-        pools.iter().all(|pool| to.prefix() <= pool.prefix() && to.contains(pool.network()))
-    };
+    let covers_all = |to| pools.iter().all(|pool| covers(to, *pool));
     let (mut first, mut is_blocked) = (None, false);
     for rule in rules.iter().rev().filter(|rule| overlaps_some(rule.destinations())) {
         // The main table would have the route of a bridge.
@@ -127,15 +126,16 @@ fn wins_over(route: &Destination, pool: IpNetwork) -> bool {
 /// The rules for the pools of one address family, in order.
 fn wanted(pools: &[IpNetwork], routes: &[Destination], priority: Option<u32>) -> Vec<Policy> {
     let clear = pools.iter().filter(|pool| !routes.iter().any(|route| wins_over(route, **pool)));
+    let clear = merge(&clear.copied().collect::<Vec<_>>(), routes).into_iter();
     let Some((pool, priority)) = pools.first().zip(priority) else {
         // Routing never uses this rule, because it suppresses each route that it finds. But the
         // IPv6 `fib` expression of recent kernels ignores suppression. Without the rule, it would
         // find the default route through `rules::own_routes_first`.
         let for_fib = |pool| Policy { suppress_group: Some(GROUP), ..local(pool, MARK_PRIORITY) };
-        return clear.copied().filter(IpNetwork::is_ipv6).map(for_fib).collect();
+        return clear.filter(IpNetwork::is_ipv6).map(for_fib).collect();
     };
     let unmarked =
-        clear.flat_map(|pool| [local(*pool, priority), to(*pool, DISCARD_TABLE, priority)]);
+        clear.flat_map(|pool| [local(pool, priority), to(pool, DISCARD_TABLE, priority)]);
     [rules::marked(*pool, priority)].into_iter().chain(unmarked).collect()
 }
 

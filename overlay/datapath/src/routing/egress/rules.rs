@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 7948: from all fwmark 0x1000/0x1000 lookup 7950     # admitted by our nftables rules
-//! 7949: from all to POOL lookup main suppress_prefixlength 1 suppress_ifgroup OURS
+//! 7949: from all to POOLS lookup main suppress_prefixlength 1 suppress_ifgroup OURS
 //! 7950: from all iif lo lookup 7950                   # the host's own programs
 //! 7951: from all lookup 7951                          # everything else is discarded
 //! ```
@@ -13,14 +13,15 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
+use super::aggregate::{covers, merge};
 use super::{GROUP, default_prefix_max, precedence};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{
-    DISCARD_PRIORITY, DISCARD_TABLE, MARK, MARK_PRIORITY, RULE_PRIORITY, TABLE,
+    DISCARD_PRIORITY, DISCARD_TABLE, MARK, MARK_PRIORITY, RULE_PRIORITY, TABLE, TABLES,
 };
-use crate::kernel::route::{MAIN, everything};
-use crate::kernel::rule::{self, Lookup, Policy};
+use crate::kernel::route::{Destination, MAIN, everything};
+use crate::kernel::rule::{self, KERNELS_OWN, Lookup, Policy};
 
 const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
 
@@ -36,11 +37,49 @@ pub(super) fn marked(pool: IpNetwork, priority: u32) -> Policy {
     rule
 }
 
-/// The pools that have rules.
-pub(super) fn pools(present: &[Policy]) -> impl Iterator<Item = IpNetwork> {
-    let is_of_pool =
-        |rule: &&Policy| **rule == own_routes_first(rule.lookup.to, OWN_ROUTES_PRIORITY);
-    present.iter().filter(is_of_pool).map(|rule| rule.lookup.to)
+fn is_own_routes_first(rule: &Policy) -> bool {
+    *rule == own_routes_first(rule.lookup.to, OWN_ROUTES_PRIORITY)
+}
+
+/// The prefixes for which these pools need [`own_routes_first`].
+///
+/// Pools stay separate if another program's rule follows Weft's. Otherwise, a route that is added
+/// between two pools while the agent is down would bypass that rule.
+pub(super) fn own_route_prefixes(
+    pools: impl Iterator<Item = IpNetwork>,
+    present: &[Policy],
+    routes: &[Destination],
+) -> BTreeSet<IpNetwork> {
+    let follows = |rule: &&Policy| {
+        let Lookup { priority, table, .. } = rule.lookup;
+        let is_wefts = TABLES.contains(&table) || rule.suppress_group == Some(GROUP);
+        let is_initial = KERNELS_OWN.contains(&priority) && rule.is_protected;
+        priority >= OWN_ROUTES_PRIORITY && !is_wefts && !is_initial
+    };
+    let families: BTreeSet<_> =
+        present.iter().filter(follows).map(|rule| everything(rule.lookup.to)).collect();
+    let (separate, mergeable): (Vec<_>, Vec<_>) =
+        pools.partition(|pool| families.contains(&everything(*pool)));
+    merge(&mergeable, routes).into_iter().chain(separate).collect()
+}
+
+/// Merges or splits the rules 7949, of which [`add`] creates one for each pool.
+pub(super) async fn merge_own_routes(
+    host: &mut Connection,
+    pools: &BTreeSet<IpNetwork>,
+    present: &[Policy],
+    routes: &[Destination],
+) -> Result<(), NetlinkError> {
+    let wanted = own_route_prefixes(pools.iter().copied(), present, routes);
+    let present = present.iter().filter(|rule| is_own_routes_first(rule));
+    let present: BTreeSet<_> = present.map(|rule| rule.lookup.to).collect();
+    for prefix in wanted.difference(&present) {
+        rule::ensure_policy(host, &own_routes_first(*prefix, OWN_ROUTES_PRIORITY)).await?;
+    }
+    for prefix in present.difference(&wanted) {
+        rule::remove_policy(host, &own_routes_first(*prefix, OWN_ROUTES_PRIORITY)).await?;
+    }
+    Ok(())
 }
 
 /// The rule that makes the host's own routes take precedence over a pool's route. The rule ignores
@@ -60,7 +99,7 @@ fn rules(pool: IpNetwork) -> [Policy; 4] {
 }
 
 /// Whether this or an earlier release created the rule.
-fn is_ours(rule: &Policy) -> bool {
+pub(super) fn is_ours(rule: &Policy) -> bool {
     let Lookup { table, priority, suppress, .. } = rule.lookup;
     match priority {
         MARK_PRIORITY | RULE_PRIORITY => table == TABLE,
@@ -80,7 +119,9 @@ fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
 /// Whether all routing rules that an address pool needs are `present`, and none that an earlier
 /// release created for the pool is left.
 pub(crate) fn is_complete(present: &BTreeSet<Policy>, pool: IpNetwork) -> bool {
-    rules(pool).iter().all(|rule| present.contains(rule))
+    let [marked, _, local, discard] = rules(pool);
+    [marked, local, discard].iter().all(|rule| present.contains(rule))
+        && present.iter().any(|rule| covers(rule.lookup.to, pool) && is_own_routes_first(rule))
         && !present.iter().any(|rule| is_outdated(rule, pool))
 }
 

@@ -1,7 +1,7 @@
 //! Keeps packets for the subnets of encrypted networks from following the host's default route.
 //!
 //! ```text
-//! 7952: from all to SUBNET lookup main suppress_prefixlength 1 suppress_ifgroup OURS
+//! 7952: from all to SUBNETS lookup main suppress_prefixlength 1 suppress_ifgroup OURS
 //! 7953: from all lookup 7952        # unreachable SUBNET
 //! ```
 //! These rules come after the rules of the networks in use on this host. The host's own routes,
@@ -14,7 +14,7 @@ use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
 use nix::errno::Errno;
 
-use super::rules::{lookup, own_routes_first};
+use super::rules::{lookup, own_route_prefixes, own_routes_first};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{DISCARD_PRIORITY, UNREACHABLE_PRIORITY, UNREACHABLE_TABLE};
@@ -39,9 +39,11 @@ pub async fn set(
     subnets: &BTreeSet<IpNetwork>,
     exempt: &BTreeSet<IpAddr>,
 ) -> Result<(), NetlinkError> {
-    let wanted: BTreeSet<Policy> = subnets.iter().copied().flat_map(rules).collect();
-    let present = rule::policies(host).await?.into_iter();
-    let present = present.filter(|rule| rules(rule.lookup.to).contains(rule)).collect();
+    let all = rule::policies(host).await?;
+    let routes = if subnets.len() > 1 { route::of_others(host).await? } else { Vec::new() };
+    let prefixes = own_route_prefixes(subnets.iter().copied(), &all, &routes);
+    let wanted: BTreeSet<Policy> = prefixes.into_iter().flat_map(rules).collect();
+    let present = all.into_iter().filter(|rule| rules(rule.lookup.to).contains(rule)).collect();
     let mut subnets = subnets.clone();
     for rule in wanted.difference(&present) {
         match rule::ensure_policy(host, rule).await {
