@@ -34,6 +34,7 @@ mod quorum;
 mod release;
 pub mod reporter;
 pub mod router;
+pub mod rule_count;
 mod runtime;
 mod sandbox;
 mod server;

@@ -5,18 +5,18 @@
 //! table inet weft {
 //!   chain forward {                       # shared by all networks
 //!     type filter hook forward priority filter; policy accept;
+//!     oifgroup != OURS ct state established,related accept
+//!     iifgroup != OURS ct state established,related accept
 //!     iifgroup OURS ct state invalid drop # it would leave without NAT
 //!     iifgroup OURS oifname "docker*" ct state new ct status & dnat == 0 drop
 //!     oifgroup OURS ct status dnat accept # to a published port, or by the operator's own rule
-//!     iifgroup OURS oifgroup OURS drop    # from one network to another
-//!     oifgroup OURS ct state established,related accept
-//!     oifgroup OURS drop                  # unsolicited inbound traffic
+//!     oifgroup OURS drop                  # unsolicited, or from another network
 //!   }
 //!   chain marking {                      # marks endpoints' connections and their inbound packets
 //!     type filter hook prerouting priority mangle; policy accept;
-//!     iifgroup OURS ct mark set ct mark | BIT
-//!     iifgroup OURS ct status snat ct status dnat meta mark set mark | MARK
-//!     iifgroup != OURS ct mark & BIT != 0 meta mark set mark | MARK
+//!     iifgroup != OURS ct mark & BIT == 0 accept
+//!     iifgroup != OURS ct mark & BIT != 0 meta mark set mark | MARK accept
+//!     iifgroup OURS ct mark set ct mark | BIT ct status snat ct status dnat meta mark set …
 //!   }
 //!   chain marking-own {                   # the same for locally generated packets
 //!     type route hook output priority mangle; policy accept;
@@ -24,9 +24,13 @@
 //!   }
 //!   chain admitting {                     # after third-party DNAT and mark changes
 //!     type filter hook prerouting priority 200; policy accept;
-//!     mark & MARK == 0 ct status snat,dnat fib daddr oifname "weft-*" meta mark set mark | MARK
+//!     ct status snat,dnat mark & MARK == 0 jump translated
 //!   }
-//!   chain postrouting {                   # one rule per pool
+//!   chain translated {
+//!     iifgroup OURS ct status & dnat == 0 accept
+//!     fib daddr oifname "weft-*" meta mark set mark | MARK
+//!   }
+//!   chain postrouting {                   # one rule per pool, behind `pool_index`
 //!     type nat hook postrouting priority srcnat; policy accept;
 //!     ip saddr POOL ip daddr != POOL oifgroup != OURS masquerade comment "weft HOSTLINK POOL"
 //!   }
@@ -40,6 +44,7 @@ pub(crate) mod access;
 mod balancing;
 pub(crate) mod claims;
 mod connections;
+mod dispatch;
 pub mod dns_redirect;
 #[doc(hidden)]
 pub mod drop_rules;
@@ -54,6 +59,7 @@ mod maps;
 mod matches;
 mod message;
 mod peers;
+mod pool_index;
 mod published;
 pub(crate) mod removed_hosts;
 mod retries;
@@ -103,6 +109,12 @@ fn masquerade_comment(link: &str, pool: IpNetwork) -> String {
     format!("weft {link} {pool}")
 }
 
+/// The inverse of [`masquerade_comment`].
+fn masqueraded_pool(comment: &str) -> Option<(String, IpNetwork)> {
+    let (link, pool) = comment.strip_prefix("weft ")?.split_once(' ')?;
+    Some((link.to_owned(), pool.parse().ok()?))
+}
+
 fn masquerade(pool: IpNetwork) -> Expressions {
     Expressions::default()
         .address(Side::Source, Is::Equal, pool)
@@ -111,10 +123,10 @@ fn masquerade(pool: IpNetwork) -> Expressions {
         .masquerade()
 }
 
-/// A base chain, and its rules with their comments, in order.
+/// A chain with fixed rules, and those rules with their comments, in order.
 struct Base {
     chain: ChainId,
-    hook: Hook,
+    hook: Option<Hook>,
     rules: Vec<(&'static str, Expressions)>,
 }
 
@@ -127,37 +139,46 @@ impl Base {
 
 /// The chains that all egress links share. Installed rules are compared only by their comments. So
 /// when you change a rule, change its comment too, or an upgrade keeps the old rule.
-fn shared() -> [Base; 4] {
+fn shared() -> [Base; 5] {
     let from = |is| Expressions::default().group(Meta::InGroup, is, EGRESS_GROUP);
     let to = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, EGRESS_GROUP);
     let new = Expressions::default;
     let answers = |rule: Expressions| rule.of_marked_connection(CONNECTION_MARK).mark_packet(MARK);
-    let filter = |number, priority| Hook { kind: "filter", number, priority };
+    let filter = |number, priority| Some(Hook { kind: "filter", number, priority });
     // Block direct connections to Docker's bridges. Docker containers of other Weft networks have a
     // second interface on `docker_gwbridge`, and would be reachable through that interface.
     let to_docker = from(Is::Equal).link_prefix(Meta::OutName, "docker").new_direct_connection();
+    let outbound = new().group(Meta::OutGroup, Is::Other, EGRESS_GROUP);
     let forward = vec![
+        ("weft known outbound", outbound.known_connection().verdict(Verdict::Accept)),
+        ("weft known inbound", from(Is::Other).known_connection().verdict(Verdict::Accept)),
         ("weft invalid", from(Is::Equal).invalid_connection().verdict(Verdict::Drop)),
         ("weft to engine bridges", to_docker.verdict(Verdict::Drop)),
         ("weft published", to(new()).redirected().verdict(Verdict::Accept)),
-        ("weft between networks", to(from(Is::Equal)).verdict(Verdict::Drop)),
-        ("weft answers", to(new()).known_connection().verdict(Verdict::Accept)),
         ("weft unasked", to(new()).verdict(Verdict::Drop)),
     ];
+    let unrelated = from(Is::Other).of_unmarked_connection(CONNECTION_MARK);
+    let from_endpoint = from(Is::Equal).mark_connection(CONNECTION_MARK);
+    // A packet without a conntrack entry has no mark to compare, so it passes the first rule.
     let marking = vec![
-        ("weft asked", from(Is::Equal).mark_connection(CONNECTION_MARK)),
-        ("weft mark hairpin", from(Is::Equal).hairpin_connection().mark_packet(MARK)),
-        ("weft mark replies", answers(from(Is::Other))),
+        ("weft unrelated", unrelated.verdict(Verdict::Accept)),
+        ("weft mark replies", answers(from(Is::Other)).verdict(Verdict::Accept)),
+        ("weft mark connection", from_endpoint.hairpin_connection().mark_packet(MARK)),
     ];
-    let translated = new().without_mark_bit(MARK).translated_connection().routed_to(LINK_PREFIX);
-    let own = Hook { kind: "route", number: OUTPUT_HOOK, priority: MANGLE };
+    let unmarked = new().translated_connection().without_mark_bit(MARK);
+    let translated = vec![
+        ("weft egress", from(Is::Equal).direct_connection().verdict(Verdict::Accept)),
+        ("weft mark translated", new().routed_to(LINK_PREFIX).mark_packet(MARK)),
+    ];
+    let own = Some(Hook { kind: "route", number: OUTPUT_HOOK, priority: MANGLE });
     [
         Base { chain: ours("forward"), hook: filter(FORWARD_HOOK, 0), rules: forward },
         Base { chain: ours("marking"), hook: filter(PREROUTING_HOOK, MANGLE), rules: marking },
+        Base { chain: ours("translated"), hook: None, rules: translated },
         Base {
             chain: ours("admitting"),
             hook: filter(PREROUTING_HOOK, BEFORE_ROUTING),
-            rules: vec![("weft mark translated", translated.mark_packet(MARK))],
+            rules: vec![("weft translated", unmarked.jump("translated"))],
         },
         Base {
             chain: ours("marking-own"),
@@ -245,7 +266,10 @@ impl Firewall {
         let present = self.rules(&base.chain).await?;
         if !base.is_complete(&present) {
             changes.push(rule::add_table(Family::Inet, TABLE));
-            changes.push(rule::add_chain(&base.chain, base.hook));
+            changes.push(match base.hook {
+                Some(hook) => rule::add_chain(&base.chain, hook),
+                None => rule::add_called_chain(&base.chain),
+            });
             changes.extend(present.iter().map(rule::delete_rule));
             changes.extend(base.rules.into_iter().map(|(comment, expressions)| {
                 rule::add_rule(&base.chain, Place::Tail, comment, expressions)
@@ -277,11 +301,7 @@ impl Firewall {
         &mut self,
     ) -> Result<BTreeSet<(String, IpNetwork)>, NetlinkError> {
         let comments = self.comments(&ours("postrouting")).await?;
-        let parsed = comments.iter().filter_map(|comment| {
-            let (link, pool) = comment.strip_prefix("weft ")?.split_once(' ')?;
-            Some((link.to_owned(), pool.parse().ok()?))
-        });
-        Ok(parsed.collect())
+        Ok(comments.iter().filter_map(|comment| masqueraded_pool(comment)).collect())
     }
 
     /// Reads the installed egress rules.

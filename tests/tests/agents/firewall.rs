@@ -2,6 +2,7 @@
 
 mod administrator;
 mod fixture;
+mod growth;
 mod isolation;
 mod removed_hosts;
 mod repair;

@@ -10,6 +10,7 @@ use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
 use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
+use weft_tests::testbed::rule_count;
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::{listed, nft, outside};
@@ -98,6 +99,26 @@ async fn external_client_reaches_the_endpoint_with_its_own_address() {
     let seen = fixture.tcp(&fixture.outside, "[2001:db8:9::1]:8080").unwrap();
     assert_eq!(seen, ip("2001:db8:9::9"));
     assert!(is_closed(neighbour, "192.0.2.1:80".parse().unwrap()), "port 80 is not published");
+}
+
+#[tokio::test]
+async fn packets_traverse_no_more_rules_with_more_ports() {
+    let mut costs = Vec::new();
+    for first in [8200, 8000] {
+        let mut fixture = Fixture::new().await;
+        let requests = Vec::from_iter((first..=8200).map(|port| PortRequest {
+            protocol: Protocol::Udp,
+            addresses: fixture.everywhere(),
+            host_port: one(port),
+            port: 80,
+        }));
+        fixture.publish_all(&requests).await;
+        let host = &fixture.bed.hosts[0].namespace;
+        let paths = [(8200, &fixture.endpoint.sandbox), (80, host)]
+            .map(|(port, server)| (&fixture.outside, (ip("203.0.113.1"), port).into(), server));
+        costs.push(rule_count::traversed(host, &paths));
+    }
+    assert_eq!(costs[0], costs[1]);
 }
 
 #[tokio::test]
@@ -345,6 +366,8 @@ async fn lost_rules_of_published_ports_are_detected_and_restored() {
     for (disturbance, left) in [
         ("flush chain inet weft published", None),
         ("flush chain inet weft prerouting", Some(BTreeSet::new())),
+        ("flush chain inet weft ports-8080", Some(BTreeSet::new())),
+        ("flush map inet weft ports", Some(BTreeSet::new())),
         ("flush chain inet weft turning", Some(BTreeSet::new())),
     ] {
         assert!(nft(&host, disturbance).status.success(), "{disturbance}");

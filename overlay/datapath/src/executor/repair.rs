@@ -41,7 +41,9 @@ impl Executor {
     pub async fn adapt_to_host(&mut self) {
         let adapted = async {
             let (host, firewall) = self.connections.outside().await?;
-            firewall.reconcile_accept_rules().await.and(self.precedence.reconcile(host).await)
+            let accepted = firewall.reconcile_accept_rules(host).await;
+            let routed = self.precedence.reconcile(host).await;
+            accepted.and(routed).and(firewall.index_pools().await)
         };
         if let Err(error) = adapted.await {
             tracing::warn!(%error, "cannot adapt to the host's firewall and routing rules");

@@ -1,24 +1,26 @@
 //! Weft's accept rules in the iptables chain `FORWARD`.
 //!
 //! An accept in one table does not override a drop in another. So if `FORWARD` drops by default, as
-//! with Docker or ufw, each egress link needs two rules there. They override only that default:
+//! with Docker or ufw, the egress links need two rules there. They override only that default:
 //!
 //! ```text
 //! -A FORWARD -j DOCKER-USER            # the administrator's rules, and those of other programs
-//! -A FORWARD -i LINK -j ACCEPT
-//! -A FORWARD -o LINK -j ACCEPT
+//! -A FORWARD -i weft-+ -j ACCEPT
+//! -A FORWARD -o weft-+ -j ACCEPT
 //! -A FORWARD -j REJECT                 # a default, if Docker's bridges bypass it too
 //! ```
 //! The rules use only expressions that `iptables` can read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::effect::Effect;
 use super::expression::{Expressions, Meta, Verdict};
 use super::message::Family;
 use super::rule::{self, Chain, ChainId, Change, Place, Rule};
-use super::{DOCKER_USER, FORWARD, Firewall};
+use super::{DOCKER_USER, EGRESS_GROUP, FORWARD, Firewall, LINK_PREFIX, trace};
+use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
+use crate::kernel::link;
 
 /// The start of each rule's comment, which ends with the link's name, and what the rule matches.
 const DIRECTIONS: [(&str, Meta); 2] = [("weft from ", Meta::InName), ("weft to ", Meta::OutName)];
@@ -31,7 +33,7 @@ pub(super) fn is_iptables_forward(id: &ChainId) -> bool {
 fn is_ours(rule: &Rule) -> bool {
     let names_link = |comment: &str| {
         let link = DIRECTIONS.iter().find_map(|(start, _)| comment.strip_prefix(start));
-        link.is_some_and(|link| Some(link) == rule.link.as_deref())
+        link.is_some_and(|link| Some(link.trim_end_matches('+')) == rule.link.as_deref())
     };
     rule.effect == Effect::Passes && rule.comment.as_deref().is_some_and(names_link)
 }
@@ -42,24 +44,51 @@ fn jumps_to_docker(rule: &Rule) -> bool {
 
 impl Firewall {
     /// Adds, moves and removes accept rules, so that they match the masqueraded links.
-    pub(crate) async fn reconcile_accept_rules(&mut self) -> Result<(), NetlinkError> {
+    pub(crate) async fn reconcile_accept_rules(
+        &mut self,
+        host: &mut Connection,
+    ) -> Result<(), NetlinkError> {
         for chain in self.chains().await?.iter().filter(|chain| is_iptables_forward(&chain.id)) {
-            let changes = self.accept_rule_changes(chain).await?;
+            let changes = self.accept_rule_changes(host, chain).await?;
             self.transact_all("set the accept rules in `FORWARD`", changes).await?;
         }
         Ok(())
     }
 
-    async fn accept_rule_changes(&mut self, forward: &Chain) -> Result<Vec<Change>, NetlinkError> {
+    /// The links to accept, in the notation of `iptables`. One wildcard stands for several links,
+    /// unless it would also match another program's link.
+    async fn accepted_links(
+        &mut self,
+        host: &mut Connection,
+    ) -> Result<BTreeSet<String>, NetlinkError> {
+        let links = BTreeSet::from_iter(self.masqueraded().await?.into_iter().map(|one| one.0));
+        let is_foreign = |link: &link::Link| {
+            let is_wefts = link.group == EGRESS_GROUP || link.name == trace::LINK;
+            link.name.starts_with(LINK_PREFIX) && !is_wefts
+        };
+        let is_exact = links.len() > 1
+            && links.iter().all(|link| link.starts_with(LINK_PREFIX))
+            && !link::list(host).await?.iter().any(is_foreign);
+        Ok(if is_exact { [format!("{LINK_PREFIX}+")].into() } else { links })
+    }
+
+    async fn accept_rule_changes(
+        &mut self,
+        host: &mut Connection,
+        forward: &Chain,
+    ) -> Result<Vec<Change>, NetlinkError> {
         let rules = self.rules(&forward.id).await?;
         let default = self.start_of_default(forward, &rules).await?;
         let mut missing = BTreeMap::new();
         // Existing rules stay under an accept policy, which a firewall reload sets briefly.
         if default.is_some() || rules.iter().any(is_ours) {
-            for (link, _) in self.masqueraded().await? {
+            for link in self.accepted_links(host).await? {
                 missing.extend(DIRECTIONS.map(|(start, meta)| {
-                    let accept = Expressions::default().link(meta, &link).counter();
-                    (format!("{start}{link}"), accept.verdict(Verdict::Accept))
+                    let matching = match link.strip_suffix('+') {
+                        Some(prefix) => Expressions::default().link_prefix(meta, prefix),
+                        None => Expressions::default().link(meta, &link),
+                    };
+                    (format!("{start}{link}"), matching.counter().verdict(Verdict::Accept))
                 }));
             }
         }

@@ -2,15 +2,18 @@
 //!
 //! ```text
 //! table ip weft-access {                  # the same in a table ip6
-//!   chain prerouting { hook prerouting priority -110; fib daddr type local jump published }
-//!   chain output {
-//!     hook output priority -110; fib daddr type local jump published; ip daddr vmap @services
-//!   }
-//!   chain published { ip saddr FROM tcp dport 8080 jump port-0 }
+//!   chain prerouting { hook prerouting priority -110; jump published }
+//!   chain output { hook output priority -110; jump published; ip daddr vmap @services }
+//!   chain published { th dport vmap @published }
+//!   chain published-8080 { tcp dport 8080 ip saddr FROM fib daddr type local jump port-0 }
 //!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
 //!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
-//!   chain postrouting { hook postrouting priority 90; oifname LINK … snat to HOST }
-//!   chain input { hook input priority 0; ct state invalid tcp dport 8080 drop }
+//!   chain postrouting { hook postrouting priority 90; oifname vmap @leaving }
+//!   chain leaving-LINK { ip saddr 127.0.0.0/8 snat to HOST; …; ct status dnat jump containers }
+//!   chain containers { iifgroup OURS jump hairpin; …; iifname vmap @bridges }
+//!   chain hairpin { ct original proto-dst vmap @hairpin }
+//!   chain hairpin-8080 { oifname LINK meta l4proto tcp snat to HOST }
+//!   chain input { hook input priority 0; ct state invalid tcp dport vmap @unmatched }
 //! }
 //! ```
 //! An outside client keeps its source address. Sources that are not unique in the cluster, and
@@ -25,6 +28,7 @@ use weft_api::access::PortMapping;
 use weft_planner::access::{HOST_V4, NetworkAccess, PublishedService};
 use weft_planner::publish::Protocol;
 
+use super::dispatch::{Dispatch, Key};
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
 use super::message::Family;
@@ -37,7 +41,18 @@ pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
 const REFUSED: &str = "refused";
 const RETRY: &str = "retry";
+const REFUSED_SERVICE: &str = "refused-service";
 const BRIDGES: &str = "bridges";
+const CONTAINERS: &str = "containers";
+const HAIRPIN: &str = "hairpin";
+const LEAVING: &str = "leaving";
+/// The TCP ports whose clients wait for a backend's replacement.
+const WAITING: &str = "waiting";
+/// The TCP ports that drop the segments that match no connection.
+const UNMATCHED: &str = "unmatched";
+/// The verdict maps. Each exists only while it has elements.
+const MAPS: [&str; 8] =
+    [PUBLISHED, REFUSED, REFUSED_SERVICE, BRIDGES, HAIRPIN, LEAVING, WAITING, UNMATCHED];
 /// The name prefix of Docker's user-defined bridges. Uplinks such as `br-lan` have it too.
 const BRIDGE_PREFIX: &str = "br-";
 const SERVICES: &str = "services";
@@ -126,7 +141,7 @@ pub(super) enum Destination {
 }
 
 impl Firewall {
-    /// Atomically replaces the IPv4 and IPv6 tables, and returns the number of rules. Open
+    /// Atomically replaces the IPv4 and IPv6 tables, and returns [`Self::access_rule_count`]. Open
     /// connections keep their backends.
     pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
         let tables = FAMILIES.map(|family| Table::of(family, rules));
@@ -143,8 +158,9 @@ impl Firewall {
         let mut found = BTreeSet::new();
         let unspecified: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for (family, any) in FAMILIES.into_iter().zip(unspecified) {
-            let chain = ChainId { family, table: TABLE.to_owned(), chain: PUBLISHED.to_owned() };
-            found.extend(self.comments(&chain).await?.iter().filter_map(|comment| {
+            let mut rules = self.table_rules(family, TABLE).await?;
+            rules.retain(|rule| rule.chain.chain.starts_with(PUBLISHED));
+            found.extend(rules.into_iter().filter_map(|rule| rule.comment).filter_map(|comment| {
                 let port: PortMapping = comment.strip_prefix("weft port ")?.parse().ok()?;
                 let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
                 Some((SocketAddr::new(port.address.unwrap_or(any), port.port), protocol))
@@ -153,11 +169,19 @@ impl Firewall {
         Ok(found)
     }
 
-    /// The number of rules in all `weft-access` tables together.
+    /// The number of rules and filled verdict maps in all `weft-access` tables together.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
-        let ipv4 = self.count_rules(Family::Ip, TABLE).await?;
-        let uplink = self.count_rules(Family::Netdev, TABLE).await?;
-        Ok(ipv4 + uplink + self.count_rules(Family::Ip6, TABLE).await?)
+        let mut count = self.count_rules(Family::Netdev, TABLE).await?;
+        for family in FAMILIES {
+            let rules = self.count_rules(family, TABLE).await?;
+            count += rules;
+            if rules > 0 {
+                for map in MAPS {
+                    count += usize::from(self.has_elements(family, TABLE, map).await?);
+                }
+            }
+        }
+        Ok(count)
     }
 }
 
@@ -170,7 +194,9 @@ struct Table {
     family: Family,
     host: IpAddr,
     changes: Vec<Change>,
+    /// The number of rules and verdict maps.
     rules: usize,
+    maps: BTreeMap<&'static str, Dispatch>,
     /// The most recent id given to an nftables map in this transaction.
     last_map: u32,
 }
@@ -182,7 +208,8 @@ impl Table {
         // Map ids must be unique in the transaction, which covers both families. So the IPv6 ids
         // start far above the IPv4 ids.
         let last_map = if family == Family::Ip { maps::TO_CHAINS } else { 1 << 24 };
-        let mut table = Self { family, host: rules.host, changes, rules: 0, last_map };
+        let maps = BTreeMap::new();
+        let mut table = Self { family, host: rules.host, changes, rules: 0, maps, last_map };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
             pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
         });
@@ -192,10 +219,11 @@ impl Table {
         }
         table.add_base_chains();
         table.add_retry_chains();
-        table.add_bridges(&rules.bridges);
+        table.add_container_chains(&rules.bridges);
         for (link, access) in networks {
             table.add_network(link, access);
         }
+        table.add_lookups();
         table
     }
 
@@ -212,14 +240,55 @@ impl Table {
         self.changes.push(rule::add_rule(&self.chain(chain), Place::Tail, comment, expressions));
     }
 
+    /// Adds a rule that only packets with this key in the verdict map traverse.
+    fn add_keyed(&mut self, map: &'static str, key: Key, comment: &str, expressions: Expressions) {
+        self.rules += 1;
+        let map = self.maps.entry(map).or_insert_with(|| Dispatch::new(self.family, TABLE, map));
+        map.add(key, comment, expressions);
+    }
+
+    /// Creates the verdict maps and the rules that look them up. Filter chains cost every packet of
+    /// the host some time, so they exist only while they are needed.
+    fn add_lookups(&mut self) {
+        let used: BTreeSet<_> = self.maps.keys().copied().collect();
+        self.rules += used.len();
+        self.changes
+            .extend(std::mem::take(&mut self.maps).into_values().flat_map(Dispatch::create));
+        let filter = |number| Hook { kind: "filter", number, priority: 0 };
+        if used.contains(WAITING) || used.contains(UNMATCHED) {
+            self.changes.push(rule::add_chain(&self.chain("input"), filter(INPUT_HOOK)));
+        }
+        if used.contains(REFUSED) || used.contains(REFUSED_SERVICE) {
+            self.changes.push(rule::add_chain(&self.chain("replies"), filter(PREROUTING_HOOK)));
+            let refused = refused_connection().redirected();
+            let from_backend = refused.group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+            self.add("replies", "weft refused", from_backend.jump(REFUSED));
+        }
+        let new = Expressions::default;
+        let (tcp, udp) = (Protocol::Tcp as u8, Protocol::Udp as u8);
+        for (chain, map, key) in [
+            (PUBLISHED, PUBLISHED, new().load_destination_port()),
+            ("input", WAITING, new().transport(tcp).load_destination_port()),
+            ("input", UNMATCHED, new().invalid_connection().transport(tcp).load_destination_port()),
+            (REFUSED, REFUSED, new().transport(tcp).load_original_port()),
+            (REFUSED, REFUSED_SERVICE, new().load_original_destination(self.family)),
+            ("postrouting", LEAVING, new().load_meta(Meta::OutName)),
+            (CONTAINERS, BRIDGES, new().load_meta(Meta::InName)),
+            (HAIRPIN, HAIRPIN, new().transport(tcp).load_original_port()),
+            (HAIRPIN, HAIRPIN, new().transport(udp).load_original_port()),
+        ] {
+            if used.contains(map) {
+                self.add(chain, &format!("weft {map}"), key.vmap(map));
+            }
+        }
+    }
+
     fn add_base_chains(&mut self) {
         self.changes.push(rule::add_table(self.family, TABLE));
         for (name, kind, number, priority) in [
             ("prerouting", "nat", PREROUTING_HOOK, DNAT_PRIORITY),
             ("output", "nat", OUTPUT_HOOK, DNAT_PRIORITY),
             ("postrouting", "nat", POSTROUTING_HOOK, SNAT_PRIORITY),
-            ("input", "filter", INPUT_HOOK, 0),
-            ("replies", "filter", PREROUTING_HOOK, 0),
         ] {
             self.changes.push(rule::add_chain(&self.chain(name), Hook { kind, number, priority }));
         }
@@ -240,7 +309,7 @@ impl Table {
             self.add("prerouting", "weft loopback", to_loopback.verdict(Verdict::Accept));
         }
         for chain in ["prerouting", "output"] {
-            self.add(chain, "weft local destination", new().local_destination().jump(PUBLISHED));
+            self.add(chain, "weft ports", new().jump(PUBLISHED));
         }
         self.add("output", "weft services", new().destination_vmap(self.family, SERVICES));
     }
@@ -250,19 +319,25 @@ impl Table {
         for chain in [REFUSED, RETRY] {
             self.changes.push(rule::add_called_chain(&self.chain(chain)));
         }
-        let refused = refused_connection().redirected();
-        let from_backend = refused.group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
-        self.add("replies", "weft refused", from_backend.jump(REFUSED));
         for rule in retries::rules(self.family) {
             self.add(RETRY, "weft retry", rule);
         }
     }
 
-    fn add_bridges(&mut self, bridges: &BTreeSet<String>) {
-        self.changes.push(rule::add_called_chain(&self.chain(BRIDGES)));
+    /// Selects the connections that local containers make to a published port, which need SNAT. A
+    /// backend would otherwise reply directly to a Weft container, so the reply would not be
+    /// translated back. The addresses on Docker's bridges are not unique across hosts.
+    fn add_container_chains(&mut self, bridges: &BTreeSet<String>) {
+        for chain in [CONTAINERS, HAIRPIN] {
+            self.changes.push(rule::add_called_chain(&self.chain(chain)));
+        }
+        let new = Expressions::default;
+        let from_weft = new().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+        for from in [from_weft, new().link_prefix(Meta::InName, "docker")] {
+            self.add(CONTAINERS, "weft container", from.jump(HAIRPIN));
+        }
         for bridge in bridges {
-            let snat = self.snat(Expressions::default().link(Meta::InName, bridge));
-            self.add(BRIDGES, "weft bridge", snat);
+            self.add_keyed(BRIDGES, Key::Link(bridge.clone()), "weft bridge", new().jump(HAIRPIN));
         }
     }
 
@@ -273,8 +348,8 @@ impl Table {
                 let name = format!("to-{}", address.to_string().replace(':', "_"));
                 self.add_balancer(&name, &backends, false, None);
                 if backends.len() > 1 {
-                    let to_service = Expressions::default().original_destination(*address);
-                    self.add(REFUSED, "weft service", to_service.jump(RETRY));
+                    let retry = Expressions::default().jump(RETRY);
+                    self.add_keyed(REFUSED_SERVICE, Key::Address(*address), "weft service", retry);
                 }
                 let element = [(*address, name.as_str())].into_iter();
                 self.changes.extend(maps::add_goto_elements(self.family, TABLE, SERVICES, element));
@@ -288,18 +363,20 @@ impl Table {
                 }
             }
         }
-        let leaving = || Expressions::default().link(Meta::OutName, link);
+        let (new, key) = (Expressions::default, || Key::Link(link.to_owned()));
         if self.family == Family::Ip {
             let transit = IpAddr::from(HOST_V4).into();
             for source in [transit, ipv4_loopback()] {
-                let from = leaving().own_address(Side::Source, Is::Equal, source);
+                let from = new().own_address(Side::Source, Is::Equal, source);
                 let from = if access.is_exposed { from } else { from.redirected() };
-                self.add_snat("weft from this host", from);
+                self.add_keyed(LEAVING, key(), "weft from this host", self.snat(from));
             }
         }
         if access.is_kubernetes {
-            self.add_snat("weft kube-proxy", leaving().with_mark_bit(MASQUERADE_MARKS));
+            let marked = new().with_mark_bit(MASQUERADE_MARKS);
+            self.add_keyed(LEAVING, key(), "weft kube-proxy", self.snat(marked));
         }
+        self.add_keyed(LEAVING, key(), "weft published", new().redirected().jump(CONTAINERS));
     }
 
     fn add_port(
@@ -311,51 +388,39 @@ impl Table {
     ) {
         let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp } as u8;
         let comment = format!("weft port {port}");
+        let key = || Key::Port(port.port);
         let mut matching = Expressions::default().destination_port(protocol, port.port);
         if let Some(address) = port.address.filter(|address| !address.is_unspecified()) {
             matching = matching.own_address(Side::Destination, Is::Equal, address.into());
         }
         if !port.is_udp && service.awaits_replacement && service.backends.is_empty() {
-            self.add("input", &comment, matching.clone().verdict(Verdict::Drop));
+            self.add_keyed(WAITING, key(), &comment, matching.clone().verdict(Verdict::Drop));
         } else if !port.is_udp {
             // Drop TCP segments that conntrack considers invalid. They skip DNAT, so the host would
             // answer with a reset that ends the client's connection.
-            let invalid = matching.clone().invalid_connection().verdict(Verdict::Drop);
-            self.add("input", &comment, invalid);
+            self.add_keyed(UNMATCHED, key(), &comment, matching.clone().verdict(Verdict::Drop));
         }
         if slots.is_empty() {
             return;
         }
         let has_several = service.backends.keys().filter(|ip| self.has(**ip)).count() > 1;
         if !port.is_udp && (has_several || service.awaits_replacement) {
-            let tcp = Expressions::default().transport(protocol);
-            self.add(REFUSED, &comment, tcp.original_destination_port(port.port).jump(RETRY));
+            self.add_keyed(REFUSED, key(), &comment, Expressions::default().jump(RETRY));
         }
         let chain = format!("port-{}", self.last_map);
         self.add_balancer(&chain, slots, service.publication.sticky, Some((protocol, port.target)));
+        let forward = |rule: Expressions| rule.local_destination().jump(&chain);
         if service.publication.from.is_empty() {
-            self.add(PUBLISHED, &comment, matching.clone().jump(&chain));
+            self.add_keyed(PUBLISHED, key(), &comment, forward(matching.clone()));
         }
         for source in &service.publication.from {
             if self.has(source.ip()) {
                 let from = matching.clone().own_address(Side::Source, Is::Equal, *source);
-                self.add(PUBLISHED, &comment, from.jump(&chain));
+                self.add_keyed(PUBLISHED, key(), &comment, forward(from));
             }
         }
-        // Apply SNAT to connections that local containers make to the published port. A backend
-        // would otherwise reply directly to a Weft container, so the reply would not be translated
-        // back. Containers on Docker's bridges need SNAT because their addresses are not unique
-        // across hosts.
-        let from_weft = Expressions::default().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
-        let named = |prefix| Expressions::default().link_prefix(Meta::InName, prefix);
-        let to_port = |from: Expressions| {
-            let forwarded = from.link(Meta::OutName, link).redirected().transport(protocol);
-            forwarded.original_destination_port(port.port)
-        };
-        for from in [from_weft, named("docker")] {
-            self.add_snat(&comment, to_port(from));
-        }
-        self.add("postrouting", &comment, to_port(named(BRIDGE_PREFIX)).jump(BRIDGES));
+        let to_backend = Expressions::default().link(Meta::OutName, link).transport(protocol);
+        self.add_keyed(HAIRPIN, key(), &comment, self.snat(to_backend));
     }
 
     /// `target` is the protocol and the backends' port.
@@ -386,9 +451,5 @@ impl Table {
     /// rule masquerades, and the kernel selects the source address.
     fn snat(&self, matching: Expressions) -> Expressions {
         if self.has(self.host) { matching.snat(self.host) } else { matching.masquerade() }
-    }
-
-    fn add_snat(&mut self, comment: &str, matching: Expressions) {
-        self.add("postrouting", comment, self.snat(matching));
     }
 }

@@ -79,6 +79,7 @@ impl Field {
 pub(crate) enum Verdict {
     Drop = 0,
     Accept = 1,
+    Return = -5,
 }
 
 /// The expressions of one rule, in order.
@@ -180,6 +181,18 @@ impl Expressions {
         self.push("lookup", Attributes::default().text(1, set).number(2, REGISTER))
     }
 
+    /// The last loaded value is not in a set: `!= @SET`.
+    pub(super) fn not_among(self, set: &str) -> Self {
+        const INVERTED: u32 = 1;
+        let lookup = Attributes::default().text(1, set).number(2, REGISTER);
+        self.push("lookup", lookup.number(5, INVERTED))
+    }
+
+    /// Loads `th dport`.
+    pub(super) fn load_destination_port(self) -> Self {
+        self.load_field(Field::transport(2, 2), REGISTER)
+    }
+
     /// Loads fields as a concatenation. Each field starts at a register boundary.
     pub(crate) fn together(self, fields: &[Field]) -> Self {
         let mut register = FIRST_SMALL;
@@ -251,6 +264,11 @@ impl Expressions {
     /// The connection's mark has a bit: `ct mark and BIT != 0`.
     pub(crate) fn of_marked_connection(self, bit: u32) -> Self {
         self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(Is::Other, &0u32.to_ne_bytes())
+    }
+
+    /// The connection's mark lacks a bit: `ct mark and BIT == 0`.
+    pub(crate) fn of_unmarked_connection(self, bit: u32) -> Self {
+        self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(Is::Equal, &0u32.to_ne_bytes())
     }
 
     /// Sets a bit in the conntrack mark: `ct mark set ct mark or BIT`.
@@ -344,9 +362,13 @@ impl Expressions {
 
     /// Looks up the destination in a verdict map: `ip daddr vmap @MAP`.
     pub(crate) fn destination_vmap(self, family: Family, map: &str) -> Self {
+        self.load_address(Side::Destination, family).vmap(map)
+    }
+
+    /// Looks up the last loaded value in a verdict map: `vmap @MAP`.
+    pub(super) fn vmap(self, map: &str) -> Self {
         let lookup = Attributes::default().text(1, map).number(2, REGISTER);
-        self.load_address(Side::Destination, family)
-            .push("lookup", lookup.number(3, VERDICT_REGISTER))
+        self.push("lookup", lookup.number(3, VERDICT_REGISTER))
     }
 
     pub(super) fn load(self, register: u32, value: &[u8]) -> Self {

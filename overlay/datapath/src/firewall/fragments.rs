@@ -3,12 +3,14 @@
 //!
 //! ```text
 //! table netdev weft-access {
-//!   chain ingress { device UPLINK; ip frag-off 0x4000 udp ip saddr @peers jump ports }
-//!   chain ports { udp dport 8080 ip frag-off set 0 }
+//!   chain ingress {
+//!     device UPLINK; udp dport @ports ip frag-off 0x4000 ip saddr @peers ip frag-off set 0
+//!   }
 //! }
 //! ```
 //! Recent kernels ignore a change of this header field at the IP hooks.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_planner::publish::Protocol;
@@ -21,6 +23,7 @@ use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use crate::kernel::error::NetlinkError;
 
 const PEERS: &str = "peers";
+const PORTS: &str = "ports";
 const INGRESS: Hook = Hook { kind: "filter", number: 0, priority: 0 };
 const IPV4: u16 = 0x0800;
 const UDP: u8 = Protocol::Udp as u8;
@@ -55,28 +58,23 @@ fn table(rules: &AccessRules) -> Option<Vec<Change>> {
     let keys: Vec<_> =
         rules.peers.iter().copied().filter(IpAddr::is_ipv4).map(maps::octets).collect();
     let (family, uplink) = (Family::Netdev, rules.uplink.as_ref().filter(|_| !keys.is_empty())?);
-    let [ingress, ports] = ["ingress", "ports"].map(|name| ChainId {
-        family,
-        table: TABLE.to_owned(),
-        chain: name.to_owned(),
-    });
-    let ipv4 = || Expressions::default().ether_type(IPV4);
-    let datagram = ipv4().field(Field::network(FLAGS, 2), &DONT_FRAGMENT).transport(UDP);
-    let from_peer = datagram.load_address(Side::Source, Family::Ip).among(PEERS);
+    let ingress = ChainId { family, table: TABLE.to_owned(), chain: "ingress".to_owned() };
+    let services = rules.networks.values().flat_map(|(_, access)| access.published.values());
+    let ports = services.flat_map(|service| &service.publication.ports).filter(|port| port.is_udp);
+    let ports: BTreeSet<_> = ports.map(|port| port.port.to_be_bytes().to_vec()).collect();
+    let to_port = Expressions::default().transport(UDP).load_destination_port().among(PORTS);
+    let whole = to_port.ether_type(IPV4).field(Field::network(FLAGS, 2), &DONT_FRAGMENT);
+    let from_peer = whole.load_address(Side::Source, Family::Ip).among(PEERS);
     let mut changes = vec![
         rule::add_table(family, TABLE),
         maps::SetDefinition { set: PEERS, kind: maps::IPV4_ADDRESS, length: 4 }
             .add(family, TABLE, 1),
+        maps::SetDefinition { set: PORTS, kind: maps::PORT, length: 2 }.add(family, TABLE, 2),
         rule::add_link_chain(&ingress, INGRESS, uplink),
-        rule::add_called_chain(&ports),
-        rule::add_rule(&ingress, Place::Tail, "weft peers", from_peer.jump(&ports.chain)),
+        rule::add_rule(&ingress, Place::Tail, "weft peers", clear_flags(from_peer)),
     ];
     changes.extend(maps::members((family, TABLE, PEERS), Verb::NewElement, keys));
-    let services = rules.networks.values().flat_map(|(_, access)| access.published.values());
-    for port in services.flat_map(|service| &service.publication.ports).filter(|port| port.is_udp) {
-        let cleared = clear_flags(ipv4().destination_port(UDP, port.port));
-        changes.push(rule::add_rule(&ports, Place::Tail, &format!("weft port {port}"), cleared));
-    }
+    changes.extend(maps::members((family, TABLE, PORTS), Verb::NewElement, Vec::from_iter(ports)));
     Some(changes)
 }
 

@@ -30,15 +30,16 @@ use crate::kernel::error::{NetlinkError, Tolerate};
 
 pub(super) const TABLE: &str = "weft-guard";
 pub(super) const INPUT: &str = "input";
+const TO_BRIDGES: &str = "to-bridges";
 const MULTIHOMED: &str = "multihomed";
 /// Name prefixes of the bridges that Docker, Podman, nerdctl and CNI's `bridge` create.
 const ENGINE_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "nerdctl", "cni"];
 
 /// A chain whose rules are identified by their comments.
-pub(super) struct Chain {
-    pub(super) name: &'static str,
-    pub(super) hook: Option<u32>,
-    pub(super) rules: Vec<(String, Expressions)>,
+struct Chain {
+    name: &'static str,
+    hook: Option<u32>,
+    rules: Vec<(String, Expressions)>,
 }
 
 /// Whether an interface is exempt from the rules for container engines' bridges, although its name
@@ -67,13 +68,12 @@ fn leaving() -> Expressions {
 /// The chain that blocks direct connections from Weft's containers to Docker's user-defined bridge
 /// networks, which Docker isolates only from each other. Published ports stay reachable.
 fn user_defined_bridges(links: &[&str], uplink: Option<&str>) -> Chain {
-    let egress = || Expressions::default().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+    let new = Expressions::default;
     let exempt = links.iter().filter(|name| is_exempt(name, uplink)).map(|name| {
-        (format!("weft to {name}"), egress().link(Meta::OutName, name).verdict(Verdict::Accept))
+        (format!("weft to {name}"), new().link(Meta::OutName, name).verdict(Verdict::Return))
     });
-    let direct = egress().link_prefix(Meta::OutName, "br-").new_direct_connection();
-    let rules = exempt.chain([("weft to br-*".to_owned(), direct.verdict(Verdict::Drop))]);
-    Chain { name: "bridges", hook: Some(FORWARD_HOOK), rules: rules.collect() }
+    let rules = exempt.chain([("weft to br-*".to_owned(), new().verdict(Verdict::Drop))]);
+    Chain { name: TO_BRIDGES, hook: None, rules: rules.collect() }
 }
 
 impl Firewall {
@@ -143,14 +143,25 @@ impl Firewall {
         let mut input = Vec::new();
         let prepared = self.prepare_removed_hosts(port, removed).await.map(|jumps| input = jumps);
         input.extend(vxlan(BY_INPUT));
+        let direct = new().new_direct_connection().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+        let to_bridge = direct.link_prefix(Meta::OutName, "br-").jump(TO_BRIDGES);
+        let mut forward = vec![("weft to bridges".to_owned(), to_bridge)];
+        forward.extend(vxlan(BY_OUTPUT));
         let chains = vec![
+            user_defined_bridges(links, uplink),
             Chain { name: BY_INPUT, hook: None, rules: by_input },
             Chain { name: BY_OUTPUT, hook: None, rules: by_output },
             Chain { name: INPUT, hook: Some(INPUT_HOOK), rules: input },
-            Chain { name: "forward", hook: Some(FORWARD_HOOK), rules: vxlan(BY_OUTPUT) },
-            user_defined_bridges(links, uplink),
+            Chain { name: "forward", hook: Some(FORWARD_HOOK), rules: forward },
         ];
-        self.ensure_guard(chains).await.and(prepared)
+        self.ensure_guard(chains).await?;
+        // Release 0.3.0 has a base chain in place of `TO_BRIDGES`.
+        let outdated = chain_id("bridges");
+        if !self.rules(&outdated).await?.is_empty() {
+            let changes = vec![rule::flush_chain(&outdated), rule::delete_chain(&outdated)];
+            self.transact(|| format!("remove chain `{outdated}`"), changes).await?;
+        }
+        prepared
     }
 
     /// Removes the table `weft-guard` if it exists.
@@ -162,7 +173,7 @@ impl Firewall {
 
     /// Rewrites, in one transaction, each of these chains whose installed rules differ from the
     /// desired rules.
-    pub(super) async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
+    async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
         let mut changes = Vec::new();
         for Chain { name, hook, rules } in chains {
             let id = chain_id(name);

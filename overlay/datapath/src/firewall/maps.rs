@@ -10,25 +10,29 @@ use super::rule::Change;
 /// `NFT_SET_MAP`: the set maps keys to values.
 const MAP: u32 = 8;
 /// `NFT_SET_ANONYMOUS`: the set belongs to one rule and is deleted with that rule.
-const ANONYMOUS: u32 = 1;
+pub(super) const ANONYMOUS: u32 = 1;
 /// `NFT_SET_CONSTANT`: the elements cannot change while a rule uses the set.
-const CONSTANT: u32 = 2;
+pub(super) const CONSTANT: u32 = 2;
 /// The template from which the kernel names anonymous maps.
 pub(super) const ANONYMOUS_NAME: &str = "__map%d";
+/// The name template and the id of the only anonymous set in a transaction.
+pub(super) const ANONYMOUS_SET: (&str, u32) = ("__set%d", 1);
 /// The id that identifies the verdict map within a transaction. Anonymous maps use higher ids.
 pub(super) const TO_CHAINS: u32 = 1;
 /// The data type of verdicts (NFT_DATA_VERDICT).
 const VERDICT: u32 = 0xffff_ff00;
 /// The `nft` data type `integer`. `nft` uses these type numbers to print keys and values.
-const INTEGER: u32 = 4;
+pub(super) const INTEGER: u32 = 4;
 /// The `nft` data type `ipv4_addr`.
 pub(super) const IPV4_ADDRESS: u32 = 7;
 /// The `nft` data type `ipv6_addr`.
 const IPV6_ADDRESS: u32 = 8;
+/// The `nft` data type `inet_service`.
+pub(super) const PORT: u32 = 13;
 /// Elements per message, limited by the 16-bit attribute length.
-const ELEMENTS_MAX: usize = 512;
+pub(super) const ELEMENTS_MAX: usize = 512;
 /// An element of a list (NFTA_LIST_ELEM).
-const ELEMENT: u16 = 1;
+pub(super) const ELEMENT: u16 = 1;
 
 /// The definition of an nftables set that has only keys, unlike a map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +70,10 @@ pub(super) fn members(
             let key = Attributes::default().bytes(1, key);
             list.nest(ELEMENT, Attributes::default().nest(1, key))
         });
-        let attributes = Attributes::default().text(1, table).text(2, set).nest(3, list);
+        let mut attributes = Attributes::default().text(1, table).text(2, set).nest(3, list);
+        if set == ANONYMOUS_SET.0 {
+            attributes = attributes.number(4, ANONYMOUS_SET.1);
+        }
         (NftMessage::new(verb, family, attributes), NLM_F_CREATE)
     };
     keys.chunks(ELEMENTS_MAX).map(message).collect()
@@ -97,14 +104,13 @@ pub(super) fn add_expiring_set(
 ) -> Change {
     /// `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`.
     const FLAGS: u32 = 0x10 | 0x20;
-    /// The `nft` data type `inet_service`. Each type of a concatenation takes six bits.
-    const PORT: u32 = 13;
     const SIZE: u32 = 1024;
     let (kind, length) = address_type(family);
     let attributes = Attributes::default()
         .text(1, table)
         .text(2, name)
         .number(3, FLAGS)
+        // Each type of a concatenation takes six bits.
         .number(4, (kind << 6) | PORT)
         .number(5, length + 4)
         .nest(9, Attributes::default().number(1, SIZE))
@@ -115,8 +121,29 @@ pub(super) fn add_expiring_set(
 
 /// `nft add map FAMILY TABLE NAME { type ipv4_addr : verdict; }`.
 pub(super) fn add_map_to_chains(family: Family, table: &str, name: &str) -> Change {
-    let (kind, length) = address_type(family);
-    let attributes = Attributes::default()
+    add_verdict_map(family, table, name, address_type(family))
+}
+
+/// The `nft` data type `ifname`, and its length.
+pub(super) const LINK_NAME: (u32, u32) = (41, 16);
+
+/// The user data from which `nft` learns the byte order of a set's keys.
+pub(super) fn key_byte_order(kind: u32) -> Attributes {
+    const USER_DATA: u16 = 13;
+    const HOST: u32 = 1;
+    const BIG_ENDIAN: u32 = 2;
+    let order = if kind == LINK_NAME.0 { HOST } else { BIG_ENDIAN };
+    Attributes::default().bytes(USER_DATA, &[&[0, 4], &order.to_ne_bytes()[..]].concat())
+}
+
+/// `nft add map FAMILY TABLE NAME { type KIND : verdict; }`.
+pub(super) fn add_verdict_map(
+    family: Family,
+    table: &str,
+    name: &str,
+    (kind, length): (u32, u32),
+) -> Change {
+    let attributes = key_byte_order(kind)
         .text(1, table)
         .text(2, name)
         .number(3, MAP)
@@ -158,7 +185,7 @@ pub(super) fn map_to_addresses(
     [map].into_iter().chain(add_elements(family, table, ANONYMOUS_NAME, number, elements)).collect()
 }
 
-const fn address_type(family: Family) -> (u32, u32) {
+pub(super) const fn address_type(family: Family) -> (u32, u32) {
     match family {
         Family::Ip6 => (IPV6_ADDRESS, 16),
         Family::Any | Family::Inet | Family::Ip | Family::Netdev | Family::Bridge => {
@@ -189,7 +216,7 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn add_elements(
+pub(super) fn add_elements(
     family: Family,
     table: &str,
     map: &str,

@@ -1,10 +1,7 @@
 //! Matches on interface names, routes, marks and conntrack state.
 
-use std::net::IpAddr;
-
 use super::expression::{Expressions, Is, Meta, REGISTER};
-use super::maps::octets;
-use super::message::Attributes;
+use super::message::{Attributes, Family};
 
 /// `NFT_CT_STATE`: the key of `ct state`.
 const STATE: u32 = 0;
@@ -49,29 +46,29 @@ impl Expressions {
         self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Other, &[0; 4])
     }
 
-    /// `ct original proto-dst PORT`.
-    pub(super) fn original_destination_port(self, port: u16) -> Self {
+    /// Loads `ct original proto-dst`.
+    pub(super) fn load_original_port(self) -> Self {
         const DESTINATION_PORT: u32 = 12;
-        self.original(DESTINATION_PORT, &port.to_be_bytes())
+        self.load_original(DESTINATION_PORT)
     }
 
     /// `ct original proto-src PORT`.
     pub(super) fn original_source_port(self, port: u16) -> Self {
         const SOURCE_PORT: u32 = 11;
-        self.original(SOURCE_PORT, &port.to_be_bytes())
+        self.load_original(SOURCE_PORT).compare(Is::Equal, &port.to_be_bytes())
     }
 
-    /// `ct original ip daddr ADDRESS`.
-    pub(super) fn original_destination(self, address: IpAddr) -> Self {
+    /// Loads `ct original ip daddr`.
+    pub(super) fn load_original_destination(self, family: Family) -> Self {
         const IPV4: u32 = 20;
         const IPV6: u32 = 22;
-        self.original(if address.is_ipv4() { IPV4 } else { IPV6 }, &octets(address))
+        self.load_original(if family == Family::Ip6 { IPV6 } else { IPV4 })
     }
 
-    fn original(self, key: u32, value: &[u8]) -> Self {
+    fn load_original(self, key: u32) -> Self {
         const ORIGINAL: [u8; 1] = [0];
         let field = Attributes::default().number(1, REGISTER).number(2, key);
-        self.push("ct", field.bytes(3, &ORIGINAL)).compare(Is::Equal, value)
+        self.push("ct", field.bytes(3, &ORIGINAL))
     }
 
     /// `ct status snat,dnat`.
@@ -84,10 +81,15 @@ impl Expressions {
         self.connection_has(STATUS, SNAT).connection_has(STATUS, DNAT)
     }
 
+    /// `ct status & dnat == 0`.
+    pub(super) fn direct_connection(self) -> Self {
+        self.connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
+    }
+
     /// `ct state new ct status & dnat == 0`.
     pub(super) fn new_direct_connection(self) -> Self {
         const NEW: u32 = 8;
-        self.connection_has(STATE, NEW).connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
+        self.connection_has(STATE, NEW).direct_connection()
     }
 
     /// `ct state invalid`.

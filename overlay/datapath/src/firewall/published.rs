@@ -5,16 +5,17 @@
 //!   chain prerouting {                    # from elsewhere
 //!     type nat hook prerouting priority dstnat; policy accept;
 //!     ip daddr 127.0.0.0/8 accept         # a neighbour can route it here
-//!     fib daddr type local jump published
+//!     th dport vmap @ports
 //!   }
 //!   chain output {                        # from this host
 //!     type nat hook output priority dstnat; policy accept;
 //!     ip6 daddr ::1 accept                # the kernel cannot route packets from ::1 elsewhere
-//!     fib daddr type local jump published
+//!     th dport vmap @ports
 //!   }
-//!   chain published {                     # one rule per port
-//!     meta l4proto tcp th dport 8080 MARK dnat ip to 10.1.0.2:80 comment "weft port ENDPOINT .."
+//!   chain ports-8080 {
+//!     tcp dport 8080 fib daddr type local MARK dnat ip to 10.1.0.2:80 comment "weft port …"
 //!   }
+//!   chain published { … }                 # lists all ports; only earlier releases jump here
 //!   chain turning {
 //!     type nat hook postrouting priority srcnat - 1; policy accept;
 //!     iifgroup OURS oifgroup OURS ct status dnat masquerade
@@ -36,7 +37,8 @@ use netlink_packet_core::NLM_F_CREATE;
 use weft_api::EndpointId;
 use weft_planner::publish::{Protocol, PublishedPort};
 
-use super::expression::{Expressions, Field, Is, Meta, Side, Verdict};
+use super::dispatch::{Dispatch, Key};
+use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::maps::{self, SetDefinition};
 use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::{self, ChainId, Change, Hook, Place, Rule};
@@ -50,6 +52,8 @@ const DSTNAT: i32 = -100;
 /// A chain priority that runs just before egress masquerading (priority 100).
 const BEFORE_SRCNAT: i32 = 99;
 const PREFIX: &str = "weft port ";
+/// The verdict map that selects a host port's chain.
+const PORT_MAP: &str = "ports";
 
 fn published() -> ChainId {
     ours("published")
@@ -57,7 +61,7 @@ fn published() -> ChainId {
 
 fn base() -> [Base; 3] {
     let nat = |chain, number, priority, rules| {
-        let hook = Hook { kind: "nat", number, priority };
+        let hook = Some(Hook { kind: "nat", number, priority });
         Base { chain: ours(chain), hook, rules }
     };
     let new = Expressions::default;
@@ -65,7 +69,7 @@ fn base() -> [Base; 3] {
     let address = |rule: Expressions, side, network: &str| {
         rule.address(side, Is::Equal, network.parse().expect("a network"))
     };
-    let to_host = || ("weft local destination", new().local_destination().jump("published"));
+    let to_host = || ("weft ports", new().load_destination_port().vmap(PORT_MAP));
     let v6_loopback = address(new(), Side::Destination, "::1/128").verdict(Verdict::Accept);
     let loopback = address(new(), Side::Destination, "127.0.0.0/8").verdict(Verdict::Accept);
     let from_group = new().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
@@ -103,9 +107,23 @@ fn redirect(port: &PublishedPort) -> Expressions {
         (false, host) => Expressions::default().address(Side::Destination, Is::Equal, host.into()),
     };
     rule.destination_port(port.protocol as u8, port.host_port)
+        .local_destination()
         .mark_connection(CONNECTION_MARK)
         .mark_packet(MARK)
         .dnat(port.to, port.port)
+}
+
+/// The chains that packets traverse, for these rules of the chain `published`.
+fn port_chains(listed: &[Rule]) -> Dispatch {
+    let mut chains = Dispatch::new(Family::Inet, TABLE, PORT_MAP);
+    for (endpoint, port) in listed.iter().filter_map(parse) {
+        chains.add(Key::Port(port.host_port), &comment(endpoint, &port), redirect(&port));
+    }
+    chains
+}
+
+fn add_port_map() -> Change {
+    maps::add_verdict_map(Family::Inet, TABLE, PORT_MAP, (maps::PORT, 2))
 }
 
 impl Firewall {
@@ -124,11 +142,13 @@ impl Firewall {
         &mut self,
         wanted: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
     ) -> Result<(), NetlinkError> {
-        self.ensure_published().await?;
+        let objects = vec![
+            rule::add_table(Family::Inet, TABLE),
+            rule::add_called_chain(&published()),
+            add_port_map(),
+        ];
+        self.transact_all("publish ports", objects).await?;
         let mut changes = Vec::new();
-        for base in base() {
-            changes.extend(self.completed(base).await?);
-        }
         let mut missing: BTreeSet<_> =
             wanted.iter().flat_map(|(id, ports)| ports.iter().map(|port| (*id, *port))).collect();
         let mut withdrawn = BTreeSet::new();
@@ -152,37 +172,20 @@ impl Firewall {
             changes.extend(drop_invalid(all));
         }
         self.transact_all("publish ports", changes).await?;
+        let listed = self.rules(&published()).await?;
+        let changes = self.forwarding_changes(&listed).await?;
+        self.transact(|| "publish ports".to_owned(), changes).await?;
         self.forget_withdrawn(&withdrawn).await;
         Ok(())
     }
 
-    /// Creates the `published` chain, which holds the DNAT rule of each published port. If the base
-    /// chains are incomplete, the existing DNAT rules may be from an earlier release that set a
-    /// different mark or none, so those rules are recreated.
-    async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
-        let mut changes =
-            vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
-        if !self.has_base_chains().await? {
-            for rule in self.rules(&published()).await? {
-                if let Some((endpoint, port)) = parse(&rule) {
-                    let comment = comment(endpoint, &port);
-                    let port = redirect(&port);
-                    changes.push(rule::delete_rule(&rule));
-                    changes.push(rule::add_rule(&published(), Place::Tail, &comment, port));
-                }
-            }
-        }
-        self.transact_all("publish ports", changes).await
-    }
-
-    /// Whether the base chains for published ports are complete.
-    async fn has_base_chains(&mut self) -> Result<bool, NetlinkError> {
+    /// The changes that put these rules of the chain `published` into effect.
+    async fn forwarding_changes(&mut self, listed: &[Rule]) -> Result<Vec<Change>, NetlinkError> {
+        let mut changes = self.dispatch_changes(port_chains(listed)).await?;
         for base in base() {
-            if !base.is_complete(&self.rules(&base.chain).await?) {
-                return Ok(false);
-            }
+            changes.extend(self.completed(base).await?);
         }
-        Ok(true)
+        Ok(changes)
     }
 
     /// Removes the rules of an endpoint's ports. If no published port remains, removes the chains
@@ -197,44 +200,47 @@ impl Firewall {
         let of_endpoint = |rule: &Rule| parse(rule).is_some_and(|(id, _)| id == endpoint);
         let (gone, kept): (Vec<Rule>, Vec<Rule>) = rules.into_iter().partition(of_endpoint);
         let mut changes = drop_invalid(kept.iter().filter_map(parse).map(|(_, port)| port));
+        changes.push(add_port_map());
+        changes.extend(self.dispatch_changes(port_chains(&kept)).await?);
         if kept.is_empty() {
-            // Delete the base chains before the chain that they jump to.
+            // Delete the base chains before the objects that they refer to.
             let base = base().map(|base| base.chain);
             for chain in base.iter().filter(|chain| there(chain)).chain([&published()]) {
                 changes.push(rule::flush_chain(chain));
                 changes.push(rule::delete_chain(chain));
             }
+            changes.push(rule::delete_set(Family::Inet, TABLE, PORT_MAP));
         } else {
             changes.extend(gone.iter().map(rule::delete_rule));
         }
-        self.transact_all("remove published ports", changes).await?;
+        self.transact(|| "remove published ports".to_owned(), changes).await?;
         let withdrawn = gone.iter().filter_map(parse).map(|(_, port)| port).collect();
         self.forget_withdrawn(&withdrawn).await;
         Ok(())
     }
 
-    /// Reads the published ports of each endpoint from the nftables rules. If the base chains are
-    /// incomplete, no port works, so every endpoint is reported with no ports.
+    /// Reads the published ports of each endpoint from the nftables rules. If any other chain is
+    /// incomplete, every endpoint is reported with no ports.
     pub(crate) async fn published(
         &mut self,
     ) -> Result<BTreeMap<EndpointId, BTreeSet<PublishedPort>>, NetlinkError> {
         let mut found: BTreeMap<EndpointId, BTreeSet<PublishedPort>> = BTreeMap::new();
-        for (endpoint, port) in self.rules(&published()).await?.iter().filter_map(parse) {
+        let listed = self.rules(&published()).await?;
+        for (endpoint, port) in listed.iter().filter_map(parse) {
             found.entry(endpoint).or_default().insert(port);
         }
         if found.is_empty() {
             return Ok(found);
         }
-        if !self.has_base_chains().await? {
+        if !self.forwarding_changes(&listed).await?.is_empty() {
             found.values_mut().for_each(BTreeSet::clear);
         }
         Ok(found)
     }
 }
 
-/// The set of published TCP host ports. Type 13 is `inet_service`.
-const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: 13, length: 2 };
-const DESTINATION_PORT: Field = Field::transport(2, 2);
+/// The set of published TCP host ports.
+const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: maps::PORT, length: 2 };
 
 /// Returns the changes that drop invalid TCP segments for exactly these ports. The changes are
 /// valid whatever rules are installed. Without a TCP port, the chain and the set are removed.
@@ -251,22 +257,23 @@ fn drop_invalid(ports: impl Iterator<Item = PublishedPort>) -> Vec<Change> {
         rule::flush_chain(&chain),
     ];
     if ports.is_empty() {
-        let set = Attributes::default().text(1, TABLE).text(2, PORTS.set);
         changes.push(rule::delete_chain(&chain));
-        changes.push((NftMessage::new(Verb::DelSet, Family::Inet, set), 0));
+        changes.push(rule::delete_set(Family::Inet, TABLE, PORTS.set));
         return changes;
     }
     let keys = ports.iter().map(|port| port.to_be_bytes().to_vec()).collect();
     changes.push(rule::flush_set(Family::Inet, TABLE, PORTS.set));
     changes.extend(maps::members((Family::Inet, TABLE, PORTS.set), Verb::NewElement, keys));
     let invalid = Expressions::default().invalid_connection().transport(Protocol::Tcp as u8);
-    let drop = invalid.together(&[DESTINATION_PORT]).all_among(PORTS.set).verdict(Verdict::Drop);
+    let drop = invalid.load_destination_port().among(PORTS.set).verdict(Verdict::Drop);
     changes.push(rule::add_rule(&chain, Place::Tail, "weft invalid", drop));
     changes
 }
 
-/// Name of the timeout policy and of the chain that assigns it.
+/// Name of the timeout policy, and of the chain that assigns it in releases up to 0.3.0.
 const HALF_CLOSED: &str = "half-closed";
+/// The lowest priority that a NAT chain can have.
+const FIRST_NAT: i32 = -199;
 /// NFT_OBJECT_CT_TIMEOUT.
 const OBJECT_TYPE: u32 = 7;
 /// `CTA_TIMEOUT_TCP_FIN_WAIT`.
@@ -302,13 +309,18 @@ impl Firewall {
             .group(Meta::OutGroup, Is::Equal, EGRESS_GROUP)
             .redirected()
             .push("objref", Attributes::default().number(1, OBJECT_TYPE).text(2, HALF_CLOSED));
-        let chain = ours(HALF_CLOSED);
-        let changes = vec![
+        // The policy can be set only on a connection's first packet, and a NAT chain sees no other.
+        let (chain, outdated) = (ours("timeouts"), ours(HALF_CLOSED));
+        let hook = Hook { kind: "nat", number: POSTROUTING_HOOK, priority: FIRST_NAT };
+        let mut changes = vec![
             (NftMessage::new(Verb::NewObject, Family::Inet, object.nest(4, policy)), NLM_F_CREATE),
-            rule::add_chain(&chain, Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 0 }),
+            rule::add_chain(&chain, hook),
             rule::flush_chain(&chain),
             rule::add_rule(&chain, Place::Tail, "weft half-closed", assign),
         ];
+        if self.rules(&outdated).await.is_ok_and(|rules| !rules.is_empty()) {
+            changes.extend([rule::flush_chain(&outdated), rule::delete_chain(&outdated)]);
+        }
         if let Err(error) = self.transact(|| "set conntrack timeouts".to_owned(), changes).await {
             tracing::info!(%error, "cannot set conntrack timeouts; published ports use the host's \
                  timeouts");

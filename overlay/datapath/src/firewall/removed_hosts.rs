@@ -5,7 +5,7 @@
 //! table inet weft-guard {
 //!   set removed4 { type ipv4_addr; counter; elements = { HOST, … } }
 //!   chain input { udp dport PORT ip saddr @removed4 jump removed; … }
-//!   chain removed { @th,96,24 VNI drop; … }
+//!   chain removed { @th,96,24 { VNI, … } drop }
 //! }
 //! ```
 //!
@@ -17,12 +17,13 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
+use netlink_packet_core::NLM_F_CREATE;
 use weft_api::Vni;
 use weft_planner::publish::Protocol;
 
-use super::expression::{Expressions, Side, Verdict};
-use super::guard::{Chain, INPUT, TABLE, chain_id};
-use super::message::{Family, Verb};
+use super::expression::{Expressions, REGISTER, Side, Verdict};
+use super::guard::{INPUT, TABLE, chain_id};
+use super::message::{Attributes, Family, NftMessage, Verb};
 use super::peers::VNI;
 use super::{Firewall, maps, rule};
 use crate::kernel::error::NetlinkError;
@@ -69,12 +70,38 @@ impl Firewall {
             let from = vxlan.version(family).load_address(Side::Source, family).among(set);
             jumps.push((comment, from.jump(CHAIN)));
         }
-        let rules = removed.vnis.iter().filter(|_| !jumps.is_empty()).map(|vni| {
-            let segment = Expressions::default().field(VNI, &vni.get().to_be_bytes()[1..]);
-            (format!("weft vni {vni}"), segment.verdict(Verdict::Drop))
-        });
-        let chain = Chain { name: CHAIN, hook: None, rules: rules.collect() };
-        self.ensure_guard(vec![chain]).await?;
+        if !jumps.is_empty() {
+            self.drop_segments(&removed.vnis).await?;
+        }
         Ok(jumps)
+    }
+
+    async fn drop_segments(&mut self, vnis: &BTreeSet<Vni>) -> Result<(), NetlinkError> {
+        let keys: Vec<_> = vnis.iter().map(|vni| vni.get().to_be_bytes()[1..].to_vec()).collect();
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&keys);
+        let (chain, comment) = (chain_id(CHAIN), format!("weft vnis {hash:x}"));
+        if self.comments(&chain).await?.iter().eq([&comment]) {
+            return Ok(());
+        }
+        // The set is anonymous, because `nft` cannot load a saved, named set of integers.
+        let (set, id) = maps::ANONYMOUS_SET;
+        let definition = maps::key_byte_order(maps::INTEGER)
+            .text(1, TABLE)
+            .text(2, set)
+            .number(3, maps::ANONYMOUS | maps::CONSTANT)
+            .number(4, maps::INTEGER)
+            .number(5, 3)
+            .number(10, id);
+        let mut changes = vec![
+            rule::add_called_chain(&chain),
+            rule::flush_chain(&chain),
+            (NftMessage::new(Verb::NewSet, Family::Inet, definition), NLM_F_CREATE),
+        ];
+        changes.extend(maps::members((Family::Inet, TABLE, set), Verb::NewElement, keys));
+        let lookup = Attributes::default().text(1, set).number(2, REGISTER).number(4, id);
+        let segment = Expressions::default().together(&[VNI]).push("lookup", lookup);
+        let drop = segment.verdict(Verdict::Drop);
+        changes.push(rule::add_rule(&chain, rule::Place::Tail, &comment, drop));
+        self.transact(|| format!("set the rules of chain `{chain}`"), changes).await
     }
 }

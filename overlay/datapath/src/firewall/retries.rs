@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! chain replies { hook prerouting priority 0; ct status dying iifgroup EGRESS jump refused }
-//! chain refused { ct original proto-dst 8080 jump retry }
+//! chain refused { ct original proto-dst vmap @refused }    # leads to `jump retry`
 //! chain retry {
 //!   BACKEND != @refusing add @retried { BACKEND }    # BACKEND is `ip saddr . tcp sport`
 //!   update @refusing { BACKEND } BACKEND @retried drop
@@ -30,8 +30,6 @@ const REFUSING_MS: u64 = 5000;
 const ADD: u32 = 0;
 /// `NFT_DYNSET_OP_UPDATE`.
 const UPDATE: u32 = 1;
-/// `NFT_LOOKUP_F_INV`.
-const INVERTED: u32 = 1;
 
 /// Creates the sets, whose ids in the transaction follow `last_id`.
 pub(super) fn sets(family: Family, table: &str, last_id: &mut u32) -> [Change; 2] {
@@ -47,11 +45,10 @@ pub(super) fn rules(family: Family) -> [Expressions; 2] {
     let key = [source, Field::transport(0, 2)];
     let backend = || Expressions::default().transport(Protocol::Tcp as u8).together(&key);
     let write = |set, how| Attributes::default().text(1, set).number(3, how).number(4, REGISTER);
-    let is_new = Attributes::default().text(1, REFUSING).number(2, REGISTER).number(5, INVERTED);
     // If the set is full, the rule ends here, so the reset passes.
     let noted = backend().push("dynset", write(REFUSING, UPDATE));
     [
-        backend().push("lookup", is_new).together(&key).push("dynset", write(RETRIED, ADD)),
+        backend().not_among(REFUSING).together(&key).push("dynset", write(RETRIED, ADD)),
         noted.together(&key).all_among(RETRIED).verdict(Verdict::Drop),
     ]
 }

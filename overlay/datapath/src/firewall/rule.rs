@@ -174,6 +174,11 @@ pub(crate) fn add_set_of_addresses(family: Family, table: &str, name: &str) -> C
     (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE)
 }
 
+/// `nft delete set FAMILY TABLE NAME`.
+pub(super) fn delete_set(family: Family, table: &str, name: &str) -> Change {
+    (NftMessage::new(Verb::DelSet, family, Attributes::default().text(1, table).text(2, name)), 0)
+}
+
 /// `nft flush set FAMILY TABLE NAME`.
 pub(crate) fn flush_set(family: Family, table: &str, name: &str) -> Change {
     let attributes = Attributes::default().text(1, table).text(2, name);
@@ -235,16 +240,22 @@ impl Firewall {
         // Kernels before 6.10 never acknowledge the begin and end messages.
         let mut messages =
             vec![(message_of(NftMessage::begin(), 0), ReplyExpectation::NotExpected)];
-        messages.extend(changes.into_iter().map(|(message, flags)| {
-            (message_of(message, flags | NLM_F_ACK), ReplyExpectation::Expected)
+        // Only the last change is acknowledged, because thousands of acknowledgements would overrun
+        // the socket.
+        let last = changes.len() - 1;
+        messages.extend(changes.into_iter().enumerate().map(|(index, (message, flags))| {
+            if index == last {
+                (message_of(message, flags | NLM_F_ACK), ReplyExpectation::Expected)
+            } else {
+                (message_of(message, flags), ReplyExpectation::NotExpected)
+            }
         }));
         messages.push((message_of(NftMessage::end(), 0), ReplyExpectation::NotExpected));
-        let mut answers =
-            self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
-        // If the commit fails, the kernel sends an error for the transaction's begin message,
-        // although that message requested no response. The error arrives before the
-        // acknowledgements that were just read, so it is already queued.
-        answers.extend(self.0.unexpected_responses());
+        let last = self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
+        // The errors of earlier changes and of the commit arrive before that acknowledgement, so
+        // they are already queued.
+        let mut answers = Vec::from_iter(self.0.unexpected_responses());
+        answers.extend(last);
         let refusal = answers.iter().find_map(|answer| match &answer.payload {
             NetlinkPayload::Error(error) => Refusal::decode(error),
             _ => None,
@@ -277,7 +288,20 @@ impl Firewall {
 
     /// Reads the rules of a chain; an absent chain has none: `nft -a list chain`.
     pub(crate) async fn rules(&mut self, chain: &ChainId) -> Result<Vec<Rule>, NetlinkError> {
-        let request = list_rules(chain);
+        self.dump_rules(list_rules(chain)).await
+    }
+
+    /// Reads the rules of all chains in a table: `nft -a list table`.
+    pub(super) async fn table_rules(
+        &mut self,
+        family: Family,
+        table: &str,
+    ) -> Result<Vec<Rule>, NetlinkError> {
+        let request = NftMessage::new(Verb::GetRule, family, Attributes::default().text(1, table));
+        self.dump_rules(request).await
+    }
+
+    async fn dump_rules(&mut self, request: NftMessage) -> Result<Vec<Rule>, NetlinkError> {
         match self.0.dump(|| "list nftables rules".to_owned(), request).await {
             Ok(found) => Ok(found.iter().filter_map(decode_rule).collect()),
             Err(error) if error.is(Errno::ENOENT) => Ok(Vec::new()),

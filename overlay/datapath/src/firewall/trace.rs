@@ -26,6 +26,8 @@ use crate::kernel::message::{messages, subscribe};
 use crate::kernel::namespace::Namespace;
 
 const TABLE: &str = "weft-probe";
+/// The temporary veth pair from which probes are redirected to the ingress of other links.
+pub(crate) const LINK: &str = "weft-probe";
 /// The source port of all probes. It is above Linux's range of ephemeral ports.
 pub(crate) const SOURCE_PORT: u16 = 65_432;
 /// NFNLGRP_NFTRACE, as a bit.

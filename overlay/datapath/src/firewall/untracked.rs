@@ -4,7 +4,7 @@
 //! ```text
 //! table inet weft-tunnels {
 //!   chain incoming {
-//!     type filter hook prerouting priority raw; fib daddr type local udp dport PORT notrack
+//!     type filter hook prerouting priority raw; udp dport PORT fib daddr type local notrack
 //!   }
 //!   chain outgoing { type filter hook output priority raw; udp dport PORT notrack }
 //! }
@@ -42,7 +42,7 @@ pub(super) const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
 fn comment(port: u16) -> String {
-    format!("weft tunnels {port}")
+    format!("weft tunnel port {port}")
 }
 
 fn chain(name: &str) -> ChainId {
@@ -68,10 +68,10 @@ impl Firewall {
         let mut changes = vec![rule::add_table(Family::Inet, TABLE)];
         for (name, number) in [("incoming", PREROUTING_HOOK), ("outgoing", OUTPUT_HOOK)] {
             let chain = chain(name);
-            let all = Expressions::default();
+            let all = Expressions::default().destination_port(UDP, port);
             // On input, exempt only packets for this host, because forwarded packets may need NAT.
             let own = if number == PREROUTING_HOOK { all.local_destination() } else { all };
-            let untracked = own.destination_port(UDP, port).untracked();
+            let untracked = own.untracked();
             changes.push(rule::add_chain(&chain, Hook { kind: "filter", number, priority: RAW }));
             changes.push(rule::flush_chain(&chain));
             changes.push(rule::add_rule(&chain, Place::Tail, &comment(port), untracked));

@@ -36,7 +36,7 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
     stops(&sender, &lan, &restored).await;
     arrives(&sender, &lan, &allowed).await;
     let rules = sh(host, "iptables-nft -S");
-    assert_eq!(rules.matches(&format!("weft from {link}")).count(), 1, "{rules}");
+    assert_eq!(rules.matches("weft from ").count(), 1, "{rules}");
     assert_eq!(fixture.problems(), [""; 0]);
 }
 

@@ -22,8 +22,11 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     let forget = async || (host.weft(&["forget", "--force", "h2"]).code == 0).then_some(());
     eventually("the node is forgotten", forget).await;
     stops(&sender, &to, &receiver).await;
-    sh(&host.namespace, "nft flush ruleset");
-    stops(&sender, &to, &receiver).await;
+    let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
+    for change in [reload, "nft flush ruleset"] {
+        sh(&host.namespace, change);
+        stops(&sender, &to, &receiver).await;
+    }
 
     // Another program's tunnel on the same port, such as Docker's overlay, keeps working.
     for (number, local, remote) in [(1, host, removed.address()), (2, removed, host.address())] {

@@ -57,7 +57,8 @@ impl Precedence {
             [MAIN, LOCAL].contains(table) || others.iter().any(|rule| rule.lookup.table == *table)
         });
         for (is_ipv6, limit) in [(false, &mut self.ipv4), (true, &mut self.ipv6)] {
-            let pools: Vec<_> = all_pools.iter().copied().filter(|to| to.is_ipv6() == is_ipv6).collect();
+            let pools: Vec<_> =
+                all_pools.iter().copied().filter(|to| to.is_ipv6() == is_ipv6).collect();
             let present = rules.iter().filter(|rule| rule.lookup.to.is_ipv6() == is_ipv6);
             let present: Vec<_> = present.filter(|rule| is_ours(rule)).collect();
             let current = present.first().map(|rule| rule.lookup.priority);

@@ -16,15 +16,13 @@ use weft_planner::publish::Protocol;
 
 use super::{Outcome, Pool, middle, pools};
 use crate::firewall::Firewall;
-use crate::firewall::trace::{SOURCE_PORT, Tracer};
+use crate::firewall::trace::{LINK, SOURCE_PORT, Tracer};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, make_anonymous, run_in};
 use crate::kernel::{announce, link, qdisc, sysctl, veth};
 use crate::routing::egress::HOST_MAC;
 
-/// The temporary veth pair from which probes are redirected to the ingress of other links.
-const LINK: &str = "weft-probe";
 const SENDER_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x04]);
 /// The port that an egress firewall is most likely to allow.
 const EGRESS_PORT: u16 = 443;
