@@ -27,6 +27,7 @@ pub(crate) mod peer_hosts;
 pub(crate) mod ports;
 pub mod probe;
 pub mod qdisc;
+mod request_socket;
 pub mod route;
 pub mod rule;
 pub mod sandbox;

@@ -16,7 +16,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::error::NetlinkError;
 use super::link::Link;
 use super::message::{messages, number};
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, visit};
 
 /// RTMGRP_LINK and RTMGRP_TC (linux/rtnetlink.h).
 const GROUPS: u32 = 0x1 | 0x8;
@@ -53,7 +53,7 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
-        let opened = run_in(namespace, || -> io::Result<Self> {
+        let opened = visit(namespace, || -> io::Result<Self> {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
             socket.set_non_blocking(true)?;
             socket.bind(&SocketAddr::new(0, GROUPS))?;
@@ -135,7 +135,7 @@ mod tests {
     /// Runs a command line in the namespace, as another program would.
     fn run(namespace: &Namespace, line: &str) {
         let run = || Command::new("sh").args(["-ec", line]).status().unwrap();
-        assert!(run_in(namespace, run).unwrap().success(), "{line}");
+        assert!(visit(namespace, run).unwrap().success(), "{line}");
     }
 
     async fn bridge_with_port() -> (Namespace, Connection) {

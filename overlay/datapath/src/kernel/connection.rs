@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,14 +16,15 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_proto::ReplyExpectation;
-use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket, protocols};
+use netlink_proto::sys::{AsyncSocket, SocketAddr, protocols};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::cache::Cache;
 use super::codec::Codec;
 use super::error::{NetlinkError, Refusal};
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, visit};
+use super::request_socket::{RequestSocket, yield_if_due};
 
 /// The response timeout. The kernel responds in microseconds, but a lost acknowledgement (ENOBUFS)
 /// would otherwise block forever.
@@ -38,6 +40,15 @@ const SEND_BUFFER: usize = 16 << 20;
 /// on Linux 6.18).
 pub(crate) const BATCH_MAX: usize = 192;
 
+static RESPONSES: AtomicU64 = AtomicU64::new(0);
+
+/// Counts the messages with which the kernel has responded to this process. Unlike time, this
+/// measure of work does not depend on the host's load.
+#[doc(hidden)]
+pub fn response_count() -> u64 {
+    RESPONSES.load(Ordering::Relaxed)
+}
+
 /// A connection for links, addresses, routes, rules and neighbours.
 pub type Connection = Channel<RouteNetlinkMessage>;
 
@@ -48,7 +59,7 @@ pub struct Channel<T>
 where
     T: Debug + NetlinkSerializable + NetlinkDeserializable,
 {
-    driver: netlink_proto::Connection<T, TokioSocket, Codec<T>>,
+    driver: netlink_proto::Connection<T, RequestSocket, Codec<T>>,
     handle: netlink_proto::ConnectionHandle<T>,
     unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
     port_id: u32,
@@ -79,23 +90,14 @@ where
         namespace: &Namespace,
         protocol: isize,
     ) -> Result<Self, NetlinkError> {
-        let runtime = tokio::runtime::Handle::current();
-        let namespace = namespace.try_clone()?;
-        let opened = tokio::task::spawn_blocking(move || {
-            run_in(&namespace, || {
-                let _runtime = runtime.enter();
-                Self::open_here(protocol)
-            })
-        });
-        opened
-            .await
-            .map_err(|e| NetlinkError::io("open a netlink socket", io::Error::other(e)))??
+        yield_if_due().await;
+        visit(namespace, || Self::open_here(protocol))?
     }
 
     fn open_here(protocol: isize) -> Result<Self, NetlinkError> {
         let failed = |source| NetlinkError::io("open a netlink socket", source);
         let (mut driver, handle, unsolicited) =
-            netlink_proto::new_connection_with_codec::<T, TokioSocket, _>(protocol)
+            netlink_proto::new_connection_with_codec::<T, RequestSocket, _>(protocol)
                 .map_err(failed)?;
         driver.set_forward_ack(true);
         let socket = driver.socket_mut().socket_mut();
@@ -186,6 +188,7 @@ where
         &mut self,
         messages: Vec<(NetlinkMessage<T>, ReplyExpectation)>,
     ) -> Result<Vec<NetlinkMessage<T>>, Lost> {
+        yield_if_due().await;
         // Discard messages left over from earlier requests.
         while self.unsolicited.next().now_or_never().flatten().is_some() {}
         let kernel = SocketAddr::new(0, 0);
@@ -195,6 +198,7 @@ where
         while let Some(answer) = self.next(&mut answers).await? {
             received.push(answer);
         }
+        RESPONSES.fetch_add(received.len() as u64, Ordering::Relaxed);
         Ok(received)
     }
 
@@ -265,9 +269,13 @@ where
     where
         S: Stream<Item = NetlinkMessage<T>> + Unpin,
     {
+        if let Some(queued) = answers.next().now_or_never() {
+            return Ok(queued);
+        }
         let driver = &mut self.driver;
         let answer = poll_fn(|cx| {
-            let closed = Pin::new(&mut *driver).poll(cx).is_ready();
+            // The driver reads before it sends, so only its second poll finds the response.
+            let closed = (0..2).any(|_| Pin::new(&mut *driver).poll(cx).is_ready());
             match answers.poll_next_unpin(cx) {
                 Poll::Ready(answer) => Poll::Ready(Ok(answer)),
                 Poll::Pending if closed => Poll::Ready(Err(Lost::Closed)),

@@ -7,7 +7,7 @@ use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::error::NetlinkError;
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, visit};
 
 /// The maximum number of messages per read, so that a flood cannot delay the caller forever.
 pub(crate) const DRAIN_MAX: usize = 1024;
@@ -26,7 +26,7 @@ pub(crate) fn subscribe(
     groups: u32,
 ) -> Result<TokioSocket, NetlinkError> {
     let runtime = tokio::runtime::Handle::current();
-    let opened = run_in(namespace, || -> io::Result<TokioSocket> {
+    let opened = visit(namespace, || -> io::Result<TokioSocket> {
         let _runtime = runtime.enter();
         let mut socket = TokioSocket::new(protocol)?;
         socket.socket_mut().bind(&SocketAddr::new(0, groups))?;

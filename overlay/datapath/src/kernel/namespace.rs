@@ -10,6 +10,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
+use nix::unistd::{getpid, gettid};
 
 use super::error::NetlinkError;
 
@@ -108,6 +109,31 @@ pub fn run_in<R: Send>(
     on_own_thread(enter)
         .map_err(|error| NetlinkError::io(doing(), error))?
         .map_err(|errno| NetlinkError::io(doing(), errno))
+}
+
+/// Like [`run_in`], but moves the calling thread into the namespace and back, which is far cheaper
+/// than a new thread. The closure must not change other attributes of the thread.
+pub(crate) fn visit<R: Send>(
+    namespace: &Namespace,
+    closure: impl FnOnce() -> R + Send,
+) -> Result<R, NetlinkError> {
+    struct Return(File);
+    impl Drop for Return {
+        fn drop(&mut self) {
+            setns(&self.0, CloneFlags::CLONE_NEWNET).expect("the thread may enter its namespace");
+        }
+    }
+    // Other programs take the main thread's namespace for that of the process.
+    let own = (gettid() != getpid()).then(|| File::open(THREAD_NAMESPACE).ok()).flatten();
+    // In a user namespace, a thread can lack the permission to return.
+    let own = own.filter(|own| setns(own, CloneFlags::CLONE_NEWNET).is_ok());
+    match own {
+        Some(own) if setns(namespace, CloneFlags::CLONE_NEWNET).is_ok() => {
+            let _return = Return(own);
+            Ok(closure())
+        }
+        Some(_) | None => run_in(namespace, closure),
+    }
 }
 
 /// Runs a closure on a new thread, so that it can change namespace, and waits for it.
@@ -312,6 +338,15 @@ mod tests {
         assert!(mounts.is_shared(Path::new("/run/we ft/netns")));
         assert!(mounts.is_mount_point(Path::new("/run/we ft")));
         assert!(!mounts.is_mount_point(Path::new("/run/we ft/netns")));
+    }
+
+    #[test]
+    fn a_visiting_thread_returns_even_after_a_panic_as_root() {
+        let current = || Namespace::current().unwrap().inode();
+        let (own, other) = (current(), make_anonymous().unwrap());
+        assert_eq!((visit(&other, current).unwrap(), current()), (other.inode(), own));
+        drop(std::panic::catch_unwind(|| visit::<()>(&other, || panic!("intended"))));
+        assert_eq!(current(), own);
     }
 
     #[test]

@@ -7,7 +7,10 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use super::error::NetlinkError;
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, run_in, visit};
+
+/// Writes a value to a path.
+type Write = fn(&str, &str) -> io::Result<()>;
 
 /// Writes settings in order: `sysctl -w KEY=VALUE`. Keys are paths below /proc/sys/net, so
 /// interface names may contain dots. Keys that this kernel lacks are ignored. This also works in a
@@ -16,7 +19,13 @@ use super::namespace::{Namespace, run_in};
 /// # Errors
 /// The first setting that could not be written.
 pub fn write_all(namespace: &Namespace, settings: &[(String, &str)]) -> Result<(), NetlinkError> {
-    run_in(namespace, || settings.iter().try_for_each(|(key, value)| write_here(key, value)))?
+    let write = |write: Write| settings.iter().try_for_each(|(key, to)| write_here(key, to, write));
+    match visit(namespace, || write(|path, value| fs::write(path, value)))? {
+        Err(NetlinkError::Io { source, .. }) if is_read_only(&source) => {
+            run_in(namespace, || write(write_through_own_proc))?
+        }
+        written => written,
+    }
 }
 
 /// Reads a setting: `sysctl -n KEY`. `None` when this kernel lacks it.
@@ -24,7 +33,7 @@ pub fn write_all(namespace: &Namespace, settings: &[(String, &str)]) -> Result<(
 /// # Errors
 /// When it could not be read.
 pub fn read(namespace: &Namespace, key: &str) -> Result<Option<String>, NetlinkError> {
-    run_in(namespace, || match fs::read_to_string(format!("/proc/sys/net/{key}")) {
+    visit(namespace, || match fs::read_to_string(format!("/proc/sys/net/{key}")) {
         Ok(value) => Ok(Some(value.trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(NetlinkError::io(format!("read `net/{key}`"), error)),
@@ -43,22 +52,30 @@ pub(crate) fn hold(
         let present = fs::read_to_string(format!("/proc/sys/net/{key}"));
         present.map_or(true, |present| present.trim() == *value)
     };
-    run_in(namespace, || settings.iter().all(holds))
+    visit(namespace, || settings.iter().all(holds))
 }
 
-fn write_here(key: &str, value: &str) -> Result<(), NetlinkError> {
+fn write_here(key: &str, value: &str, write: Write) -> Result<(), NetlinkError> {
     let path = format!("/proc/sys/net/{key}");
     let failed = |error| NetlinkError::io(format!("set `net/{key}` to {value}"), error);
     match fs::read_to_string(&path) {
         Ok(present) if present.trim() == value => Ok(()),
-        Ok(_) => match fs::write(&path, value) {
-            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
-                mount_own_proc().and_then(|()| fs::write(&path, value)).map_err(failed)
-            }
-            written => written.map_err(failed),
-        },
+        Ok(_) => write(&path, value).map_err(failed),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(error)),
+    }
+}
+
+fn is_read_only(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ReadOnlyFilesystem
+}
+
+fn write_through_own_proc(path: &str, value: &str) -> io::Result<()> {
+    match fs::write(path, value) {
+        Err(error) if is_read_only(&error) => {
+            mount_own_proc().and_then(|()| fs::write(path, value))
+        }
+        written => written,
     }
 }
 
