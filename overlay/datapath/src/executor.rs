@@ -2,6 +2,7 @@
 
 mod address_claims;
 mod announcements;
+mod batch;
 mod bridge_guard;
 mod compat;
 mod entries;
@@ -24,6 +25,7 @@ use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
 use weft_planner::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
 
+use self::batch::Batch;
 use self::entries::Entry;
 use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
@@ -121,7 +123,7 @@ impl Executor {
     /// so are announcements. Returns the failures by index; all other operations succeeded.
     pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
         let mut failures = Vec::new();
-        let mut position = 0;
+        let (mut position, mut batch) = (0, Batch::default());
         while position < ops.len() {
             let rest = &ops[position..];
             let entries = rest.iter().take_while(|op| Entry::of(op).is_some()).count();
@@ -136,7 +138,8 @@ impl Executor {
                 position += announced;
                 continue;
             }
-            failures.extend(self.apply_one(&ops[position]).await.err().map(|it| (position, it)));
+            let applied = self.apply_one(&ops[position], &mut batch).await;
+            failures.extend(applied.err().map(|it| (position, it)));
             position += 1;
         }
         if failures.iter().any(|(_, error)| error.lost_responses()) {
@@ -190,18 +193,19 @@ impl Executor {
         self.filters.after_entries(&mut self.connections, &done).await;
     }
 
-    async fn apply_one(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+    async fn apply_one(&mut self, op: &KernelOp, batch: &mut Batch) -> Result<(), NetlinkError> {
+        batch.before(op);
         self.filters.before(&mut self.connections, op).await;
-        match self.execute(op).await {
+        match self.execute(op, batch).await {
             Err(NetlinkError::Io { source, .. }) if source.kind() == POSTPONED => return Ok(()),
             done => done?,
         }
-        self.netfilter.after(&mut self.connections, op).await;
+        self.netfilter.after(&mut self.connections, op, batch).await;
         self.filters.after(&mut self.connections, op).await;
         self.flooding.after(&mut self.connections, op).await
     }
 
-    async fn execute(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+    async fn execute(&mut self, op: &KernelOp, batch: &mut Batch) -> Result<(), NetlinkError> {
         match op {
             KernelOp::EnsureNamespace { name } => self.ensure_namespace(name).await,
             KernelOp::RemoveNamespace { name } => self.remove_namespace(name).await,
@@ -232,7 +236,10 @@ impl Executor {
                 qdisc::ensure_limits(&mut network.connection, port, shaper, limits).await
             }
             KernelOp::EnsureWayOut { namespace, way: egress } => {
-                self.ensure_egress(namespace, egress).await
+                let rules = batch.host_rules(&mut self.connections, egress).await?;
+                let ensured = self.ensure_egress(namespace, egress, rules).await;
+                // The cleanup after a failure can remove shared rules.
+                ensured.inspect_err(|_| *batch = Batch::default())
             }
             KernelOp::RemoveWayOut { way: egress, .. } => {
                 let (host, firewall) = self.connections.outside().await?;
@@ -418,12 +425,14 @@ impl Executor {
         &mut self,
         namespace: &str,
         egress: &Egress,
+        rules: egress::HostRules,
     ) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let host = Side { connection: both.host, namespace: both.host_namespace };
         let network =
             Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
-        egress::ensure(host, network, both.firewall, egress, self.filters.for_link(namespace)).await
+        let filters = self.filters.for_link(namespace);
+        egress::ensure(host, network, both.firewall, egress, rules, filters).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with

@@ -50,7 +50,7 @@ pub(crate) async fn host(
     let handed = links.iter().filter(|link| is_handed(link)).map(|l| l.name.clone()).collect();
     links.retain(|link| link.kind == "veth" && link.group == GROUP);
     let masqueraded = firewall.masqueraded().await?;
-    let settings: Vec<_> =
+    let settings: BTreeSet<_> =
         masqueraded.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
     if links.is_empty() {
         return Ok(ObservedHost { handed, masqueraded, ..ObservedHost::default() });
@@ -62,7 +62,7 @@ pub(crate) async fn host(
     let ruled = pools.filter(|pool| rules::is_complete(&present, *pool));
     let ruled = ruled.collect();
     let installed = firewall.installed().await?;
-    let forwards = sysctl::hold(namespace, &settings)?;
+    let forwards = sysctl::hold(namespace, &Vec::from_iter(settings))?;
     Ok(ObservedHost { links, handed, masqueraded, routes, ruled, installed, forwards })
 }
 
@@ -88,6 +88,11 @@ impl ObservedHost {
         there.chain(self.masqueraded.iter().map(|(link, _)| link.clone())).collect()
     }
 
+    /// Whether the host has the current routing and nftables rules for an egress link.
+    pub(crate) fn has_rules(&self, link: &str, pools: &BTreeSet<IpNetwork>) -> bool {
+        pools.is_subset(&self.ruled) && self.installed.serves(link, pools)
+    }
+
     /// Returns the pools of the egress link whose network end is `inner`. Returns `None` unless the
     /// host end is up, and the host routes and masquerades all of these pools.
     fn served_pools(&self, inner: &Link) -> Option<BTreeSet<IpNetwork>> {
@@ -101,8 +106,7 @@ impl ObservedHost {
             routes.iter().any(|there| there.table == wanted.table && there.route == wanted.route)
         });
         let whole = self.forwards && outer.up && outer.mtu == inner.mtu && !pools.is_empty();
-        let ruled = pools.is_subset(&self.ruled) && self.installed.serves(&outer.name, &pools);
-        (whole && routed && ruled).then_some(pools)
+        (whole && routed && self.has_rules(&outer.name, &pools)).then_some(pools)
     }
 }
 

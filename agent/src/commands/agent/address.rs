@@ -50,7 +50,7 @@ pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>
         } else {
             (uplink, candidate) = (interface_of(current).or(uplink), None);
             if let Ok(notifications) = &notifications {
-                notified(notifications).await;
+                notified(notifications, current).await;
             }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -72,10 +72,20 @@ fn subscribe() -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn notified(socket: &UdpSocket) {
-    // Ignore the result. An error means that notifications were lost, so the caller must check the
-    // address in that case too.
-    let _ = socket.recv(&mut [0]).await;
+/// Waits for a notification that contains an address. Each network adds other addresses, and a
+/// check lists the links of all networks.
+async fn notified(socket: &UdpSocket, address: IpAddr) {
+    let octets = match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    let mut message = [0; 512];
+    // An error means that notifications were lost, so the caller must check the address too.
+    while let Ok(length) = socket.recv(&mut message).await {
+        if message[..length].windows(octets.len()).any(|window| window == octets) {
+            break;
+        }
+    }
     for _ in 0..DRAIN_MAX {
         if socket.try_recv(&mut [0]).is_err() {
             break;

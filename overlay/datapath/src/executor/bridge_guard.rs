@@ -19,7 +19,7 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
 
 /// The local address and UDP port of unencrypted tunnels.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Target {
     local: IpAddr,
     port: u16,
@@ -76,7 +76,8 @@ impl Netfilter {
         target: Target,
     ) -> Result<(), NetlinkError> {
         let (host, firewall) = sockets.outside().await?;
-        let (links, addresses) = (link::list(host).await?, address::list(host).await?);
+        let links = link::list(host).await?;
+        let addresses = address::list_family(host, address::family(target.local)).await?;
         let local = addresses.iter().find(|(_, address)| address.ip() == target.local);
         let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
         let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();

@@ -4,6 +4,7 @@
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Origin};
 
+use super::batch::Batch;
 use super::bridge_guard::Target;
 use crate::connections::Connections;
 use crate::firewall::Firewall;
@@ -23,13 +24,21 @@ pub(super) struct Netfilter {
 
 impl Netfilter {
     /// Updates netfilter state after a successful operation.
-    pub(super) async fn after(&mut self, sockets: &mut Connections, op: &KernelOp) {
-        if let Err(error) = self.guard_after(sockets, op).await {
+    pub(super) async fn after(
+        &mut self,
+        sockets: &mut Connections,
+        op: &KernelOp,
+        batch: &mut Batch,
+    ) {
+        if let Err(error) = self.guard_after(sockets, op, batch).await {
             tracing::warn!(%error, "cannot update the nftables rules");
         }
         let done = match op {
-            KernelOp::EnsureVxlan { vxlan, .. } if vxlan.origin == Origin::Host => {
-                self.ensure_notrack(sockets, vxlan.port).await
+            KernelOp::EnsureVxlan { vxlan, .. }
+                if vxlan.origin == Origin::Host && batch.untracked != Some(vxlan.port) =>
+            {
+                let ensured = self.ensure_notrack(sockets, vxlan.port).await;
+                ensured.map(|()| batch.untracked = Some(vxlan.port))
             }
             KernelOp::RemoveNamespace { .. } => self.track_without_networks(sockets).await,
             _ => return,
@@ -41,13 +50,15 @@ impl Netfilter {
         &mut self,
         sockets: &mut Connections,
         op: &KernelOp,
+        batch: &mut Batch,
     ) -> Result<(), NetlinkError> {
         match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
                 let network = sockets.network(namespace).await?;
                 Firewall::open(&network.namespace).await?.guard_vxlan_port(vxlan.port).await?;
-                if let Some(target) = Target::of(vxlan) {
+                if let Some(target) = Target::of(vxlan).filter(|it| batch.guarded != Some(*it)) {
                     self.ensure_bridge_guard(sockets, target).await?;
+                    batch.guarded = Some(target);
                 }
             }
             KernelOp::RemoveNamespace { .. } => self.remove_unused_bridge_guard(sockets).await?,

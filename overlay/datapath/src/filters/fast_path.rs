@@ -114,10 +114,7 @@ impl Filters {
             };
             outcome = outcome.and(removed.await.or_else(ignore_missing_namespace));
         }
-        for veth in veths {
-            outcome = outcome.and(link::remove(sockets.host().await?, &veth.name).await);
-        }
-        outcome
+        outcome.and(transit::remove_all(sockets.host().await?).await)
     }
 
     /// Returns whether a filter had to change.

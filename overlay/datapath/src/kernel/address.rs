@@ -68,7 +68,17 @@ pub async fn remove(
 /// # Errors
 /// When the kernel refuses.
 pub async fn list(connection: &mut Connection) -> Result<BTreeSet<(u32, IpNetwork)>, NetlinkError> {
-    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    list_family(connection, AddressFamily::Unspec).await
+}
+
+/// Like [`list`], for one address family: `ip -4 address show`.
+pub(crate) async fn list_family(
+    connection: &mut Connection,
+    family: AddressFamily,
+) -> Result<BTreeSet<(u32, IpNetwork)>, NetlinkError> {
+    let mut message = AddressMessage::default();
+    message.header.family = family;
+    let request = RouteNetlinkMessage::GetAddress(message);
     let found = connection.dump(|| "list addresses".to_owned(), request).await?;
     Ok(found.into_iter().filter_map(decode).collect())
 }

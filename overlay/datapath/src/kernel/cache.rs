@@ -182,13 +182,17 @@ mod tests {
     #[tokio::test]
     async fn working_port_is_not_read_again_as_root() {
         let (namespace, mut connection) = bridge_with_port().await;
+        for n in 1..3 {
+            run(&namespace, &format!("ip link add p{n} up master br0 type veth peer name eth{n}"));
+            run(&namespace, &format!("ip link set eth{n} master br0 up; {SETTLE}"));
+        }
         link::list(&mut connection).await.unwrap();
         let links = connection.cache.as_mut().unwrap().entries_mut().links.as_mut().unwrap();
         links.values_mut().for_each(|link| link.mtu = 1);
         run(&namespace, "ip link add other type veth peer name far");
         let links = link::list_with_cached_ports(&mut connection).await.unwrap();
         let reused = links.iter().filter(|link| link.mtu == 1).map(|link| link.name.as_str());
-        assert_eq!(reused.collect::<Vec<_>>(), ["p0"]);
+        assert_eq!(reused.collect::<BTreeSet<_>>(), ["eth1", "eth2", "p0", "p1", "p2"].into());
     }
 
     #[tokio::test]

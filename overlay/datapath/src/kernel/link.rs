@@ -21,7 +21,7 @@ use super::namespace::Namespace;
 /// The interval for polling whether a link is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Above this number, a dump of all links is cheaper than a request for each.
+/// Above this number, or for most of the links, a dump is cheaper than a request for each link.
 const SINGLE_READS_MAX: usize = 32;
 
 /// The attributes of a link.
@@ -198,7 +198,7 @@ async fn refresh(
         return list(connection).await;
     };
     outdated.extend(links.values().filter(|link| !is_reusable(link)).map(|link| link.index));
-    if outdated.len() > SINGLE_READS_MAX {
+    if outdated.len() > SINGLE_READS_MAX.min(links.len() * 3 / 4) {
         return list(connection).await;
     }
     for index in outdated {
@@ -214,7 +214,7 @@ async fn refresh(
     Ok(all)
 }
 
-async fn find_by_index(
+pub(crate) async fn find_by_index(
     connection: &mut Connection,
     index: u32,
 ) -> Result<Option<Link>, NetlinkError> {
@@ -234,6 +234,19 @@ pub async fn remove(connection: &mut Connection, name: &str) -> Result<(), Netli
     let message = LinkMessageBuilder::<LinkUnspec>::new().name(name).build();
     let request = (RouteNetlinkMessage::DelLink(message), 0);
     let removed = connection.change(|| format!("remove link `{name}`"), request).await;
+    removed.tolerate(&[Errno::ENODEV])
+}
+
+/// Removes all links of a group: `ip link delete group GROUP`. The kernel waits only once for the
+/// links' last readers.
+pub(crate) async fn remove_group(
+    connection: &mut Connection,
+    group: u32,
+) -> Result<(), NetlinkError> {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::Group(group));
+    let request = (RouteNetlinkMessage::DelLink(message), 0);
+    let removed = connection.change(|| format!("remove the links of group {group}"), request).await;
     removed.tolerate(&[Errno::ENODEV])
 }
 

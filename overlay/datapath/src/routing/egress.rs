@@ -87,6 +87,14 @@ const ON_NETWORK: Transit = Transit {
     loopback: Loopback::Dropped,
 };
 
+/// What the caller knows about the host's routing and nftables rules for an egress link. Checking
+/// them reads the rules of all networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HostRules {
+    Complete,
+    Unknown,
+}
+
 fn has_family(pools: &[IpNetwork], v6: Family) -> bool {
     pools.iter().any(|pool| pool.is_ipv6() == (v6 == Family::V6))
 }
@@ -106,6 +114,7 @@ pub(crate) async fn ensure(
     mut network: Side<'_>,
     firewall: &mut Firewall,
     egress: &Egress,
+    host_rules: HostRules,
     filters: impl link::PrepareLink,
 ) -> Result<(), NetlinkError> {
     let outer = link::find(host.connection, &egress.host_link).await?;
@@ -124,7 +133,7 @@ pub(crate) async fn ensure(
         veth::create(host.connection, &near, &far, network.namespace, egress.mtu).await?;
     }
     filters.prepare(network.connection, &egress.network_link).await?;
-    let completed = complete(&mut host, &mut network, firewall, egress).await;
+    let completed = complete(&mut host, &mut network, firewall, egress, host_rules).await;
     if completed.is_err() && !whole {
         // Report the original error, not a cleanup error.
         let _ = remove(host.connection, firewall, &egress.host_link, &egress.pools).await;
@@ -166,16 +175,22 @@ async fn complete(
     network: &mut Side<'_>,
     firewall: &mut Firewall,
     egress: &Egress,
+    host_rules: HostRules,
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
     // Add rules before routes. Otherwise packets could pass unfiltered, and a pool's route could
     // override one of the host's own routes.
     Firewall::open(network.namespace).await?.guard_sources(&egress.pools).await?;
-    let restored = ensure_rules(host.connection, firewall, &[egress]).await?;
+    let restored = match host_rules {
+        HostRules::Complete => Vec::new(),
+        HostRules::Unknown => ensure_rules(host.connection, firewall, &[egress]).await?,
+    };
     let inner = set_end(network, &egress.network_link, egress, &ON_NETWORK).await?;
     let outer = set_end(host, &egress.host_link, egress, &ON_HOST).await?;
     route_to_host(network.connection, inner, &egress.pools, MAIN).await?;
     route_pools(host.connection, &egress.pools, outer).await?;
-    rules::remove_outdated(host.connection, &egress.pools).await?;
+    if host_rules == HostRules::Unknown {
+        rules::remove_outdated(host.connection, &egress.pools).await?;
+    }
     forward(host.namespace, &egress.pools)?;
     Ok(restored)
 }

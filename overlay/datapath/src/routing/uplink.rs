@@ -21,11 +21,11 @@ use crate::kernel::{address, bridge, route, tc, veth, vxlan};
 /// # Errors
 /// When the kernel query fails.
 pub async fn find(connection: &mut Connection, ip: IpAddr) -> Result<Option<Link>, NetlinkError> {
-    let addresses = address::list(connection).await?;
+    let addresses = address::list_family(connection, address::family(ip)).await?;
     let Some((index, _)) = addresses.into_iter().find(|(_, address)| address.ip() == ip) else {
         return Ok(None);
     };
-    Ok(link::list(connection).await?.into_iter().find(|link| link.index == index))
+    link::find_by_index(connection, index).await
 }
 
 /// The state of a link's transmit queue.
@@ -170,7 +170,8 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         Ok(mut firewall) => {
             let host = Side { connection: &mut outside, namespace: &host };
             let network = Side { connection: &mut inside, namespace: &network };
-            egress::ensure(host, network, &mut firewall, &egress, ()).await
+            egress::ensure(host, network, &mut firewall, &egress, egress::HostRules::Unknown, ())
+                .await
         }
         Err(error) => Err(error),
     };

@@ -85,8 +85,8 @@ pub(super) async fn inspect(host: &mut Side<'_>, own: IpAddr) -> Result<HostStat
     let mut bridged = uplink.as_ref().is_some_and(|link| link.kind == "bridge");
     let stacked = uplink.as_ref().filter(|link| link.peer_namespace.is_none());
     if let Some(lower) = stacked.and_then(|link| link.peer) {
-        let links = link::list(host.connection).await?;
-        bridged |= links.iter().any(|link| link.index == lower && link.kind == "bridge");
+        let lower = link::find_by_index(host.connection, lower).await?;
+        bridged |= lower.is_some_and(|link| link.kind == "bridge");
     }
     let uplink = uplink.map(|link| Uplink { index: link.index, mtu: link.mtu, bridged });
     let has_rules = rule::has_others(host.connection).await?;

@@ -28,6 +28,20 @@ pub(crate) async fn list(connection: &mut Connection) -> Result<Vec<Link>, Netli
     Ok(links.filter(|link| link.kind == "veth" && link.group == GROUP).collect())
 }
 
+/// Removes all pairs, with one request unless another program's link is in their group.
+pub(crate) async fn remove_all(host: &mut Connection) -> Result<(), NetlinkError> {
+    let mut links = link::list(host).await?;
+    links.retain(|link| link.group == GROUP);
+    if links.iter().all(|link| link.kind == "veth") {
+        return link::remove_group(host, GROUP).await;
+    }
+    let mut outcome = Ok(());
+    for veth in links.iter().filter(|link| link.kind == "veth") {
+        outcome = outcome.and(link::remove(host, &veth.name).await);
+    }
+    outcome
+}
+
 /// Creates a pair unless it exists, and returns the host's and the network's end. A new pair is
 /// down. `own` is this host's tunnel address.
 pub(crate) async fn ensure(
@@ -40,8 +54,8 @@ pub(crate) async fn ensure(
     let (outer, inner) = (outer_name(vni), inner_name(vni));
     let there = link::find(host.connection, &outer).await?;
     let inside = link::find(network.connection, &inner).await?;
-    let whole = matches!((&there, &inside), (Some(a), Some(b)) if are_pair(a, b));
-    if !whole {
+    let existing = there.zip(inside).filter(|(a, b)| are_pair(a, b));
+    if existing.is_none() {
         link::remove(host.connection, &outer).await?;
         link::remove(network.connection, &inner).await?;
         let end = |name: &str| veth::End { group: GROUP, ..veth::End::named(name) };
@@ -58,6 +72,9 @@ pub(crate) async fn ensure(
     }
     sysctl::write_all(host.namespace, &settings)?;
     sysctl::write_all(network.namespace, &[silent(&inner)])?;
+    if let Some(pair) = existing {
+        return Ok(pair);
+    }
     Ok((link::get(host.connection, &outer).await?, link::get(network.connection, &inner).await?))
 }
 
