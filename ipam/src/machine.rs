@@ -178,6 +178,8 @@ pub struct Ipam {
     /// The running reuse delays: expiry, space, and first and last value. All delays have the same
     /// length, so appending keeps the queue sorted by expiry.
     reuse_delays: VecDeque<(Instant, Space, u128, u128)>,
+    /// The earliest `top_up_after` of all pools, which `poll_timeout` needs after every input.
+    next_top_up: Option<Instant>,
     counters: Counters,
     out: VecDeque<Output>,
 }
@@ -294,12 +296,11 @@ impl Ipam {
             Phase::Unready { until } | Phase::Leaving { until } => Some(until),
             Phase::Starting | Phase::Ready | Phase::Left | Phase::Stopped => None,
         };
-        let top_up = self.pools.values().filter_map(|pool| pool.top_up_after).min();
         [
             (self.waiting.values().next().map(|w| w.deadline), Reason::Deadline),
             (self.asks.values().map(|ask| ask.next).min(), Reason::Ask),
             (self.reuse_delays.front().map(|rest| rest.0), Reason::Rest),
-            (top_up, Reason::TopUp),
+            (self.next_top_up, Reason::TopUp),
             (self.transfers.values().map(|t| t.next).min(), Reason::Transfer),
             (self.releases.values().map(|r| r.next).min(), Reason::Release),
             (leave, Reason::Leave),

@@ -190,6 +190,7 @@ impl Ipam {
                 pool.top_up_after = None;
             }
         }
+        self.schedule_top_up();
         self.top_up(now);
     }
 
@@ -197,6 +198,11 @@ impl Ipam {
         if let Some(pool) = self.pools.get_mut(&space) {
             pool.top_up_after = Some(now + TOP_UP_PAUSE);
         }
+        self.schedule_top_up();
+    }
+
+    fn schedule_top_up(&mut self) {
+        self.next_top_up = self.pools.values().filter_map(|pool| pool.top_up_after).min();
     }
 }
 

@@ -50,6 +50,7 @@ impl Ipam {
             unacknowledged: BTreeSet::new(),
             releases: BTreeMap::new(),
             reuse_delays: VecDeque::new(),
+            next_top_up: None,
             counters: Counters::default(),
             out: VecDeque::new(),
         };

@@ -59,8 +59,10 @@ pub struct Filters {
     has_inherited: bool,
     /// The networks in which a program has started without the planner's state.
     awaiting_planner: BTreeSet<String>,
-    /// Something has changed since the last [`Self::sync`].
+    /// Something that can affect any network has changed since the last [`Self::sync`].
     is_outdated: bool,
+    /// The networks that have changed since then.
+    outdated: BTreeSet<String>,
 }
 
 impl Filters {
@@ -80,6 +82,7 @@ impl Filters {
             has_inherited: false,
             awaiting_planner: BTreeSet::new(),
             is_outdated: true,
+            outdated: BTreeSet::new(),
         }
     }
 
@@ -95,6 +98,21 @@ impl Filters {
         let desired = self.desired_mut();
         desired.balanced = services.backends.keys().copied().map(names::namespace).collect();
         desired.services = services;
+    }
+
+    /// Sets the networks that are exposed or have a published service, and updates their maps.
+    pub(crate) fn set_accessed(&mut self, namespaces: BTreeSet<String>) {
+        if self.desired.accessed.as_ref() == Some(&namespaces) {
+            self.outdated.extend(namespaces);
+        } else {
+            self.desired_mut().accessed = Some(namespaces);
+        }
+    }
+
+    /// Updates all networks at the next opportunity. Call it after a change of the planner that
+    /// causes no kernel operation.
+    pub const fn invalidate(&mut self) {
+        self.is_outdated = true;
     }
 
     pub(crate) fn desired_mut(&mut self) -> &mut Desired {
@@ -135,7 +153,7 @@ impl Filters {
                 }
             }
         }
-        self.has_inherited = true;
+        (self.has_inherited, self.is_outdated) = (true, true);
         Ok(())
     }
 
@@ -153,12 +171,20 @@ impl Filters {
 
     /// Applies the changes of the desired state and of the planner's state.
     pub(crate) async fn sync(&mut self, sockets: &mut Connections, planner: &Planner) {
-        if !std::mem::take(&mut self.is_outdated) {
+        let mut outdated = std::mem::take(&mut self.outdated);
+        // A change in one network can load a program that has failed in others.
+        let may_retry = !outdated.is_empty() && self.programs.iter().any(|it| it.error().is_some());
+        if std::mem::take(&mut self.is_outdated) || may_retry {
+            outdated = self.networks.keys().cloned().collect();
+        }
+        outdated.retain(|namespace| self.networks.contains_key(namespace));
+        if outdated.is_empty() {
             return;
         }
-        let built: BTreeMap<_, _> =
-            planner.built_networks().map(|it| (&it.namespace, it)).collect();
-        for namespace in self.networks.keys().cloned().collect::<Vec<_>>() {
+        tracing::trace!(networks = outdated.len(), "updating eBPF programs");
+        let built = planner.built_networks().filter(|it| outdated.contains(&it.namespace));
+        let built: BTreeMap<_, _> = built.map(|it| (&it.namespace, it)).collect();
+        for namespace in outdated {
             let planned = built.get(&namespace).map(|network| Change::Planned(planner, network));
             if !self.awaiting_planner.remove(&namespace) && self.is_settled(&namespace) {
                 self.configure(&namespace, planned).await;

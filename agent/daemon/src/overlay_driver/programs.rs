@@ -28,6 +28,7 @@ impl OverlayDriver {
     pub(crate) async fn set_access(&self, access: Access) -> Result<(), DriverError> {
         self.plan(move |task| {
             task.planner.set_access(access);
+            task.executor.filters_mut().invalidate();
             task.is_access_outdated = true;
             Ok(())
         })
@@ -54,6 +55,7 @@ impl OverlayDriver {
     pub(crate) async fn set_failed_hosts(&self, hosts: FailedHosts) {
         self.submit(move |task| {
             task.planner.set_failed_hosts(hosts);
+            task.executor.filters_mut().invalidate();
             task.is_access_outdated = true;
         })
         .await;

@@ -2,6 +2,7 @@
 
 mod engine_links;
 mod inspect;
+mod multihoming;
 mod peer_counters;
 mod ports;
 mod repair;
@@ -91,6 +92,8 @@ pub struct OverlayTask {
     /// have rejoined their sandboxes.
     restore_state: RestoreState,
     pub(super) joined: BTreeMap<EndpointId, Joined>,
+    /// The endpoints that shared a sandbox at the gateways' last update; `None` if one is due.
+    multihomed: Option<Vec<EndpointId>>,
     /// Endpoints whose sandbox is gone, waiting for room in the `vanished` channel. The queue
     /// cannot grow beyond the number of endpoints that were in a sandbox.
     unreported: VecDeque<Vanished>,
@@ -189,6 +192,7 @@ impl OverlayTask {
             unreachable: unreachable::UnreachableHosts::default(),
             restore_state: RestoreState::Restoring(Box::default()),
             joined: BTreeMap::new(),
+            multihomed: None,
             unreported: VecDeque::new(),
             counts_until: Some(Instant::now()),
             announcements: Announcements::default(),
@@ -300,7 +304,7 @@ impl OverlayTask {
         // networks. Do not update those firewall rules while endpoints are being restored after a
         // restart: the existing rules must stay until all endpoints are known again.
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
-            self.allow_multihoming().await;
+            self.update_multihoming().await;
         }
         if matches!(self.restore_state, RestoreState::Restored)
             && std::mem::take(&mut self.is_access_outdated)
@@ -440,6 +444,7 @@ impl OverlayTask {
             Ok(record) => {
                 let since = Instant::now();
                 self.departures.retain(|_, it| it.sandbox_key != sandbox_key);
+                self.note_multihoming(endpoint, &sandbox_key);
                 self.joined.insert(endpoint, Joined { network, sandbox_key, sandbox, since });
                 Some(Completion::Join { network, endpoint, record, undo, answer })
             }
@@ -496,12 +501,6 @@ impl OverlayTask {
             tracing::warn!(%error, "kernel operation failed");
         }
         failures
-    }
-
-    async fn allow_multihoming(&mut self) {
-        let sandboxes =
-            self.joined.iter().map(|(id, one)| (*id, one.sandbox_key.as_str())).collect();
-        self.executor.allow_multihoming(&self.planner, &sandboxes).await;
     }
 
     fn note_conflicts(&mut self) {

@@ -89,7 +89,10 @@ impl Executor {
     #[doc(hidden)]
     pub async fn sync_access(&mut self, planner: &Planner, verify: bool) {
         let accessed = planner.accessed_networks().map(|(network, _)| network.namespace.clone());
-        self.filters.desired_mut().accessed = Some(accessed.collect());
+        self.filters.set_accessed(accessed.collect());
+        if verify {
+            self.filters.invalidate();
+        }
         self.sync_filters(planner).await;
         let has_return_path = self.filters.lifecycle(&return_path::SPEC).has_filters();
         self.access.ensure(&mut self.connections, planner, has_return_path, verify).await;

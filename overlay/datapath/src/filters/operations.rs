@@ -136,7 +136,10 @@ impl Filters {
 
     /// Stops redirecting packets to a link that an operation is about to delete or rate-limit.
     pub(crate) async fn before(&mut self, sockets: &mut Connections, op: &KernelOp) {
-        self.is_outdated = true;
+        match network_of(op) {
+            Some(namespace) => _ = self.outdated.insert(namespace.clone()),
+            None => self.invalidate(),
+        }
         if let Err(error) = self.inherit(sockets).await {
             tracing::warn!(%error, "cannot read the previous agent's eBPF filters");
         }
@@ -207,8 +210,8 @@ impl Filters {
         sockets: &mut Connections,
         entries: &BTreeMap<&str, Vec<&KernelOp>>,
     ) {
-        self.is_outdated = true;
         for (namespace, ops) in entries {
+            self.outdated.insert((*namespace).to_owned());
             self.apply(namespace, Change::Entries(ops));
             let awaited = self.program_mut().map(PortFilter::take_awaited).unwrap_or_default();
             // A failure only delays the endpoints until their next request.
@@ -219,5 +222,16 @@ impl Filters {
             }
         }
         self.verify_routes(sockets).await;
+    }
+}
+
+/// The namespace of the only network that an operation can affect.
+const fn network_of(op: &KernelOp) -> Option<&String> {
+    match op {
+        KernelOp::EnsureEndpoint { namespace, .. }
+        | KernelOp::EnsureHanded { namespace, .. }
+        | KernelOp::EnsureLimits { namespace, .. }
+        | KernelOp::RemoveLink { place: Place::Network(namespace), .. } => Some(namespace),
+        _ => None,
     }
 }
