@@ -45,6 +45,7 @@ use crate::journal::{Journal, JournalWriter};
 use crate::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::plugins::{PluginTimeouts, Plugins};
 use crate::policies::Policies;
+use crate::readiness::Readiness;
 use crate::registry::Registry;
 use crate::restore::RestoreOutcome;
 use crate::state_guard;
@@ -79,6 +80,7 @@ pub struct App {
     journal_writer: JournalWriter,
     docker: Option<(PluginServer, Arc<Plugin>)>,
     metrics: Option<MetricsServer>,
+    readiness: Readiness,
 }
 
 impl App {
@@ -91,6 +93,7 @@ impl App {
             return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));
         }
+        let readiness = Readiness::starting();
         raise_limits();
         make_directory(&config.data_dir, 0o700)?;
         make_directory(&config.run_dir, 0o755)?;
@@ -202,6 +205,7 @@ impl App {
             journal_writer,
             docker,
             metrics,
+            readiness,
         })
     }
 
@@ -285,9 +289,7 @@ impl App {
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         tasks.background.spawn_on(&controller.cluster, |this, _| redial_seeds(this, found.clone()));
         tasks.background.spawn_on(&controller.cluster, |this, stop| start_up(this, found, stop));
-        if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::debug!(%error, "cannot notify the service manager");
-        }
+        self.readiness.ready();
         tracing::info!(name = config.name, "agent ready");
         let note =
             |text| self.journal.record((Severity::Info, Topic::Agent), None, "the agent", text);

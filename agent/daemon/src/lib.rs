@@ -46,6 +46,7 @@ pub mod panics;
 pub mod plugins;
 mod policies;
 mod quorum;
+mod readiness;
 pub mod registry;
 mod requests;
 mod restore;
