@@ -31,6 +31,7 @@ mod keys;
 mod limits;
 mod load_balancer;
 mod logging;
+mod many_networks;
 mod membership;
 mod names;
 mod networks;

@@ -16,6 +16,7 @@ mod joining;
 mod kernel_watch;
 mod metrics;
 mod names;
+mod networks;
 mod page;
 mod peers;
 mod process;
@@ -40,7 +41,7 @@ const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
-       page strangers docker names services cni repair";
+       networks page strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -52,6 +53,7 @@ enum Part {
     Paths,
     Policy,
     Idle,
+    Networks,
     Metrics,
     Insight,
     Background,
@@ -66,7 +68,7 @@ enum Part {
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 19] = [
+const PARTS: [(&str, Part); 20] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -75,6 +77,7 @@ const PARTS: [(&str, Part); 19] = [
     ("paths", Part::Paths),
     ("policy", Part::Policy),
     ("idle", Part::Idle),
+    ("networks", Part::Networks),
     ("metrics", Part::Metrics),
     ("insight", Part::Insight),
     ("background", Part::Background),
@@ -196,6 +199,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Paths => race::paths::measure().await,
         Part::Policy => race::policy::measure().await,
         Part::Idle => idle::measure(&beds).await,
+        Part::Networks => networks::measure().await,
         Part::Metrics => metrics::measure().await,
         Part::Insight => insight::measure().await,
         Part::Background => background::measure().await,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
+use weft_overlay::netlink::connection::response_count;
 use weft_overlay::netlink::filters::Trigger;
 use weft_overlay::netlink::watch::Notification;
 use weft_overlay::{Drift, SyncState, names};
@@ -42,7 +43,7 @@ impl OverlayTask {
 
     /// Compares the kernel's state with the desired state, and repairs the differences.
     pub(super) async fn reconcile(&mut self) -> Scan {
-        let start = Instant::now();
+        let (start, responses) = (Instant::now(), response_count());
         let observed = match self.executor.observe().await {
             Ok(observed) => observed,
             Err(error) => {
@@ -85,6 +86,7 @@ impl OverlayTask {
         self.executor.sync_access(&self.planner, true).await;
         self.filter_engine_links(Trigger::Scan).await;
         self.note_conflicts();
+        tracing::debug!(?took, netlink_messages = response_count() - responses, "scan complete");
         Scan { took, failed }
     }
 }
