@@ -176,7 +176,12 @@ impl Definitions {
 /// Finds a known network by id, prefix or name. If both sides of a partition created the name, it
 /// refers to the network that this host uses, or else to the winner.
 pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
-    let named = conflicts::named(node, network.as_str()).map(|one| one.id);
+    let named = conflicts::named(node, network.as_str());
+    // Only a full id takes precedence over a name.
+    if let Some(named) = named.filter(|_| network.as_str().parse::<weft_api::NetworkId>().is_err()) {
+        return Ok(named.clone());
+    }
+    let named = named.map(|one| one.id);
     let all = node.db().definitions();
     let candidates = all.filter(|one| one.name != network.as_str() || Some(one.id) == named);
     resolve("network", network.as_str(), candidates, |definition| {
