@@ -48,7 +48,7 @@ impl OverlayTask {
             Ok(observed) => observed,
             Err(error) => {
                 tracing::warn!(%error, "cannot read kernel state");
-                return Scan { took: start.elapsed(), failed: true };
+                return Scan { took: start.elapsed(), networks: 0, failed: true };
             }
         };
         let took = start.elapsed();
@@ -87,6 +87,6 @@ impl OverlayTask {
         self.filter_engine_links(Trigger::Scan).await;
         self.note_conflicts();
         tracing::debug!(?took, netlink_messages = response_count() - responses, "scan complete");
-        Scan { took, failed }
+        Scan { took, networks: observed.namespaces.len() as u32, failed }
     }
 }

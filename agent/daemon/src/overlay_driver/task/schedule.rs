@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 /// Periodic scans use at most `1 / SCAN_SHARE` of the task's time, unless that would need a pause
 /// longer than `PERIOD_MAX`.
 const SCAN_SHARE: u32 = 100;
+/// The least that each network adds to the pause, so that the scans of many networks stay well
+/// below that share.
+const PAUSE_PER_NETWORK: Duration = Duration::from_millis(150);
 /// The longest pause between two scans, unless a longer period was requested.
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 /// The shortest pause between two scans, which bounds the cost of a flood of notifications.
@@ -15,6 +18,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(super) struct Scan {
     /// The time spent reading the kernel.
     pub(super) took: Duration,
+    pub(super) networks: u32,
     pub(super) failed: bool,
 }
 
@@ -46,7 +50,8 @@ impl Schedule {
     pub(super) fn scanned(&mut self, scan: Scan, now: Instant) {
         self.pause = if scan.failed { self.period.min(self.pause * 2) } else { PAUSE_MIN };
         self.earliest = now + self.pause;
-        self.due = now + self.period.max(PERIOD_MAX.min(scan.took * SCAN_SHARE));
+        let by_cost = (scan.took * SCAN_SHARE).max(PAUSE_PER_NETWORK * scan.networks);
+        self.due = now + self.period.max(PERIOD_MAX.min(by_cost));
         // After the first few failed repairs, scan again soon. The repairs may have failed only
         // because the program that changed the kernel's state was still making changes.
         if scan.failed && self.pause < self.period {
@@ -90,7 +95,7 @@ mod tests {
     fn a_slow_scan_delays_neither_the_next_one_nor_a_repair_without_bound() {
         let now = Instant::now();
         let mut schedule = Schedule::new(PERIOD, now);
-        schedule.scanned(Scan { took: Duration::from_secs(4), failed: false }, now);
+        schedule.scanned(Scan { took: Duration::from_secs(4), networks: 1, failed: false }, now);
         assert_eq!(schedule.due(), now + PERIOD_MAX);
         schedule.request(now);
         schedule.request(now + PERIOD);
@@ -98,11 +103,22 @@ mod tests {
     }
 
     #[test]
+    fn the_period_grows_with_the_networks_up_to_its_limit() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(PERIOD, now);
+        let periods = [20, 100, 1000].map(|networks| {
+            schedule.scanned(Scan { took: Duration::ZERO, networks, failed: false }, now);
+            (schedule.due() - now).as_secs()
+        });
+        assert_eq!(periods, [5, 15, 30]);
+    }
+
+    #[test]
     fn failing_repairs_back_off_to_the_period() {
         let now = Instant::now();
         let mut schedule = Schedule::new(PERIOD, now);
         let pauses = [true, true, true, true, true, true, false].map(|failed| {
-            schedule.scanned(Scan { took: Duration::ZERO, failed }, now);
+            schedule.scanned(Scan { took: Duration::ZERO, networks: 1, failed }, now);
             schedule.request(now);
             (schedule.due() - now).as_millis()
         });
