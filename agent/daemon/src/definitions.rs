@@ -178,7 +178,8 @@ impl Definitions {
 pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
     let named = conflicts::named(node, network.as_str());
     // Only a full id takes precedence over a name.
-    if let Some(named) = named.filter(|_| network.as_str().parse::<weft_api::NetworkId>().is_err()) {
+    if let Some(named) = named.filter(|_| network.as_str().parse::<weft_api::NetworkId>().is_err())
+    {
         return Ok(named.clone());
     }
     let named = named.map(|one| one.id);

@@ -51,6 +51,24 @@ async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_slow_start_outlasts_the_start_timeout() {
+    let mut testbed = Testbed::cluster(1).await;
+    let number = testbed.add_host().await;
+    let host = &testbed.hosts[number];
+    Systemd::add_unit(host, "weft.service.d/timeout.conf", "[Service]\nTimeoutStartSec=5\n");
+    let systemd = Systemd::boot(host);
+    eventually("the agent responds", async || host.client.status().await.ok()).await;
+    testbed.join(number).await;
+    // The agent reads its catalog from a pipe, which stays open beyond the timeout.
+    let script = "systemctl stop weft; cd /run/weft; rm catalog.jsonl; mkfifo catalog.jsonl
+        sleep 7 >catalog.jsonl &
+        systemctl start weft";
+    systemd.sh(script).done();
+    host.is_one_of(2).await;
+    assert_eq!(systemd.property("NRestarts"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_disposable_host_leaves_at_power_off_but_not_at_a_reboot() {
     let mut testbed = Testbed::cluster(1).await;
     let number = testbed.add_host().await;
