@@ -47,7 +47,7 @@ impl Definitions {
     }
 
     /// Finds the network with exactly this subnet. After a network partition heals, two networks
-    /// may have the same subnet. The one that this host's engine uses is preferred, then the winner.
+    /// may have the same subnet. That of this host's engine is preferred, then the winner.
     pub(crate) async fn with_subnet(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         self.core
             .with_node(move |node, _| {
