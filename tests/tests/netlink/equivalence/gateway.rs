@@ -54,7 +54,7 @@ async fn datagrams_and_streams_in_both_directions() {
 
 #[tokio::test]
 async fn packets_that_the_namespace_drops_do_not_reach_the_hosts_firewall() {
-    let v4 = (["198.18.0.9", "10.77.255.255"], ["127.0.0.1", "169.254.237.254", "224.0.1.1"]);
+    let v4 = (["198.18.0.9", "10.78.255.255"], ["127.0.0.1", "169.254.237.254", "224.0.1.1"]);
     let v6 = (["fd78::9", "fe80::9"], ["::1", "fe80::7765:6674:1", "ff0e::1"]);
     for (underlay, (sources, destinations), ttl) in
         [(Underlay::V4, v4, "ip ttl 63"), (Underlay::V6, v6, "ip6 hoplimit 254")]
