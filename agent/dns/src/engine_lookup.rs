@@ -34,13 +34,13 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sends an A query on a socket that is connected to the engine. An unknown name gives an empty
 /// list. The caller must set a timeout, for an engine that does not respond at all.
-pub(super) async fn lookup(socket: UdpSocket, query: &[u8]) -> io::Result<Vec<IpAddr>> {
+pub(super) async fn lookup(socket: &UdpSocket, query: &[u8]) -> io::Result<Vec<IpAddr>> {
     let (question, opt) = query.split_at(query.len() - OPT_BYTES);
     let mut guarded = [question, UNENCODABLE, opt].concat();
     guarded[AUTHORITY_COUNT] += 1;
-    match exchange(&socket, &guarded).await {
+    match exchange(socket, &guarded).await {
         // A later engine may reject the record, and its tasks must still become ready.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => exchange(&socket, query).await,
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => exchange(socket, query).await,
         outcome => outcome,
     }
 }

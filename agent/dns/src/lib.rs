@@ -20,6 +20,7 @@ mod sandbox_server;
 mod sandboxes;
 mod server;
 mod services;
+mod socket_pool;
 mod sockets;
 mod upstream;
 

@@ -11,9 +11,9 @@ use weft_names::{Directory, Inspection, Transport, View};
 use weft_overlay::netlink::Namespace;
 
 use super::egress::passes;
-use super::sockets::{self, SocketPool};
-use super::upstream::{self, Route};
-use super::{Shared, engine_lookup, name_servers};
+use super::socket_pool::{Route, SocketPool};
+use super::sockets::{self, DNS, SERVER};
+use super::{Shared, engine_lookup, name_servers, upstream};
 
 /// How long DNS queries wait for the Docker Engine to report a container's networks. This time plus
 /// `PROBE_TIMEOUT` is below the 5 s after which glibc and musl time out.
@@ -27,8 +27,9 @@ type BuildProbe = fn(&Directory, &[u8], &View) -> Option<Vec<u8>>;
 pub(super) struct Queries {
     shared: Arc<Shared>,
     namespace: Arc<Namespace>,
-    /// Sockets to the engine's DNS server, if the namespace has one.
-    engine: Option<SocketPool>,
+    pool: SocketPool,
+    /// Whether the namespace has the engine's DNS server.
+    has_engine: bool,
     /// Whether Docker attached the container to its Weft network, so that the resolver also knows
     /// the container's other Docker networks. False for a container attached only manually.
     is_engine_endpoint: bool,
@@ -44,8 +45,15 @@ impl Queries {
         is_engine_endpoint: bool,
     ) -> Self {
         let has_engine = is_engine_endpoint || sockets::connect(&namespace).await.is_ok();
-        let engine = has_engine.then(|| SocketPool::new(namespace.clone()));
-        Self { shared, namespace, engine, is_engine_endpoint, hold_until: Mutex::default() }
+        let pool = SocketPool::new(namespace.clone());
+        Self {
+            shared,
+            namespace,
+            pool,
+            has_engine,
+            is_engine_endpoint,
+            hold_until: Mutex::default(),
+        }
     }
 
     /// Answers a query from the resolver's own records. Returns `None` if the query must be
@@ -70,16 +78,17 @@ impl Queries {
         let is_denied = is_internal
             && self.is_engine_endpoint
             && !self.engine_knows(query, Directory::alias_probe).await;
-        match &self.engine {
+        if !self.has_engine {
+            self.forward(&self.shared.servers(), query, transport).await
+        } else if is_denied {
             // A container with only internal networks must not resolve outside names. Deny the
             // query here, because older Docker Engines would forward it to a name server on the
             // host's loopback interface.
-            Some(_) if is_denied => weft_names::deny(query),
-            Some(engine) if self.is_engine_endpoint && !is_engines && !is_internal => {
-                self.filter_for_engine(engine, query, transport).await
-            }
-            Some(engine) => self.forward_to_engine(engine, query, transport).await,
-            None => self.forward(&self.shared.servers(), query, transport).await,
+            weft_names::deny(query)
+        } else if self.is_engine_endpoint && !is_engines && !is_internal {
+            self.filter_for_engine(query, transport).await
+        } else {
+            self.forward_to_engine(query, transport).await
         }
     }
 
@@ -89,12 +98,12 @@ impl Queries {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        upstream::forward(servers, |server| self.route(server, query, transport), query, transport)
-            .await
+        let route = |server| self.route(server, query, transport);
+        upstream::forward(&self.pool, servers, route, query, transport).await
     }
 
     /// Selects the route to a name server, and counts the query. Returns `None` if it is denied.
-    fn route(&self, server: IpAddr, query: &[u8], transport: Transport) -> Option<Route<'_>> {
+    fn route(&self, server: IpAddr, query: &[u8], transport: Transport) -> Option<Route> {
         let inode = self.namespace.inode();
         let (is_internal, is_container) = self.shared.view(inode, |_, view| {
             let mut subnets = view.networks.iter().flat_map(|network| &network.subnets);
@@ -105,7 +114,7 @@ impl Queries {
         // container a route. A query to another container is left to the data path's filter.
         if is_internal || is_container && !flows.is_empty() {
             // In the container, a loopback address may reach this resolver itself.
-            return (!server.is_loopback()).then_some(Route::Container(&self.namespace));
+            return (!server.is_loopback()).then_some(Route::Container);
         }
         self.shared.queries.add(&flows, query);
         passes(&flows).then_some(Route::Host)
@@ -113,12 +122,7 @@ impl Queries {
 
     /// Passes a query to the engine, unless the engine might forward it from the host's namespace
     /// to a denied server. The resolver then queries the allowed servers itself.
-    async fn filter_for_engine(
-        &self,
-        engine: &SocketPool,
-        query: &[u8],
-        transport: Transport,
-    ) -> Option<Vec<u8>> {
+    async fn filter_for_engine(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let (shared, inode) = (&self.shared, self.namespace.inode());
         if shared.is_filtered(inode)
             && !shared
@@ -133,7 +137,7 @@ impl Queries {
                 return self.forward(&servers, query, transport).await;
             }
         }
-        self.forward_to_engine(engine, query, transport).await
+        self.forward_to_engine(query, transport).await
     }
 
     fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -183,8 +187,8 @@ impl Queries {
         let probe = async {
             let inode = self.namespace.inode();
             let (probe, later) = self.shared.view(inode, |all, view| all.probe(query, view))??;
-            let socket = self.engine.as_ref()?.take().await.ok()?;
-            let address = *engine_lookup::lookup(socket, &probe).await.ok()?.first()?;
+            let socket = self.has_engine.then(|| self.pool.connect_to_engine())?.ok()?;
+            let address = *engine_lookup::lookup(&socket, &probe).await.ok()?.first()?;
             Some(!later.iter().any(|subnet| subnet.contains(address)))
         };
         timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
@@ -195,41 +199,26 @@ impl Queries {
         let probe = async {
             let inode = self.namespace.inode();
             let probe = self.shared.view(inode, |all, view| build(all, query, view))??;
-            let socket = self.engine.as_ref()?.take().await.ok()?;
-            engine_lookup::lookup(socket, &probe).await.ok()?.pop()
+            let socket = self.has_engine.then(|| self.pool.connect_to_engine())?.ok()?;
+            engine_lookup::lookup(&socket, &probe).await.ok()?.pop()
         };
         matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Some(_)))
     }
 
-    async fn forward_to_engine(
-        &self,
-        engine: &SocketPool,
-        query: &[u8],
-        transport: Transport,
-    ) -> Option<Vec<u8>> {
+    async fn forward_to_engine(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let qualified =
             self.shared.view(self.namespace.inode(), |all, view| all.qualify(query, view))?;
         if let Some(qualified) = qualified
-            && let Ok(response) = self.ask_engine(engine, &qualified, transport).await
+            && let Ok(response) = self.ask_engine(&qualified, transport).await
             && let Some(response) = weft_names::unqualify(&response, query)
         {
             return Some(response);
         }
-        self.ask_engine(engine, query, transport).await.ok()
+        self.ask_engine(query, transport).await.ok()
     }
 
-    async fn ask_engine(
-        &self,
-        engine: &SocketPool,
-        query: &[u8],
-        transport: Transport,
-    ) -> io::Result<Vec<u8>> {
-        match transport {
-            Transport::Udp => sockets::exchange_udp(engine.take().await?, query).await,
-            Transport::Tcp => {
-                sockets::exchange_tcp(sockets::connect(&self.namespace).await?, query).await
-            }
-        }
+    async fn ask_engine(&self, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+        upstream::exchange(&self.pool, (SERVER, DNS).into(), Route::Engine, query, transport).await
     }
 }
 

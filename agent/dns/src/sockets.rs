@@ -1,13 +1,14 @@
 //! Sockets inside a container's network namespace, for receiving its DNS queries and forwarding
 //! them to Docker's embedded DNS server.
 
-use std::io;
+use std::cell::RefCell;
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::{Domain, SockAddr, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 use weft_overlay::netlink::Namespace;
@@ -22,15 +23,12 @@ pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 pub(super) const DNS: u16 = 53;
 /// The TCP listen backlog.
 const BACKLOG: i32 = 32;
-/// The number of sockets created each time a namespace is entered. Sockets are created in batches
-/// because entering a namespace costs more than creating a socket.
-const BATCH_SIZE: usize = 8;
 /// How long Docker's embedded DNS server may take to accept a connection, or to answer a query that
 /// the agent itself sends.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a closure in a sandbox's namespace.
-pub(super) async fn inside<T: Send + 'static>(
+async fn inside<T: Send + 'static>(
     namespace: &Arc<Namespace>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -94,17 +92,23 @@ pub(super) async fn connect(namespace: &Arc<Namespace>) -> io::Result<TcpStream>
 pub(super) async fn ask(namespace: &Arc<Namespace>, query: &[u8]) -> io::Result<Vec<IpAddr>> {
     let socket = inside(namespace, || to_engine(Type::DGRAM)).await?;
     let socket = UdpSocket::from_std(socket.into())?;
-    timeout(CONNECT_TIMEOUT, engine_lookup::lookup(socket, query)).await?
+    timeout(CONNECT_TIMEOUT, engine_lookup::lookup(&socket, query)).await?
 }
 
 /// Sends a query on a connected socket, and waits for the response with the same id.
-pub(super) async fn exchange_udp(socket: UdpSocket, query: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) async fn exchange_udp(socket: &UdpSocket, query: &[u8]) -> io::Result<Vec<u8>> {
+    thread_local! {
+        static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; usize::from(u16::MAX)]);
+    }
+    let read = || {
+        BUFFER.with_borrow_mut(|buffer| {
+            (&*SockRef::from(socket)).read(buffer).map(|length| buffer[..length].to_vec())
+        })
+    };
     socket.send(query).await?;
-    let mut answer = vec![0; usize::from(u16::MAX)];
     loop {
-        let length = socket.recv(&mut answer).await?;
-        if answer[..length].get(..2) == query.get(..2) {
-            answer.truncate(length);
+        let answer = socket.async_io(Interest::READABLE | Interest::ERROR, read).await?;
+        if answer.get(..2) == query.get(..2) {
             return Ok(answer);
         }
     }
@@ -126,36 +130,4 @@ pub(super) async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<(
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     let framed = [&length.to_be_bytes(), message].concat();
     stream.write_all(&framed).await
-}
-
-/// A supply of unused UDP sockets to the Docker Engine's DNS server. Each query gets a new socket,
-/// because conntrack would keep sending a reused socket's packets to the server's old port after
-/// the engine restarts.
-#[derive(Debug)]
-pub(super) struct SocketPool {
-    namespace: Arc<Namespace>,
-    sockets: Mutex<Vec<Socket>>,
-}
-
-impl SocketPool {
-    pub(super) fn new(namespace: Arc<Namespace>) -> Self {
-        Self { namespace, sockets: Mutex::default() }
-    }
-
-    pub(super) async fn take(&self) -> io::Result<UdpSocket> {
-        let ready = self.sockets().pop();
-        if let Some(socket) = ready {
-            return UdpSocket::from_std(socket.into());
-        }
-        let make =
-            || (0..BATCH_SIZE).map(|_| to_engine(Type::DGRAM)).collect::<io::Result<Vec<_>>>();
-        let mut made = inside(&self.namespace, make).await?;
-        let socket = made.pop().ok_or_else(|| io::Error::other("no socket was created"))?;
-        self.sockets().append(&mut made);
-        UdpSocket::from_std(socket.into())
-    }
-
-    fn sockets(&self) -> std::sync::MutexGuard<'_, Vec<Socket>> {
-        self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }

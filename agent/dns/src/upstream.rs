@@ -3,17 +3,16 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, UdpSocket};
+use socket2::{Domain, Type};
+use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 use weft_names::Transport;
-use weft_overlay::netlink::Namespace;
 
+use super::socket_pool::{Route, SocketPool};
 use super::sockets;
 
 /// How long each upstream DNS server may take to respond. Docker uses the same timeout.
@@ -24,17 +23,12 @@ const NEXT_SERVER_AFTER: Duration = Duration::from_millis(1500);
 /// The DNS response codes SERVFAIL and REFUSED, after which the next server is queried.
 const RETRIED_CODES: [u8; 2] = [2, 5];
 
-/// How a query reaches a name server.
-pub(super) enum Route<'n> {
-    Host,
-    Container(&'n Arc<Namespace>),
-}
-
 /// Queries the servers in order, and skips those without a `route`. Returns SERVFAIL if none
 /// responds, NXDOMAIN if there is none to query, and `None` for a malformed query.
-pub(super) async fn forward<'n>(
+pub(super) async fn forward(
+    pool: &SocketPool,
     servers: &[SocketAddr],
-    route: impl Fn(IpAddr) -> Option<Route<'n>>,
+    route: impl Fn(IpAddr) -> Option<Route>,
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
@@ -44,7 +38,10 @@ pub(super) async fn forward<'n>(
     loop {
         if let Some((server, from)) = servers.find_map(|one| Some((*one, route(one.ip())?))) {
             running.push(async move {
-                (timeout(SERVER_TIMEOUT, exchange(server, &from, query, transport)).await, from)
+                (
+                    timeout(SERVER_TIMEOUT, exchange(pool, server, from, query, transport)).await,
+                    from,
+                )
             });
         }
         let finished = tokio::select! {
@@ -61,7 +58,7 @@ pub(super) async fn forward<'n>(
             }
             // Treat a server without a route as absent, and do not return SERVFAIL. After SERVFAIL
             // for a search domain, musl gives up without trying the plain container name.
-            Some((Ok(Err(error)), Route::Container(_))) if is_unroutable(&error) => {}
+            Some((Ok(Err(error)), Route::Container)) if is_unroutable(&error) => {}
             Some(_) => failure = failure.or_else(|| weft_names::fail(query)),
         }
     }
@@ -71,22 +68,18 @@ fn is_unroutable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable)
 }
 
-async fn exchange(
+pub(super) async fn exchange(
+    pool: &SocketPool,
     server: SocketAddr,
-    from: &Route<'_>,
+    from: Route,
     query: &[u8],
     transport: Transport,
 ) -> io::Result<Vec<u8>> {
-    let kind = if transport == Transport::Udp { Type::DGRAM } else { Type::STREAM };
-    let open = move || Socket::new(Domain::for_address(server), kind.nonblocking(), None);
-    let socket = match from {
-        Route::Container(namespace) => sockets::inside(namespace, open).await?,
-        Route::Host => open()?,
-    };
     if transport == Transport::Udp {
-        socket.connect(&server.into())?;
-        return sockets::exchange_udp(UdpSocket::from_std(socket.into())?, query).await;
+        let socket = pool.connect(from, server)?;
+        return sockets::exchange_udp(&socket, query).await;
     }
+    let socket = pool.open((from, Domain::for_address(server)), Type::STREAM)?;
     let stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
     sockets::exchange_tcp(stream, query).await
 }

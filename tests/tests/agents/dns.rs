@@ -362,3 +362,33 @@ async fn roll_back_and_upgrade(release: Release) {
     drop(running);
     lookups.join().expect("no lookup failed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_queries_have_random_ports_and_get_no_earlier_response() {
+    const QUERIES: u8 = 64;
+    let testbed = with_networks(&["blue"]).await;
+    let containers = ["web", "db"].map(|name| testbed.container(0, name, "blue"));
+    let bind = |namespace, port| {
+        let socket = run_in(namespace, || UdpSocket::bind((Ipv4Addr::LOCALHOST, port)));
+        let socket = socket.unwrap().unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket
+    };
+    let server = bind(&testbed.hosts[0].namespace, 53);
+    let (mut ports, mut buffer) = (Vec::new(), [0; 512]);
+    for number in 0..QUERIES {
+        // All queries have the same id, and half of them get duplicate responses.
+        let client = bind(containers[usize::from(number % 2)].namespace(), 0);
+        client.send_to(&query("outside.test"), SERVER).unwrap();
+        let (length, from) = server.recv_from(&mut buffer).unwrap();
+        let response = [&buffer[..length], &[number]].concat();
+        for _ in 0..if number < QUERIES / 2 { 1 } else { 3 } {
+            server.send_to(&response, from).unwrap();
+        }
+        let length = client.recv(&mut buffer).unwrap();
+        assert_eq!(buffer[..length], response);
+        ports.push(from.port());
+    }
+    let close = ports.windows(3).filter(|three| three[0].abs_diff(three[2]) < 16).count();
+    assert!(close < 8, "{ports:?}");
+}
