@@ -53,7 +53,7 @@ use std::process::ExitCode;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::Config;
+use weft_agent_client::config::{Config, Limits};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::may_be_token;
 
@@ -70,6 +70,17 @@ const AGENT_THREADS: usize = 2;
 pub fn run<S>(arguments: impl IntoIterator<Item = OsString>, serve: S) -> ExitCode
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
+{
+    run_with_limits(arguments, async |config, _, stop| serve(config, stop).await)
+}
+
+/// Like [`run`], but `serve` also receives the settings that [`Config`] lacks.
+pub(crate) fn run_with_limits<S>(
+    arguments: impl IntoIterator<Item = OsString>,
+    serve: S,
+) -> ExitCode
+where
+    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let invocation = match Invocation::parse(&arguments) {
@@ -135,7 +146,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
 
 async fn dispatch<S>(invocation: Invocation, serve: S) -> Result<(), Failure>
 where
-    S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
+    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
     let command = match invocation {
         Invocation::Bugreport(args) => return bugreport::exec(args).await,

@@ -30,6 +30,8 @@ pub use effective::{Setting, explain};
 pub use error::ConfigError;
 pub use host::{Host, SystemHost};
 pub use layer::Layer;
+#[doc(hidden)]
+pub use layer::Limits;
 pub use metrics::{MetricsAt, NeitherError};
 pub use pools::Pools;
 pub use sources::{Source, Sources};

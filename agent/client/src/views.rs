@@ -57,6 +57,11 @@ impl Views<'_> {
         self.0.get(Target::new("/cluster/failed")).await
     }
 
+    /// Returns the memory and the limits of this node's eBPF maps.
+    pub async fn ebpf_maps(self) -> Called<EbpfMaps> {
+        self.0.get(Target::new("/status/ebpf")).await
+    }
+
     /// Traces a path or a connection.
     pub async fn trace(self, request: &TraceRequest) -> Called<Trace> {
         let response = self.0.send(Method::POST, Target::new("/cluster/trace"), request).await;
@@ -90,6 +95,21 @@ async fn or_released<T>(
         }
         response => response,
     }
+}
+
+/// The response of `GET /status/ebpf`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct EbpfMaps {
+    /// The kernel memory of all maps.
+    pub bytes: u64,
+    /// The configured or default limit of open TCP connections.
+    pub max_connections: u32,
+    /// The limit of other flows.
+    pub max_flows: u32,
+    /// The limit of backends.
+    pub max_backends: u32,
+    /// Why some maps are larger than these limits.
+    pub refused_resizes: Vec<String>,
 }
 
 /// The query of `GET /cluster/doctor`.

@@ -11,7 +11,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Pools};
+use weft_agent_client::config::{Config, Limits, Pools};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -30,6 +30,7 @@ use weft_overlay::{Host, Planner};
 use crate::access::{AccessSync, HostAccess, LabelPublisher};
 use crate::addresses::Addresses;
 use crate::api::Handlers;
+use crate::capacities;
 use crate::catalog::CatalogHandle;
 use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
@@ -89,6 +90,12 @@ impl App {
     /// # Errors
     /// A start-up step failed. The error includes a hint, and no socket stays bound.
     pub async fn bind(config: Config) -> Result<Self, Failure> {
+        Self::bind_with_limits(config, Limits::default()).await
+    }
+
+    /// Like [`Self::bind`], with the configured sizes of the eBPF maps.
+    #[doc(hidden)]
+    pub async fn bind_with_limits(config: Config, limits: Limits) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
             return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));
@@ -107,7 +114,11 @@ impl App {
         };
         let runtime = describe(&config);
         runtime.save(&config.socket);
+        let is_new = !runtime.state.exists();
         let store = state_guard::open(&runtime.state, &config.run_dir)?;
+        if is_new {
+            capacities::scale_defaults(&config.data_dir);
+        }
         let (udp, listener) = bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config).await?;
         let secrets = SharedSecrets::default();
@@ -136,6 +147,7 @@ impl App {
             ))
             .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
+        executor.filters_mut().set_capacities(capacities::select(&limits, &config.data_dir));
         let shortcut = config
             .shortcut
             .then_some(LocalVtep { address: config.local_address, port: config.vxlan_port });

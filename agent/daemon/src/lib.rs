@@ -8,6 +8,7 @@ mod api;
 pub mod app;
 mod attachments;
 mod boot;
+mod capacities;
 mod catalog;
 mod clock;
 mod cluster;

@@ -5,7 +5,7 @@ mod check;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Layer, Sources, SystemHost};
+use weft_agent_client::config::{Config, Layer, Limits, Sources, SystemHost};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
@@ -17,7 +17,7 @@ use crate::cli::AgentArgs;
 /// stores the exit reason for `weft doctor`. With `--check`, only checks the configuration.
 pub(crate) async fn exec<S>(args: &AgentArgs, serve: S) -> Result<(), Failure>
 where
-    S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
+    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
     let env = |key: &str| std::env::var_os(key);
     let read_sources = || Sources::read(args.config.as_deref(), args.layer(), env);
@@ -39,7 +39,7 @@ where
     });
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
-    let mut serving = std::pin::pin!(serve(config, stop_serving.clone()));
+    let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));
     let served = tokio::select! {
         served = &mut serving => served,
         new = address::changed(old, reload) => {

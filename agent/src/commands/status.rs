@@ -4,7 +4,7 @@ use serde::Serialize;
 use weft_agent_client::client::Client;
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::views::Views;
+use weft_agent_client::views::{EbpfMaps, Views};
 use weft_api::control::{ClusterState, StatusResource};
 
 use crate::cli::StatusArgs;
@@ -14,6 +14,8 @@ use crate::commands::output::{self, or_dash};
 struct Report {
     #[serde(flatten)]
     status: StatusResource,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ebpf_maps: Option<EbpfMaps>,
     #[serde(skip_serializing_if = "Option::is_none")]
     failed_nodes: Option<FailedNodes>,
 }
@@ -25,10 +27,15 @@ pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     // An agent of an earlier release lacks the route.
     let failed_nodes =
         if status.members.failed > 0 { Views(&client).failed_nodes().await.ok() } else { None };
+    let ebpf_maps = Views(&client).ebpf_maps().await.ok();
     if args.output.json {
-        return output::json(&Report { status, failed_nodes });
+        return output::json(&Report { status, ebpf_maps, failed_nodes });
     }
     let mut fields = summary(&status);
+    if let Some(maps) = ebpf_maps {
+        fields.push(("eBPF maps", map_summary(&maps)));
+        fields.extend(maps.refused_resizes.into_iter().map(|cause| ("warning", cause)));
+    }
     if let Some(failed) = failed_nodes
         && let Some(warning) = failed.summary()
     {
@@ -65,6 +72,16 @@ fn summary(status: &StatusResource) -> Vec<(&'static str, String)> {
         ("running for", duration(status.uptime_ms)),
         ("version", status.version.clone()),
     ]
+}
+
+fn map_summary(maps: &EbpfMaps) -> String {
+    format!(
+        "{} MB; limits: {} connections, {} other flows, {} backends",
+        maps.bytes.div_ceil(1_000_000),
+        maps.max_connections,
+        maps.max_flows,
+        maps.max_backends
+    )
 }
 
 const fn state(state: ClusterState) -> &'static str {

@@ -47,6 +47,7 @@ pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
         ));
     }
     setup::configure(node, config, settings)?;
+    defaults::update_limits(config, |name| variable(&full, name))?;
     let file = Some(config).filter(|file| file.exists());
     let target = Config::load(file, Layer::default(), |_| None, &SystemHost)?.data_dir;
     let source = node.host.docker_root_dir.join("plugins").join(&full.id).join("propagated-mount");
@@ -64,11 +65,7 @@ pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
 /// Reads the agent's settings from the managed plugin's environment. Omits settings that apply only
 /// inside a plugin, or only to a node that has not joined a cluster yet.
 fn settings_of(plugin: &Plugin) -> Result<Layer, Failure> {
-    let variable = |name: &str| {
-        let mut values = plugin.environment.iter().filter_map(|one| one.split_once('='));
-        values.find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
-    };
-    let settings = Layer::from_env(variable)?;
+    let settings = Layer::from_env(|name| variable(plugin, name))?;
     if plugin.propagated_mount != PLUGIN_STATE || settings.docker_scope != Some(Scope::Global) {
         return Err(Failure::failed(format!("`{SWARM_PLUGIN}` is not Weft's plugin for a Swarm"))
             .with_hint("only a plugin with WEFT_DOCKER_SCOPE=global can be migrated"));
@@ -83,6 +80,11 @@ fn settings_of(plugin: &Plugin) -> Result<Layer, Failure> {
         token_file: None,
         ..settings
     })
+}
+
+fn variable(plugin: &Plugin, name: &str) -> Option<OsString> {
+    let mut values = plugin.environment.iter().filter_map(|one| one.split_once('='));
+    values.find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
 }
 
 /// Returns whether an earlier attempt copied the state, and the plugin has not run since.

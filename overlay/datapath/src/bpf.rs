@@ -3,11 +3,14 @@
 pub(crate) mod attachments;
 #[cfg(test)]
 pub(crate) mod btf;
+pub(crate) mod capacity;
 pub(crate) mod desired;
 pub(crate) mod lifecycle;
 pub(crate) mod map;
+pub(crate) mod memory;
 pub(crate) mod object;
 pub(crate) mod probe;
 pub(crate) mod program;
+mod resize;
 
 pub(crate) use self::object::{Maps, failed};

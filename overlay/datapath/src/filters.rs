@@ -27,6 +27,7 @@ use self::engine_links::EngineLinks;
 pub use self::engine_links::{EngineSandboxes, Trigger};
 pub use self::status::{BalancerStatus, PolicyStatus, ProgramStatus};
 use crate::bpf::attachments::{self, LinkRole, Placement, Target, Wanted};
+pub use crate::bpf::capacity::Capacities;
 use crate::bpf::desired::{Desired, DesiredServices, Devices, FastPathMode};
 pub use crate::bpf::lifecycle::Health;
 use crate::bpf::lifecycle::Lifecycle;
@@ -91,6 +92,11 @@ impl Filters {
         let named = tables.into_iter().map(|(id, table)| (names::namespace(id), (id, table)));
         self.desired_mut().policies = Some(named.collect());
         self.programs.iter_mut().for_each(Lifecycle::retry_all);
+    }
+
+    /// Sets the sizes of the maps. Call it before any program is loaded.
+    pub fn set_capacities(&mut self, capacities: Capacities) {
+        self.desired_mut().capacities = capacities;
     }
 
     /// Sets the backends of all services.

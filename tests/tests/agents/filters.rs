@@ -1,5 +1,7 @@
 //! All eBPF programs recover from the same faults.
 
+mod capacities;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -58,7 +60,7 @@ struct Fixture {
     intruder: Labelled,
     api: SocketAddr,
     sink: Sink,
-    _servers: ([Reporter; 2], Labelled),
+    servers: ([Reporter; 2], Labelled),
     testbed: Testbed,
 }
 
@@ -75,7 +77,7 @@ impl Fixture {
         weft(host, "service create web --network blue -p 8080:80").done();
         host.enforce(POLICY);
         let (api, sink) = ((api.addresses[0], 80).into(), Sink::on(db.namespace(), PORT));
-        Self { web, db, intruder, api, sink, _servers: (servers, backend), testbed }
+        Self { web, db, intruder, api, sink, servers: (servers, backend), testbed }
     }
 
     fn host(&mut self) -> &mut Host {
@@ -247,9 +249,14 @@ fn sh(namespace: &Namespace, script: &str) -> String {
 
 /// The first host's next agent cannot load its programs while the returned file exists.
 fn install_failing_loads(testbed: &mut Testbed) -> PathBuf {
+    preload(testbed, include_str!("filters/failing_loads.c"))
+}
+
+/// Preloads a library into the first host's next agents. Returns the file that enables its fault.
+fn preload(testbed: &mut Testbed, code: &str) -> PathBuf {
     let paths = ["loads.c", "loads.so", "launcher", "fail"].map(|name| testbed.path(name));
     let [source, library, launcher, switch] = paths;
-    fs::write(&source, include_str!("filters/failing_loads.c")).expect("the source");
+    fs::write(&source, code).expect("the source");
     let compiled =
         Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
     assert!(compiled.expect("a C compiler").success());

@@ -1,12 +1,13 @@
 //! The defaults file, in which Weft's package and `weft swarm` store settings without editing the
 //! operator's configuration file. The operator's file overrides the defaults file.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use super::sources::read_optional;
-use super::{ConfigError, Layer};
+use super::{ConfigError, Layer, Limits};
 use crate::failure::Failure;
 
 const HEADER: &str = "# Written by Weft. Settings in the main configuration file override these.\n";
@@ -18,25 +19,38 @@ pub fn path(config: &Path) -> PathBuf {
 
 /// Returns whether the configuration file sets any key of `settings` to a different value.
 pub fn is_overridden(config: &Path, settings: &Layer) -> Result<bool, ConfigError> {
-    let own = read_optional(config)?.unwrap_or_default();
+    let (own, _) = read_optional(config)?.unwrap_or_default();
     Ok(own.clone().over(settings.clone()) != settings.clone().over(own))
 }
 
 /// Atomically adds settings to `weft.defaults.toml`, the defaults file next to `config`. Returns
 /// whether the file changed.
 pub fn update(config: &Path, settings: Layer) -> Result<bool, Failure> {
+    merge(config, settings, Limits::default())
+}
+
+/// Like [`update`], for the sizes of the eBPF maps in an environment.
+pub fn update_limits(
+    config: &Path,
+    env: impl Fn(&str) -> Option<OsString>,
+) -> Result<bool, Failure> {
+    merge(config, Layer::default(), super::layer::read_env(env)?.1)
+}
+
+fn merge(config: &Path, settings: Layer, limits: Limits) -> Result<bool, Failure> {
     let path = path(config);
     let before = read_optional(&path)?.unwrap_or_default();
-    let after = settings.over(before.clone());
+    let after = (settings.over(before.0.clone()), limits.over(before.1.clone()));
     if after == before {
         return Ok(false);
     }
     let write = || -> io::Result<()> {
-        let text = toml::to_string(&after).map_err(io::Error::other)?;
+        let text = toml::to_string(&after.0).map_err(io::Error::other)?;
+        let limits = toml::to_string(&after.1).map_err(io::Error::other)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         let partial = path.with_extension("new");
         let mut file = File::create(&partial)?;
-        file.write_all([HEADER, &text].concat().as_bytes())?;
+        file.write_all([HEADER, &text, &limits].concat().as_bytes())?;
         file.sync_all()?;
         fs::rename(partial, &path)
     };
@@ -59,6 +73,10 @@ mod tests {
         let variables = [("WEFT_METRICS", "127.0.0.1:9464"), ("WEFT_DEFAULT4", "10.64.0.0/12")];
         let variable =
             |name: &str| variables.iter().find(|one| one.0 == name).map(|one| one.1.into());
+        assert!(
+            update_limits(&config, |name| (name == "WEFT_MAX_FLOWS").then(|| "4096".into()))
+                .unwrap()
+        );
         let first = Layer::from_env(variable).unwrap();
         let second = Layer { port: Some(8000), ..Layer::default() };
         assert!(
@@ -70,5 +88,6 @@ mod tests {
         );
         let sources = Sources::read(Some(&config), Layer::default(), |_| None).unwrap();
         assert_eq!(sources.merged(), Layer { port: Some(7000), ..first });
+        assert_eq!(sources.limits().max_flows, Some(4096));
     }
 }

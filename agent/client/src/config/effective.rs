@@ -36,8 +36,23 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
             source: sources.of(key),
             meaning,
         })
+        .chain(limit_settings(sources))
         .collect();
     Ok((config, settings))
+}
+
+fn limit_settings(sources: &Sources) -> [Setting; 3] {
+    let limits = sources.limits();
+    let all = [
+        ("max_connections", limits.max_connections, "open TCP connections in each eBPF table"),
+        ("max_flows", limits.max_flows, "other flows in each eBPF table"),
+        ("max_backends", limits.max_backends, "backends of all services"),
+    ];
+    all.map(|(key, value, meaning)| {
+        let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
+        let meaning = format!("{meaning}{default}");
+        Setting { key, value: value.into(), source: sources.of(key), meaning }
+    })
 }
 
 /// Converts the validated configuration back to a `Layer` of settings. Keys without a default keep

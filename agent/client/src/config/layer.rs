@@ -10,24 +10,26 @@ use weft_api::driver::Scope;
 
 use super::file;
 use super::raw_value::{
-    RawValue, address, addresses, format, list, network, parse, path, paths, scope, switch,
+    RawValue, address, addresses, between, format, list, network, parse, path, paths, scope, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, nearest};
 
-/// Generates the struct `Layer` (the settings from one source), and the code that merges and parses
-/// it, from one list of configuration keys, so that they stay consistent.
+/// Generates a struct with the settings from one source, and the code that merges and parses it,
+/// from one list of configuration keys, so that they stay consistent.
 macro_rules! layer {
-    ($($(#[$doc:meta])* $key:ident: $type:ty = $read:ident, $expected:literal;)*) => {
-        /// One source of settings. The keys are those of `weft.toml`. A key's environment variable
-        /// is `WEFT_` followed by the key in upper case.
+    (
+        $(#[$about:meta])* $name:ident;
+        $($(#[$doc:meta])* $key:ident: $type:ty = $read:expr, $expected:literal;)*
+    ) => {
+        $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
-        pub struct Layer {
+        pub struct $name {
             $($(#[$doc])* #[serde(default)] pub $key: Option<$type>,)*
         }
 
-        impl Layer {
+        impl $name {
             /// Every key, in the order of the example file.
             pub const KEYS: &[&str] = &[$(stringify!($key)),*];
 
@@ -70,6 +72,20 @@ macro_rules! layer {
 }
 
 layer! {
+    /// The keys that size the eBPF maps. [`Layer`] is released, and cannot gain fields.
+    Limits;
+    /// Open TCP connections in each connection table.
+    max_connections: u32 = between::<12_288, 786_432>, "a number from 12288 to 786432";
+    /// Other flows in each program.
+    max_flows: u32 = between::<2048, 524_288>, "a number from 2048 to 524288";
+    /// Backends of all services.
+    max_backends: u32 = between::<4096, 1_048_576>, "a number from 4096 to 1048576";
+}
+
+layer! {
+    /// One source of settings. The keys are those of `weft.toml`. A key's environment variable
+    /// is `WEFT_` followed by the key in upper case.
+    Layer;
     /// Directory for persistent state.
     data_dir: PathBuf = path, "a path";
     /// Directory for sockets and pinned namespaces.
@@ -144,7 +160,7 @@ const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
 
 /// Lists every accepted key name, including aliases, each with the configuration key that it sets.
 pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Clone {
-    Layer::KEYS.iter().map(|key| (*key, *key)).chain(ALIASES)
+    Layer::KEYS.iter().chain(Limits::KEYS).map(|key| (*key, *key)).chain(ALIASES)
 }
 
 impl Layer {
@@ -153,7 +169,7 @@ impl Layer {
     /// # Errors
     /// [`ConfigError::File`] with the line of the first unknown key, wrong type or wrong syntax.
     pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        file::read(path, text)
+        Ok(file::read(path, text)?.0)
     }
 
     /// Reads the environment. An empty variable counts as unset. Surrounding quotes are stripped,
@@ -162,25 +178,7 @@ impl Layer {
     /// # Errors
     /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
-        let mut layer = Self::default();
-        for (name, key) in names() {
-            let variable = format!("WEFT_{}", name.to_uppercase());
-            let Some(value) = env(&variable) else { continue };
-            let Some(text) = value.to_str() else {
-                let value = value.to_string_lossy().into_owned();
-                return Err(ConfigError::Env { variable, value, expected: "in UTF-8".to_owned() });
-            };
-            let text = bare(text);
-            if !text.is_empty() {
-                if layer.has(key) {
-                    let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
-                    return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
-                }
-                let set = layer.set(key, &RawValue::Text(text.to_owned()));
-                set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
-            }
-        }
-        Ok(layer)
+        Ok(read_env(env)?.0)
     }
 
     /// Finds environment variables that look like misspelled Weft settings, and returns each with
@@ -205,4 +203,29 @@ impl Layer {
     pub(crate) fn default_pools(&self) -> (Option<IpNetwork>, Option<IpNetwork>) {
         (self.default4.map(IpNetwork::V4), self.default6.map(IpNetwork::V6))
     }
+}
+
+pub(super) fn read_env(
+    env: impl Fn(&str) -> Option<OsString>,
+) -> Result<(Layer, Limits), ConfigError> {
+    let (mut layer, mut limits) = (Layer::default(), Limits::default());
+    for (name, key) in names() {
+        let variable = format!("WEFT_{}", name.to_uppercase());
+        let Some(value) = env(&variable) else { continue };
+        let Some(text) = value.to_str() else {
+            let value = value.to_string_lossy().into_owned();
+            return Err(ConfigError::Env { variable, value, expected: "in UTF-8".to_owned() });
+        };
+        let text = bare(text);
+        if !text.is_empty() {
+            if layer.has(key) {
+                let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
+                return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
+            }
+            let given = RawValue::Text(text.to_owned());
+            let set = layer.set(key, &given).and(limits.set(key, &given));
+            set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
+        }
+    }
+    Ok((layer, limits))
 }

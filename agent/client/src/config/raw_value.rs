@@ -54,6 +54,13 @@ pub(super) fn parse<T: FromStr>(given: &RawValue) -> Result<T, InvalidReason> {
     given.single().and_then(|text| text.parse().ok()).ok_or(None)
 }
 
+/// Parses a number in an inclusive range.
+pub(super) fn between<const MIN: u32, const MAX: u32>(
+    given: &RawValue,
+) -> Result<u32, InvalidReason> {
+    parse(given).ok().filter(|number| (MIN..=MAX).contains(number)).ok_or(None)
+}
+
 /// Parses a path, without trimming it.
 pub(super) fn path(given: &RawValue) -> Result<PathBuf, InvalidReason> {
     match given {

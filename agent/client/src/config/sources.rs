@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::{DEFAULT_FILE, defaults};
-use crate::config::{Config, ConfigError, Host, Layer};
+use super::{DEFAULT_FILE, defaults, file, layer};
+use crate::config::{Config, ConfigError, Host, Layer, Limits};
 use crate::text::{self, ReadError};
 
 /// Where a setting's value comes from. The variants are ordered from highest to lowest precedence.
@@ -44,6 +44,8 @@ pub struct Sources {
     pub(super) flags: Layer,
     pub(super) from_env: Layer,
     pub(super) from_file: Layer,
+    pub(super) env_limits: Limits,
+    pub(super) file_limits: Limits,
 }
 
 impl Sources {
@@ -56,21 +58,30 @@ impl Sources {
         flags: Layer,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
-        let (file, from_file) = match file {
+        let (file, (from_file, file_limits)) = match file {
             Some(path) => (Some(path), read_file(path)?),
             None => match read_optional(Path::new(DEFAULT_FILE))? {
                 Some(layer) => (Some(Path::new(DEFAULT_FILE)), layer),
-                None => (None, Layer::default()),
+                None => (None, (Layer::default(), Limits::default())),
             },
         };
         let defaults = read_optional(&defaults::path(file.unwrap_or(Path::new(DEFAULT_FILE))))?;
-        let from_file = from_file.over(defaults.unwrap_or_default());
+        let (defaults, default_limits) = defaults.unwrap_or_default();
+        let (from_env, env_limits) = layer::read_env(env)?;
         Ok(Self {
             file: file.map(Path::to_owned),
             flags,
-            from_env: Layer::from_env(env)?,
-            from_file,
+            from_env,
+            from_file: from_file.over(defaults),
+            env_limits,
+            file_limits: file_limits.over(default_limits),
         })
+    }
+
+    /// Returns the configured sizes of the eBPF maps.
+    #[doc(hidden)]
+    pub fn limits(&self) -> Limits {
+        self.env_limits.clone().over(self.file_limits.clone())
     }
 
     /// Fills in defaults from the host, and validates the result.
@@ -89,17 +100,17 @@ impl Sources {
     /// Returns the source of a key's effective value.
     pub(super) fn of(&self, key: &str) -> Source {
         let layers = [
-            (Source::Flag, &self.flags),
-            (Source::Environment, &self.from_env),
-            (Source::File, &self.from_file),
+            (Source::Flag, self.flags.has(key)),
+            (Source::Environment, self.from_env.has(key) || self.env_limits.has(key)),
+            (Source::File, self.from_file.has(key) || self.file_limits.has(key)),
         ];
-        let found = layers.into_iter().find(|(_, layer)| layer.has(key));
+        let found = layers.into_iter().find(|(_, has_key)| *has_key);
         found.map_or(Source::Default, |(source, _)| source)
     }
 }
 
 /// Reads a file that may not exist.
-pub(super) fn read_optional(path: &Path) -> Result<Option<Layer>, ConfigError> {
+pub(super) fn read_optional(path: &Path) -> Result<Option<(Layer, Limits)>, ConfigError> {
     match read_file(path) {
         Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(None)
@@ -108,12 +119,12 @@ pub(super) fn read_optional(path: &Path) -> Result<Option<Layer>, ConfigError> {
     }
 }
 
-fn read_file(path: &Path) -> Result<Layer, ConfigError> {
+fn read_file(path: &Path) -> Result<(Layer, Limits), ConfigError> {
     let read = text::read(path).map_err(|error| match error {
         ReadError::Io(source) => ConfigError::Read { path: path.to_owned(), source },
         ReadError::Encoding(error) => {
             ConfigError::Encoding { path: path.to_owned(), reason: error.to_string() }
         }
     })?;
-    Layer::from_toml(path, &read.text)
+    file::read(path, &read.text)
 }

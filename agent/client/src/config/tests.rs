@@ -57,7 +57,7 @@ fn example_uncommented() -> String {
 fn the_example_documents_every_key_and_no_other() {
     let table: toml::Table = example_uncommented().parse().unwrap();
     let documented: BTreeSet<&str> = table.keys().map(String::as_str).collect();
-    let known: BTreeSet<&str> = Layer::KEYS.iter().copied().collect();
+    let known: BTreeSet<&str> = Layer::KEYS.iter().chain(Limits::KEYS).copied().collect();
     assert_eq!(documented, known);
     assert!(parse(EXAMPLE).is_ok_and(|layer| layer == Layer::default()));
     parse(&example_uncommented()).unwrap();
@@ -127,7 +127,7 @@ fn explain_lists_every_key_in_order_with_its_source() {
     let (config, settings) = explain(&sources, &FixedHost).unwrap();
     assert_eq!(config, sources.config(&FixedHost).unwrap());
     let keys: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
-    assert_eq!(keys, Layer::KEYS);
+    assert_eq!(keys, [Layer::KEYS, Limits::KEYS].concat());
     assert!(settings.iter().all(|setting| !setting.meaning.is_empty()));
     let lookup = |key: &str| {
         let setting = settings.iter().find(|setting| setting.key == key).unwrap();

@@ -55,6 +55,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/trace", post(cluster::trace))
         .route("/traffic", get(cluster::traffic))
         .route("/status", get(cluster::status))
+        .route("/status/ebpf", get(view::ebpf_maps))
         .route("/doctor", get(cluster::doctor))
         .route("/ipam", get(cluster::ipam))
         .route("/networks", get(network::list).post(network::create))

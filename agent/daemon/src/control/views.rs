@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use tokio::sync::mpsc;
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
-    ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
+    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Listing, ServiceView, Trace,
 };
 use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
 
@@ -23,6 +23,8 @@ pub trait ClusterViews: Send + Sync + 'static {
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings>;
 
     async fn failed_nodes(&self) -> Answer<FailedNodes>;
+
+    async fn ebpf_maps(&self) -> Answer<EbpfMaps>;
 
     async fn trace(&self, request: TraceRequest) -> Answer<Trace>;
 

@@ -114,6 +114,7 @@ impl Diagnostics {
         write_members(&mut page, &status);
         write_counters(&mut page, &status.counters);
         write_programs(&mut page, &self.overlay.programs().await);
+        page.one(&f::MAP_BYTES, number(self.overlay.ebpf_maps().await.bytes));
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
         self.calls.tell(&mut page);
         // The remaining metrics exist only while this node is in a cluster.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use tokio::sync::mpsc;
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
-    ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
+    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Listing, ServiceView, Trace,
 };
 use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
 use weft_node::access;
@@ -44,6 +44,10 @@ impl ClusterViews for Diagnostics {
 
     async fn failed_nodes(&self) -> Answer<FailedNodes> {
         self.core.with_node(|node, _| crate::failed_nodes::all(node)).await
+    }
+
+    async fn ebpf_maps(&self) -> Answer<EbpfMaps> {
+        Ok(self.overlay.ebpf_maps().await)
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<Trace> {

@@ -118,6 +118,8 @@ families! {
         "Packets that took the eBPF fast path, bypassing the bridge and the VXLAN device.";
     PROGRAM_STATE = Gauge "weft_ebpf_program_state",
         "1 for the current state of an eBPF program, and 0 for the others.";
+    MAP_BYTES = Gauge "weft_ebpf_map_bytes",
+        "Kernel memory of all eBPF maps.";
     FILTER_REPAIRS = Counter "weft_ebpf_filter_repairs_total",
         "Missing or wrong filters of an eBPF program that were repaired.";
     REPAIRS = Counter "weft_repairs_total",

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use weft_agent_client::views::EbpfMaps;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
@@ -183,6 +184,22 @@ impl OverlayDriver {
     /// Returns the state of each eBPF program.
     pub(crate) async fn programs(&self) -> Vec<ProgramStatus> {
         self.read(|executor| executor.filters().status()).await.unwrap_or_default()
+    }
+
+    /// Returns the memory and the limits of the eBPF maps.
+    pub(crate) async fn ebpf_maps(&self) -> EbpfMaps {
+        let maps = self.read(|executor| {
+            let filters = executor.filters();
+            let (capacities, programs) = (filters.capacities(), filters.status());
+            EbpfMaps {
+                bytes: filters.map_bytes(),
+                max_connections: capacities.connections,
+                max_flows: capacities.flows,
+                max_backends: capacities.backends,
+                refused_resizes: programs.into_iter().flat_map(|it| it.refused_resizes).collect(),
+            }
+        });
+        maps.await.unwrap_or_default()
     }
 
     /// Returns `None` if the agent is stopping.

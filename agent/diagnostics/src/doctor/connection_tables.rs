@@ -31,6 +31,6 @@ pub fn eviction<'a>(
          connections, of which {evicted} were evicted",
         short(ago)
     );
-    let hint = "check that container for leaked connections, or spread its load over more hosts";
+    let hint = "check that container for leaked connections, or raise `max_connections`";
     Some(Check::warn(check, detail, hint))
 }

@@ -7,7 +7,9 @@ use weft_overlay::netlink::filters::{Health, ProgramStatus};
 /// that it uses report what it lacks.
 pub fn checks(programs: &[ProgramStatus]) -> Vec<Check> {
     let (mut checks, mut running) = (Vec::new(), Vec::new());
-    for ProgramStatus { name, health, .. } in programs {
+    for ProgramStatus { name, health, refused_resizes, .. } in programs {
+        let hint = "raise that setting, or restart the agent when the host is less busy";
+        checks.extend(refused_resizes.iter().map(|it| Check::warn("ebpf", it.clone(), hint)));
         match health {
             Health::Unused => {}
             Health::Ready => running.push(*name),

@@ -8,6 +8,7 @@ use weft_api::{Mac, NetworkId};
 use weft_planner::op::{Bridge, Vxlan};
 use weft_policy::Table;
 
+use super::capacity::Capacities;
 use crate::firewall::services::ServiceBackends;
 use crate::kernel::tc::Qdisc;
 
@@ -37,6 +38,7 @@ pub struct LocalVtep {
 /// previous agent's state stays in force.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Desired {
+    pub(crate) capacities: Capacities,
     pub(crate) policies: Option<BTreeMap<String, (NetworkId, Arc<Table>)>>,
     pub(crate) services: DesiredServices,
     /// The networks in `services`.

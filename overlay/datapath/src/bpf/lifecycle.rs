@@ -370,6 +370,10 @@ impl Lifecycle {
         self.networks.get(namespace).map(|usage| usage.number)
     }
 
+    pub(crate) const fn loaded(&self) -> Option<&Loaded> {
+        self.loaded.as_ref()
+    }
+
     pub(crate) fn unsupported(&self) -> Option<&String> {
         self.unsupported.as_ref()
     }

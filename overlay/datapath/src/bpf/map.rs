@@ -217,6 +217,11 @@ impl<K: CType, V: CType> fmt::Debug for PerCpuMap<K, V> {
     }
 }
 
+/// Opens the map with this id.
+pub(super) fn open(id: u32) -> Result<MapData, NetlinkError> {
+    MapData::from_id(id).map_err(|error| failed("open an eBPF map", error))
+}
+
 fn error(verb: &str, name: &str) -> impl FnOnce(MapError) -> NetlinkError {
     move |error| failed(&format!("{verb} eBPF map `{name}`"), error)
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::mpsc::Sender;
 use std::{fs, io, iter};
 
 use aya::maps::{self, DevMap, MapData, MapError};
@@ -15,9 +16,11 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 
+use super::capacity::Capacities;
 use super::desired::Desired;
-use super::map::{CType, Map, PerCpuMap};
+use super::map::{self, CType, Map, PerCpuMap};
 use super::program::{Program, Spec};
+use super::resize::{MapSizes, Plan, Resize};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::on_own_thread;
 
@@ -28,6 +31,12 @@ const REUSING: &str = "reuse the previous agent's eBPF maps";
 pub(crate) struct Loaded {
     pub(crate) entries: BTreeMap<&'static str, Entry>,
     pub(crate) program: Box<dyn Program>,
+    /// The kernel's id of each map.
+    pub(crate) maps: BTreeMap<String, u32>,
+    /// Why some maps are larger than configured.
+    pub(crate) refusals: Vec<String>,
+    /// Dropping this ends the thread of a resize.
+    _resize: Option<Sender<()>>,
 }
 
 /// A verified function of an object.
@@ -42,19 +51,35 @@ pub(crate) struct Entry {
 pub(crate) struct Maps {
     spec: &'static Spec,
     loaded: Ebpf,
+    inherited: MapSizes,
+    refusals: Vec<String>,
 }
 
 impl Maps {
-    /// Creates the maps of an object, but reuses those of the programs with the ids `previous`.
-    /// `scratch` is an unused path for a temporary mount.
+    /// Creates the maps of an object, but reuses those of the programs with the ids `previous`,
+    /// unless their size changes. `scratch` is an unused path for a temporary mount.
     pub(crate) fn create(
         spec: &'static Spec,
         (previous, scratch): (&BTreeSet<u32>, &Path),
+        capacities: Capacities,
     ) -> Result<Self, NetlinkError> {
-        let (mut loader, mut reused) = (loader(), maps_of(previous, spec.reused)?);
+        let (mut loader, mut inherited) = (loader(), maps_of(previous)?);
+        let Plan { sizes, refusals } = Plan::new(spec, &inherited, capacities)?;
+        for (name, size) in &sizes {
+            loader.map_max_entries(name, *size);
+        }
+        let mut reused = BTreeMap::new();
+        for name in spec.reused {
+            if let Some((id, size)) = inherited.get(*name).and_then(BTreeMap::last_key_value)
+                && sizes.get(name).is_none_or(|wanted| wanted == size)
+            {
+                reused.insert(*name, map::open(*id)?);
+            }
+        }
         // The loader can share a map only through a BPF file system.
         if !reused.is_empty() && !mount_bpf_file_system(scratch)? {
             reused.clear();
+            inherited.clear();
         }
         let pinned = reused.iter().try_for_each(|(name, map)| {
             loader.map_pin_path(name, scratch.join(name));
@@ -67,7 +92,7 @@ impl Maps {
             let _ = umount2(scratch, MntFlags::MNT_DETACH);
             let _ = fs::remove_dir(scratch);
         }
-        Ok(Self { spec, loaded: loaded? })
+        Ok(Self { spec, loaded: loaded?, inherited, refusals })
     }
 
     pub(crate) fn take<K: CType, V: CType>(
@@ -116,8 +141,8 @@ pub(crate) fn load(
     desired: &Desired,
     numbers: &BTreeSet<u16>,
 ) -> Result<Loaded, NetlinkError> {
-    let mut maps = Maps::create(spec, previous)?;
-    let mut entries = BTreeMap::new();
+    let mut maps = Maps::create(spec, previous, desired.capacities)?;
+    let (mut entries, mut own) = (BTreeMap::new(), MapSizes::new());
     for name in spec.hooks.iter().map(|hook| hook.entry).collect::<BTreeSet<_>>() {
         let error = |error| failed(&format!("verify `{name}`"), error);
         let found = maps.loaded.program_mut(name).expect("the object defines this function");
@@ -125,17 +150,23 @@ pub(crate) fn load(
         function.load().map_err(error)?;
         let fd = function.fd().map_err(error)?.as_fd().try_clone_to_owned();
         let fd = fd.map_err(|error| NetlinkError::io(format!("open `{name}`"), error))?;
-        entries.insert(name, Entry { fd, id: function.info().map_err(error)?.id() });
+        let info = function.info().map_err(error)?;
+        describe(info.map_ids().map_err(error)?, &mut own)?;
+        entries.insert(name, Entry { fd, id: info.id() });
     }
-    Ok(Loaded { entries, program: (spec.open)(&mut maps, desired, numbers)? })
+    let ids = own.into_iter().filter_map(|(name, all)| Some((name, *all.keys().next()?))).collect();
+    let resize = Resize::start(spec, &maps.inherited, &ids)?;
+    let program = (spec.open)(&mut maps, desired, numbers)?;
+    let resize = resize.map(|resize| resize.follow(previous.0.clone())).transpose()?;
+    for cause in &maps.refusals {
+        tracing::warn!(cause, "eBPF maps keep their size");
+    }
+    Ok(Loaded { entries, program, maps: ids, refusals: maps.refusals, _resize: resize })
 }
 
-/// Opens the named maps of these programs. If several have a map, the newest program's is used.
-fn maps_of(
-    programs: &BTreeSet<u32>,
-    names: &[&'static str],
-) -> Result<BTreeMap<&'static str, MapData>, NetlinkError> {
-    let mut maps = BTreeMap::new();
+/// Lists the maps of these programs.
+fn maps_of(programs: &BTreeSet<u32>) -> Result<MapSizes, NetlinkError> {
+    let mut maps = MapSizes::new();
     for program in aya::programs::loaded_programs().take_while(|_| !programs.is_empty()) {
         let ids = match program {
             Ok(program) if programs.contains(&program.id()) => program.map_ids(),
@@ -144,15 +175,19 @@ fn maps_of(
             Err(error) if errno_of(&error).is_some_and(is_shortage) => Err(error),
             Ok(_) | Err(_) => continue,
         };
-        for id in ids.map_err(|error| failed(REUSING, error))?.unwrap_or_default() {
-            let map = MapData::from_id(id).map_err(|error| failed(REUSING, error))?;
-            let info = map.info().map_err(|error| failed(REUSING, error))?;
-            if let Some(name) = names.iter().find(|name| info.name_as_str() == Some(name)) {
-                maps.insert(*name, map);
-            }
-        }
+        describe(ids.map_err(|error| failed(REUSING, error))?, &mut maps)?;
     }
     Ok(maps)
+}
+
+/// Adds the maps with these ids to a listing.
+fn describe(ids: Option<Vec<u32>>, maps: &mut MapSizes) -> Result<(), NetlinkError> {
+    for id in ids.unwrap_or_default() {
+        let info = maps::MapInfo::from_id(id).map_err(|error| failed("open an eBPF map", error))?;
+        let name = info.name_as_str().unwrap_or_default().to_owned();
+        maps.entry(name).or_default().insert(id, info.max_entries());
+    }
+    Ok(())
 }
 
 const fn is_shortage(errno: Errno) -> bool {

@@ -10,6 +10,7 @@ use weft_planner::{Network, Planner};
 
 use super::Maps;
 use super::attachments::{LinkRole, Placement, Target};
+use super::capacity::Resizable;
 use super::desired::{Desired, Devices, Port};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::tc::Slot;
@@ -27,6 +28,8 @@ pub(crate) struct Spec {
     pub(crate) hooks: &'static [Hook],
     /// The maps that the next agent reuses.
     pub(crate) reused: &'static [&'static str],
+    /// The maps whose sizes are configurable, in groups.
+    pub(crate) tables: &'static [&'static [Resizable]],
     /// The reused maps hold all that the program needs. It then runs wherever the previous agent
     /// ran it, even while its need is [`Need::Unknown`].
     pub(crate) resumes: bool,
@@ -41,6 +44,12 @@ pub(crate) struct Spec {
     /// Takes the maps, on a blocking thread. Entries of other networks than those with these
     /// numbers are orphans.
     pub(crate) open: fn(&mut Maps, &Desired, &BTreeSet<u16>) -> Opened,
+}
+
+impl Spec {
+    pub(super) fn resizable(&self) -> impl Iterator<Item = &'static Resizable> + use<> {
+        self.tables.iter().copied().flatten()
+    }
 }
 
 /// A filter on each link with a role.

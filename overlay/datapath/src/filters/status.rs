@@ -1,6 +1,6 @@
 //! What the programs report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -8,8 +8,9 @@ use weft_api::NetworkId;
 use weft_planner::names;
 use weft_planner::publish::Protocol;
 
-use super::{Filters, Health};
+use super::{Capacities, Filters, Health};
 use crate::bpf::lifecycle::Lifecycle;
+use crate::bpf::memory;
 use crate::kernel::traffic::Traffic;
 use crate::programs::balancer::{self, Balancer};
 use crate::programs::connection_table::{Eviction, TableKind};
@@ -31,6 +32,8 @@ pub struct ProgramStatus {
     pub health: Health,
     /// The number of missing or wrong filters that were repaired.
     pub repairs: u64,
+    /// Why some of the maps are larger than configured.
+    pub refused_resizes: Vec<String>,
 }
 
 /// The state of network policies on this host.
@@ -67,8 +70,21 @@ impl Filters {
             name: program.spec.name,
             health: program.health(),
             repairs: program.repairs,
+            refused_resizes: program.loaded().map(|it| it.refusals.clone()).unwrap_or_default(),
         };
         self.programs.iter().map(status).collect()
+    }
+
+    /// The configured sizes of the maps.
+    pub fn capacities(&self) -> Capacities {
+        self.desired.capacities
+    }
+
+    /// The kernel memory of the loaded programs' maps.
+    pub fn map_bytes(&self) -> u64 {
+        let loaded = self.programs.iter().filter_map(Lifecycle::loaded);
+        let ids: BTreeSet<u32> = loaded.flat_map(|it| it.maps.values().copied()).collect();
+        ids.into_iter().filter_map(memory::of_map).sum()
     }
 
     /// The state of network policies. A host without policies does not miss eBPF.

@@ -51,6 +51,7 @@ pub(crate) static SPEC: Spec = Spec {
         "direct_v1",
         "bypass_v1",
     ],
+    tables: &[maps::TABLES, flows::TABLES],
     resumes: true,
     is_resident: false,
     number_max: u16::MAX,

@@ -12,8 +12,8 @@
 #define RESERVE_SLOT_BITS 10
 #define ALREADY_EXISTS (-17)
 
-// The table holds BASELINE + GROWTH connections. Only the agent writes BASELINE. REFUSALS counts
-// packets. The slots from RESERVES on count connections by a hash of their user's address.
+// BASELINE + GROWTH is the table's size, plus an offset if it is resized. Only the agent writes
+// BASELINE. REFUSALS counts packets. From RESERVES on, slots count connections by a user's hash.
 enum usage_slot { BASELINE, GROWTH, REFUSALS, RESERVES };
 MAP(table_usage, BPF_MAP_TYPE_ARRAY, __u32, __s64, RESERVES + (1 << RESERVE_SLOT_BITS), 0);
 

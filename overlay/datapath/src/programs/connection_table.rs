@@ -75,7 +75,8 @@ pub(crate) struct ConnectionTable<T> {
 impl<T: Entries> ConnectionTable<T> {
     pub(crate) fn open(entries: T, maps: &mut Maps) -> Result<Self, NetlinkError> {
         let usage = maps.take("table_usage")?;
-        let sweeper = Sweeper { entries, usage: Usage(usage.try_clone()?) };
+        let mut sweeper = Sweeper { entries, usage: Usage(usage.try_clone()?) };
+        sweeper.usage.reset(0, sweeper.entries.capacity(), 0)?;
         Ok(Self {
             sweeper: Arc::new(Mutex::new(sweeper)),
             usage: Usage(usage),

@@ -46,6 +46,7 @@ pub(crate) static SPEC: Spec = Spec {
         Hook::new(LinkRole::Uplink, tc::FAST_PATH, "enable"),
     ],
     reused: &[],
+    tables: &[],
     resumes: false,
     is_resident: true,
     number_max: u16::MAX,

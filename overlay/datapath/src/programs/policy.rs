@@ -68,6 +68,7 @@ pub(crate) static SPEC: Spec = Spec {
         "records_v1",
         "denials_v1",
     ],
+    tables: &[flows::TABLES, records::TABLES],
     resumes: true,
     is_resident: false,
     number_max: NETWORKS - 1,

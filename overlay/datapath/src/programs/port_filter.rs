@@ -28,6 +28,7 @@ pub(crate) static SPEC: Spec = Spec {
     object: aya::include_bytes_aligned!("port_filter/port_filter.o"),
     hooks: &[Hook::new(LinkRole::Port, tc::PORT_FILTER, "port_filter")],
     reused: &[],
+    tables: &[],
     resumes: false,
     is_resident: true,
     number_max: u16::MAX,

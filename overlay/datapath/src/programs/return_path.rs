@@ -36,6 +36,7 @@ pub(crate) static SPEC: Spec = Spec {
         Hook::new(LinkRole::Port, tc::RETURN_PATH, "from_port"),
     ],
     reused: &["established_v1", "connections_v1", "transient_v1"],
+    tables: &[flows::TABLES],
     resumes: false,
     is_resident: false,
     number_max: u16::MAX,

@@ -10,10 +10,12 @@ mod bed;
 mod cni;
 mod docker;
 mod entries;
+mod forwarding;
 mod idle;
 mod insight;
 mod joining;
 mod kernel_watch;
+mod maps;
 mod metrics;
 mod names;
 mod networks;
@@ -41,7 +43,7 @@ const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
-       networks page strangers docker names services cni repair";
+       networks page strangers docker names forwarding maps services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -62,13 +64,15 @@ enum Part {
     Strangers,
     Docker,
     Names,
+    Forwarding,
+    Maps,
     Services,
     Cni,
     Repair,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 20] = [
+const PARTS: [(&str, Part); 22] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -86,6 +90,8 @@ const PARTS: [(&str, Part); 20] = [
     ("strangers", Part::Strangers),
     ("docker", Part::Docker),
     ("names", Part::Names),
+    ("forwarding", Part::Forwarding),
+    ("maps", Part::Maps),
     ("services", Part::Services),
     ("cni", Part::Cni),
     ("repair", Part::Repair),
@@ -208,6 +214,8 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Strangers => strangers::measure(&beds).await,
         Part::Docker => docker::measure().await,
         Part::Names => names::measure().await,
+        Part::Forwarding => forwarding::measure().await,
+        Part::Maps => maps::measure().await,
         Part::Services => services::measure(&beds).await,
         Part::Cni => cni::measure().await,
         Part::Repair => repair::measure().await,

@@ -45,6 +45,10 @@ pub(crate) async fn failed_nodes(State(context): State<Context>) -> Reply {
     found(&context, views(&context)?.failed_nodes()).await
 }
 
+pub(crate) async fn ebpf_maps(State(context): State<Context>) -> Reply {
+    found(&context, views(&context)?.ebpf_maps()).await
+}
+
 pub(crate) async fn trace(
     State(context): State<Context>,
     Body(request): Body<TraceRequest>,

@@ -177,6 +177,7 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   }
   if (!service && stays_direct(&key, &packet, &scratch))
     return leave_untranslated(skb, &packet, kind, has_owner ? 0 : &key, &scratch);
+  if (is_paused() && key.protocol == IPPROTO_TCP) return TC_ACT_SHOT;
   // A TCP segment without a flow goes to a backend too, which resets the connection.
   flow.translated = key, flow.seen_ns = now_ns(), flow.sequence = sequence;
   flow.next_hop = (struct mac){};

@@ -7,6 +7,7 @@ use weft_planner::publish::Protocol;
 
 use super::keys::Target;
 use crate::bpf::Maps;
+use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
 use crate::programs::connection_table::{Connection, ConnectionTable, Entries, User};
@@ -37,6 +38,14 @@ c_struct! {
         slot: u16,
     }
 }
+
+const SEEN: usize = std::mem::offset_of!(Flow, seen_ns);
+pub(super) const TABLES: &[Resizable] = &[
+    Resizable::new::<Tuple, Flow>("established_v1", Content::Connections, 262_144),
+    Resizable::new::<Tuple, Flow>("transient_v1", Content::Handshakes(SEEN), 32_768),
+    Resizable::new::<Tuple, Flow>("datagrams_v1", Content::Datagrams(SEEN), 65_536),
+    Resizable::new::<Tuple, u8>("direct_v1", Content::Cache, 32_768),
+];
 
 #[derive(Debug)]
 pub(super) struct Flows {
@@ -84,6 +93,10 @@ impl Entries for Established {
     /// The targets of the open connections.
     type Summary = BTreeSet<Target>;
 
+    fn capacity(&self) -> usize {
+        self.map.capacity() / 2
+    }
+
     fn connections(&mut self) -> Vec<Connection<Tuple>> {
         let connection = |(key, flow): (Tuple, Flow)| {
             let (network, service) = (key.network, key.to.into());
@@ -115,6 +128,7 @@ impl Entries for Established {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bpf::capacity::Capacities;
     use crate::programs::balancer::SPEC;
     use crate::programs::connection_table::sweep::{Sweeper, Usage};
 
@@ -130,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_sweep_deletes_both_directions_of_only_a_removed_clients_connections_as_root() {
-        let mut maps = Maps::create(&SPEC, (&BTreeSet::new(), "unused".as_ref())).unwrap();
+        let previous = (&BTreeSet::new(), "unused".as_ref());
+        let mut maps = Maps::create(&SPEC, previous, Capacities::default()).unwrap();
         let mut map: Map<Tuple, Flow> = maps.take("established_v1").unwrap();
         let (service, backend, kept, gone) = ((1, 80), (2, 80), (3, 40_000), (4, 40_000));
         for client in [kept, gone] {

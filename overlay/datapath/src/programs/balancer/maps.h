@@ -102,6 +102,15 @@ MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 32768, 0);
 MAP(datagrams_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, struct flow, 65536, 0);
 // The tuples of recent flows that are not translated, which a flow to a service must avoid.
 MAP(direct_v1, BPF_MAP_TYPE_LRU_HASH, struct tuple, __u8, 32768, 0);
+// The next agent sets this time while it copies the flows to resized maps (ADR 59).
+MAP(paused_until, BPF_MAP_TYPE_ARRAY, __u32, __u64, 1, 0);
+
+// Whether no TCP connection may open. The next program would not know it, and would reset it.
+FUNCTION int is_paused(void) {
+  __u32 first = 0;
+  const __u64 *until = lookup(&paused_until, &first);
+  return until && *until && now_ns() < *until;
+}
 
 INLINE int is_ipv4(const struct __sk_buff *skb) { return skb->protocol == BIG16(ETH_P_IP); }
 

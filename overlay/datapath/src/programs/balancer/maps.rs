@@ -8,6 +8,7 @@ use weft_api::Mac;
 use super::former_backends::FormerBackends;
 use super::keys::{BackendKey, HeaderKey, Target};
 use crate::bpf::Maps;
+use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
 
@@ -39,6 +40,13 @@ c_struct! {
     struct SlotKey { service: HeaderKey, index: u32 }
     struct BackendValue { address: Address, next_hop: MacAddress, padding: u16 }
 }
+
+pub(super) const TABLES: &[Resizable] = &[
+    Resizable::new::<HeaderKey, HeaderValue>("services_v1", Content::Services, 65_536),
+    Resizable::new::<SlotKey, BackendValue>("slots_v1", Content::Services, 131_072),
+    Resizable::new::<BackendKey, BackendValue>("backends_v1", Content::Services, 131_072),
+    Resizable::new::<BackendKey, MacAddress>("former_backends", Content::Services, 65_536),
+];
 
 #[derive(Debug)]
 pub(super) struct ServiceMaps {

@@ -9,10 +9,8 @@ use crate::kernel::error::NetlinkError;
 
 /// `RESERVE_FROM` in `connection_table.h`.
 const NEARLY_FULL: i64 = 100_000;
-/// This is below `NEARLY_FULL`, so that a table of that size is not walked again and again.
-const EVICT_FROM: usize = 98_304;
-/// The number of connections that an eviction leaves.
-const KEPT: usize = 65_536;
+/// `CONNECTIONS_MAX` in `connection_table.h`.
+const DEFAULT_CAPACITY: i64 = 131_072;
 /// Longer than TCP's default keepalive time of two hours.
 const ABANDONED_AFTER_NS: u64 = 3 * 3600 * 1_000_000_000;
 
@@ -46,6 +44,9 @@ pub(crate) trait Entries: Send + 'static {
     /// What else the program learns from a walk.
     type Summary: Default;
 
+    /// The number of connections that fit into the map.
+    fn capacity(&self) -> usize;
+
     /// Walks the map. A connection may be listed twice.
     fn connections(&mut self) -> Vec<Connection<Self::Key>>;
 
@@ -75,8 +76,17 @@ impl Usage {
     }
 
     /// Records that the table had `size` connections at this growth, and renews the reserves.
-    fn reset(&mut self, size: usize, growth: i64) -> Result<(), NetlinkError> {
-        self.0.insert(&BASELINE, &(size as u64).wrapping_sub(growth.cast_unsigned()))?;
+    /// The baseline has an offset, so that every table is nearly full at the same share of its
+    /// capacity.
+    pub(super) fn reset(
+        &mut self,
+        size: usize,
+        capacity: usize,
+        growth: i64,
+    ) -> Result<(), NetlinkError> {
+        let [size, capacity] = [size, capacity].map(|count| (count as u64).cast_signed());
+        let offset = NEARLY_FULL - NEARLY_FULL * capacity / DEFAULT_CAPACITY;
+        self.0.insert(&BASELINE, &(size + offset - growth).cast_unsigned())?;
         let mut reserves = (0..).take(self.0.capacity()).skip(RESERVES as usize);
         reserves.try_for_each(|slot| self.0.insert(&slot, &0))
     }
@@ -114,8 +124,10 @@ impl<T: Entries> Sweeper<T> {
             users.entry(one.user).or_default().0 += 1;
         }
         let mut outcome = Outcome { users: users.keys().copied().collect(), ..Outcome::default() };
-        if all.len() >= EVICT_FROM {
-            for victim in by_priority(&all).skip(KEPT) {
+        // This share is below that of `NEARLY_FULL`, so that a table is not walked again and again.
+        let capacity = self.entries.capacity();
+        if all.len() >= capacity * 3 / 4 {
+            for victim in by_priority(&all).skip(capacity / 2) {
                 if self.entries.remove(&victim.key)? {
                     users.entry(victim.user).or_default().1 += 1;
                     (size, outcome.evicted) = (size - 1, outcome.evicted + 1);
@@ -124,7 +136,7 @@ impl<T: Entries> Sweeper<T> {
             let heaviest = users.into_iter().max_by_key(|(_, (held, _))| *held);
             outcome.heaviest = heaviest.map(|(user, (held, evicted))| (user, held, evicted));
         }
-        self.usage.reset(size, growth)?;
+        self.usage.reset(size, capacity, growth)?;
         Ok(outcome)
     }
 }

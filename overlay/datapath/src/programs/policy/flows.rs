@@ -1,6 +1,7 @@
 //! The policy filter's table of established connections.
 
 use crate::bpf::Maps;
+use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
 use crate::programs::connection_table::{BOTH_FINS, Connection, ConnectionTable, Entries, User};
@@ -32,6 +33,13 @@ c_struct! {
     }
 }
 
+const SEEN: usize = std::mem::offset_of!(Flow, seen_ns);
+pub(super) const TABLES: &[Resizable] = &[
+    Resizable::new::<FlowKey, Flow>("established_v1", Content::Connections, 131_072),
+    Resizable::new::<FlowKey, Flow>("tcp_flows_v1", Content::Handshakes(SEEN), 65_536),
+    Resizable::new::<FlowKey, Flow>("other_flows_v1", Content::Datagrams(SEEN), 32_768),
+];
+
 #[derive(Debug)]
 pub(super) struct Established(Map<FlowKey, Flow>);
 
@@ -42,6 +50,10 @@ pub(super) fn open(maps: &mut Maps) -> Result<ConnectionTable<Established>, Netl
 impl Entries for Established {
     type Key = FlowKey;
     type Summary = ();
+
+    fn capacity(&self) -> usize {
+        self.0.capacity()
+    }
 
     fn connections(&mut self) -> Vec<Connection<FlowKey>> {
         let connection = |(key, flow): (FlowKey, Flow)| {

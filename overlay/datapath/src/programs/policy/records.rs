@@ -9,8 +9,12 @@ use weft_policy::{Port, Protocol, Verdict};
 
 use super::probes::Probes;
 use crate::bpf::Maps;
+use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{self, Address, MacAddress, Map, c_struct};
 use crate::kernel::error::NetlinkError;
+
+pub(super) const TABLES: &[Resizable] =
+    &[Resizable::new::<RecordKey, u64>("records_v1", Content::Cache, 16_384)];
 
 /// One end of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

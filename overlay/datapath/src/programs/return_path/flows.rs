@@ -1,6 +1,7 @@
 //! The return path's table of established connections.
 
 use crate::bpf::Maps;
+use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
 use crate::programs::connection_table::{
@@ -19,6 +20,13 @@ c_struct! {
 
     struct Flow { seen_ns: u64, host: MacAddress, state: u16 }
 }
+
+const SEEN: usize = std::mem::offset_of!(Flow, seen_ns);
+pub(super) const TABLES: &[Resizable] = &[
+    Resizable::new::<FlowKey, Flow>("established_v1", Content::Connections, 131_072),
+    Resizable::new::<FlowKey, Flow>("connections_v1", Content::Handshakes(SEEN), 65_536),
+    Resizable::new::<FlowKey, Flow>("transient_v1", Content::Datagrams(SEEN), 32_768),
+];
 
 #[derive(Debug)]
 pub(super) struct Established {
@@ -50,6 +58,10 @@ impl Established {
 impl Entries for Established {
     type Key = FlowKey;
     type Summary = ();
+
+    fn capacity(&self) -> usize {
+        self.map.capacity()
+    }
 
     fn connections(&mut self) -> Vec<Connection<FlowKey>> {
         if let Some(Err(error)) = self.inherited.take().map(|inherited| self.adopt(&inherited)) {
