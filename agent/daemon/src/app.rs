@@ -93,7 +93,7 @@ impl App {
         Self::bind_with_limits(config, Limits::default()).await
     }
 
-    /// Like [`Self::bind`], with the configured sizes of the eBPF maps.
+    /// Like [`Self::bind`], with the settings that [`Config`] lacks.
     #[doc(hidden)]
     pub async fn bind_with_limits(config: Config, limits: Limits) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
@@ -159,7 +159,7 @@ impl App {
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let overlay = overlay.with_journal(journal.clone());
         let declared = removal::Declared {
-            forget_after_seconds: None,
+            forget_after_seconds: limits.forget_after_seconds,
             has_engine: config.docker.is_some(),
             vxlan_port: config.vxlan_port,
             wireguard_port: config.wireguard_port,

@@ -64,6 +64,9 @@ pub(crate) struct SwarmSetupArgs {
     /// Join with the invitation or join token in this file; `-` for standard input
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Let the cluster remove this node once it has been unreachable for this long; at least 10
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(10..))]
+    pub(crate) forget_after_seconds: Option<u32>,
     /// The agent's configuration file
     #[arg(long, env = "WEFT_CONFIG", default_value = DEFAULT_FILE)]
     #[arg(value_parser = path(), value_name = "FILE")]

@@ -4,6 +4,7 @@ use serde::Serialize;
 use weft_agent_client::client::Client;
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::quorum::{PAUSED, Quorum, QuorumStatus};
 use weft_agent_client::views::{EbpfMaps, Views};
 use weft_api::control::{ClusterState, StatusResource};
 
@@ -18,6 +19,8 @@ struct Report {
     ebpf_maps: Option<EbpfMaps>,
     #[serde(skip_serializing_if = "Option::is_none")]
     failed_nodes: Option<FailedNodes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quorum: Option<QuorumStatus>,
 }
 
 /// Prints this node's status.
@@ -28,10 +31,16 @@ pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     let failed_nodes =
         if status.members.failed > 0 { Views(&client).failed_nodes().await.ok() } else { None };
     let ebpf_maps = Views(&client).ebpf_maps().await.ok();
+    let quorum = Quorum(&client).status().await.ok();
+    let quorum = quorum.map(|quorum| QuorumStatus { nodes: Vec::new(), ..quorum });
     if args.output.json {
-        return output::json(&Report { status, ebpf_maps, failed_nodes });
+        return output::json(&Report { status, ebpf_maps, failed_nodes, quorum });
     }
     let mut fields = summary(&status);
+    if let Some(quorum) = quorum {
+        fields.push(("quorum", quorum.summary()));
+        fields.extend(quorum.allocation_paused.then(|| ("warning", PAUSED.to_owned())));
+    }
     if let Some(maps) = ebpf_maps {
         fields.push(("eBPF maps", map_summary(&maps)));
         fields.extend(maps.refused_resizes.into_iter().map(|cause| ("warning", cause)));

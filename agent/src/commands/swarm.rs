@@ -23,8 +23,13 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             } else {
                 READY
             };
-            on_node(&args.node, next, async |node| setup::run(node, &args.config, entry).await)
-                .await?;
+            let set_up = async |node: &mut LocalNode| {
+                if let Some(seconds) = args.forget_after_seconds {
+                    setup::make_disposable(node, &args.config, seconds).await?;
+                }
+                setup::run(node, &args.config, entry).await
+            };
+            on_node(&args.node, next, set_up).await?;
             join::check_tunnel(&args.node.connection.socket).await;
             Ok(())
         }

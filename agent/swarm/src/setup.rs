@@ -65,6 +65,22 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
     relay::install(node).await
 }
 
+/// Stores the setting `forget_after_seconds`, and restarts a running agent to apply it.
+pub async fn make_disposable(
+    node: &mut LocalNode,
+    config: &Path,
+    seconds: u32,
+) -> Result<(), Failure> {
+    node.require_swarm()?;
+    if defaults::update_forget_after(config, seconds)? {
+        node.step(format!("storing settings in {}", defaults::path(config).display()));
+        if node.agent.status().await.is_ok() {
+            unit::restart(node).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Makes sure that the agent runs and listens on the socket that the relay plugin connects to.
 pub(crate) async fn start_agent(
     node: &mut LocalNode,

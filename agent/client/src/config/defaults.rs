@@ -29,12 +29,23 @@ pub fn update(config: &Path, settings: Layer) -> Result<bool, Failure> {
     merge(config, settings, Limits::default())
 }
 
-/// Like [`update`], for the sizes of the eBPF maps in an environment.
+/// Like [`update`], for the [`Limits`] in an environment.
 pub fn update_limits(
     config: &Path,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<bool, Failure> {
     merge(config, Layer::default(), super::layer::read_env(env)?.1)
+}
+
+/// Like [`update`], for `forget_after_seconds`. Fails if the configuration file would override it.
+pub fn update_forget_after(config: &Path, seconds: u32) -> Result<bool, Failure> {
+    let (_, own) = read_optional(config)?.unwrap_or_default();
+    if let Some(other) = own.forget_after_seconds.filter(|other| *other != seconds) {
+        let error = format!("`{}` sets `forget_after_seconds` to {other}", config.display());
+        return Err(Failure::usage(error).with_hint("change or remove the key in that file"));
+    }
+    let limits = Limits { forget_after_seconds: Some(seconds), ..Limits::default() };
+    merge(config, Layer::default(), limits)
 }
 
 fn merge(config: &Path, settings: Layer, limits: Limits) -> Result<bool, Failure> {
@@ -64,6 +75,22 @@ fn merge(config: &Path, settings: Layer, limits: Limits) -> Result<bool, Failure
 mod tests {
     use super::*;
     use crate::config::Sources;
+
+    #[test]
+    fn forget_after_is_stored_unless_overridden_and_has_a_minimum() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("weft.toml");
+        let read = |text: &str| {
+            fs::write(&config, text).unwrap();
+            let sources = Sources::read(Some(&config), Layer::default(), |_| None);
+            sources.map(|sources| sources.limits().forget_after_seconds)
+        };
+        assert!(update_forget_after(&config, 60).unwrap());
+        assert_eq!(read("").unwrap(), Some(60));
+        assert_eq!(read("forget_after_seconds = 10").unwrap(), Some(10));
+        update_forget_after(&config, 60).unwrap_err();
+        read("forget_after_seconds = 9").unwrap_err();
+    }
 
     #[test]
     fn configuration_file_overrides_the_defaults_and_may_repeat_their_keys() {

@@ -37,8 +37,18 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
             meaning,
         })
         .chain(limit_settings(sources))
+        .chain([removal_setting(sources)])
         .collect();
     Ok((config, settings))
+}
+
+fn removal_setting(sources: &Sources) -> Setting {
+    let (key, value) = ("forget_after_seconds", sources.limits().forget_after_seconds);
+    let meaning = match value {
+        Some(_) => "the cluster removes this node once it has been unreachable for this long",
+        None => "this node is not disposable",
+    };
+    Setting { key, value: value.into(), source: sources.of(key), meaning: meaning.to_owned() }
 }
 
 fn limit_settings(sources: &Sources) -> [Setting; 3] {

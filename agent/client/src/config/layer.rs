@@ -72,7 +72,7 @@ macro_rules! layer {
 }
 
 layer! {
-    /// The keys that size the eBPF maps. [`Layer`] is released, and cannot gain fields.
+    /// The eBPF maps' sizes and a time limit. [`Layer`] is released, and cannot gain fields.
     Limits;
     /// Open TCP connections in each connection table.
     max_connections: u32 = between::<12_288, 786_432>, "a number from 12288 to 786432";
@@ -80,6 +80,9 @@ layer! {
     max_flows: u32 = between::<2048, 524_288>, "a number from 2048 to 524288";
     /// Backends of all services.
     max_backends: u32 = between::<4096, 1_048_576>, "a number from 4096 to 1048576";
+    /// How long this node may be unreachable before the cluster removes it, in seconds.
+    forget_after_seconds: u32 = between::<10, { u32::MAX }>,
+        "a number of seconds from 10 to 4294967295";
 }
 
 layer! {

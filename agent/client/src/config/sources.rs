@@ -78,7 +78,7 @@ impl Sources {
         })
     }
 
-    /// Returns the configured sizes of the eBPF maps.
+    /// Returns the settings that [`Config`] lacks.
     #[doc(hidden)]
     pub fn limits(&self) -> Limits {
         self.env_limits.clone().over(self.file_limits.clone())
