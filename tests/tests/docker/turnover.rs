@@ -115,3 +115,27 @@ async fn docker_node_rm_recovers_all_capacity_and_spares_another_swarm() {
     docker.testbed.settled().await;
     docker.testbed.has_all_capacity().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_swarm_is_no_evidence_against_a_host_with_containers() {
+    let mut docker = Docker::without_weft(1).await;
+    docker.start_packaged_agent(0).await;
+    let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+    host.weft(&["init"]).done();
+    engine.create_network("blue", &[]);
+    let (id, first) = identify(&docker, 0, 0).await;
+    let declares = async |expected: Option<&String>| {
+        eventually(&format!("the Swarm node is {expected:?}"), async || {
+            listed(&docker, 0, id).await.filter(|node| node.swarm_node.as_ref() == expected)
+        })
+        .await
+    };
+    manage(engine, "swarm leave --force").await;
+    let container = engine.run(&["--network", "blue"]);
+    declares(None).await;
+    container.remove();
+    declares(Some(&first)).await;
+    manage(engine, &format!("swarm init --advertise-addr {}", host.address())).await;
+    engine.run(&["--network", "blue"]);
+    declares(Some(&manage(engine, "node ls --quiet").await)).await;
+}
