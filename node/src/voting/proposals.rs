@@ -29,7 +29,7 @@ impl Proposals {
         (self.pending_since, self.last_attempt, self.attempts) = (None, None, 0);
     }
 
-    /// Returns a growing delay, which differs between nodes so that they stop preempting each other.
+    /// Returns a growing delay, which differs between nodes so that their attempts separate.
     fn backoff(&self, node: NodeId) -> Duration {
         let hash = xxhash_rust::xxh3::xxh3_64_with_seed(node.as_bytes(), self.attempts.into());
         let base = BACKOFF_MIN * (1 << (self.attempts / 2).min(BACKOFF_DOUBLINGS));

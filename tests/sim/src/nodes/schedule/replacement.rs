@@ -13,7 +13,7 @@ use weft_networkdb::quorum::Evidence;
 use weft_networkdb::{MemberState, Reach};
 
 use super::{Faults, Knobs, millis};
-use crate::nodes::{Crash, Nodes};
+use crate::nodes::{Crash, Mutation, Nodes};
 
 pub(super) const HOSTS: usize = 8;
 const NETWORKS_MAX: usize = 3;
@@ -88,6 +88,9 @@ impl Autoscaler<'_> {
             }
         }
         let (destroy_at, is_contested) = (self.rng.random_range(0..8), self.rng.random_bool(0.3));
+        // Without the quorum, the check of addresses would report the consequence first.
+        let is_planted = self.nodes.planted.is(Mutation::SkipsQuorum);
+        self.nodes.ledger.allowance.forced |= is_planted;
         for round in 0..6 {
             self.work(10);
             if round == destroy_at {
@@ -95,7 +98,7 @@ impl Autoscaler<'_> {
             }
             for side in [&minority, &majority] {
                 let Some(host) = self.member_of(side) else { continue };
-                if is_contested {
+                if is_contested || is_planted {
                     self.nodes.forget_nodes(host, self.failed(host).collect(), Reach::Everyone);
                 } else {
                     self.give_evidence(host, [doomed].into());
