@@ -143,7 +143,8 @@ fn shared() -> [Base; 5] {
     let from = |is| Expressions::default().group(Meta::InGroup, is, EGRESS_GROUP);
     let to = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, EGRESS_GROUP);
     let new = Expressions::default;
-    let answers = |rule: Expressions| rule.of_marked_connection(CONNECTION_MARK).mark_packet(MARK);
+    let answers =
+        |rule: Expressions| rule.connection_mark(Is::Equal, CONNECTION_MARK).mark_packet(MARK);
     let filter = |number, priority| Some(Hook { kind: "filter", number, priority });
     // Block direct connections to Docker's bridges. Docker containers of other Weft networks have a
     // second interface on `docker_gwbridge`, and would be reachable through that interface.
@@ -157,7 +158,7 @@ fn shared() -> [Base; 5] {
         ("weft published", to(new()).redirected().verdict(Verdict::Accept)),
         ("weft unasked", to(new()).verdict(Verdict::Drop)),
     ];
-    let unrelated = from(Is::Other).of_unmarked_connection(CONNECTION_MARK);
+    let unrelated = from(Is::Other).connection_mark(Is::Other, CONNECTION_MARK);
     let from_endpoint = from(Is::Equal).mark_connection(CONNECTION_MARK);
     // A packet without a conntrack entry has no mark to compare, so it passes the first rule.
     let marking = vec![
@@ -165,7 +166,7 @@ fn shared() -> [Base; 5] {
         ("weft mark replies", answers(from(Is::Other)).verdict(Verdict::Accept)),
         ("weft mark connection", from_endpoint.hairpin_connection().mark_packet(MARK)),
     ];
-    let unmarked = new().translated_connection().without_mark_bit(MARK);
+    let unmarked = new().translated_connection().mark_bits(MARK, Is::Equal, 0);
     let translated = vec![
         ("weft egress", from(Is::Equal).direct_connection().verdict(Verdict::Accept)),
         ("weft mark translated", new().routed_to(LINK_PREFIX).mark_packet(MARK)),

@@ -270,12 +270,12 @@ impl Table {
             (PUBLISHED, PUBLISHED, new().load_destination_port()),
             ("input", WAITING, new().transport(tcp).load_destination_port()),
             ("input", UNMATCHED, new().invalid_connection().transport(tcp).load_destination_port()),
-            (REFUSED, REFUSED, new().transport(tcp).load_original_port()),
+            (REFUSED, REFUSED, new().transport(tcp).load_original_port(Side::Destination)),
             (REFUSED, REFUSED_SERVICE, new().load_original_destination(self.family)),
             ("postrouting", LEAVING, new().load_meta(Meta::OutName)),
             (CONTAINERS, BRIDGES, new().load_meta(Meta::InName)),
-            (HAIRPIN, HAIRPIN, new().transport(tcp).load_original_port()),
-            (HAIRPIN, HAIRPIN, new().transport(udp).load_original_port()),
+            (HAIRPIN, HAIRPIN, new().transport(tcp).load_original_port(Side::Destination)),
+            (HAIRPIN, HAIRPIN, new().transport(udp).load_original_port(Side::Destination)),
         ] {
             if used.contains(map) {
                 self.add(chain, &format!("weft {map}"), key.vmap(map));
@@ -311,7 +311,11 @@ impl Table {
         for chain in ["prerouting", "output"] {
             self.add(chain, "weft ports", new().jump(PUBLISHED));
         }
-        self.add("output", "weft services", new().destination_vmap(self.family, SERVICES));
+        self.add(
+            "output",
+            "weft services",
+            new().load_address(Side::Destination, self.family).vmap(SERVICES),
+        );
     }
 
     fn add_retry_chains(&mut self) {
@@ -373,7 +377,7 @@ impl Table {
             }
         }
         if access.is_kubernetes {
-            let marked = new().with_mark_bit(MASQUERADE_MARKS);
+            let marked = new().mark_bits(MASQUERADE_MARKS, Is::Other, 0);
             self.add_keyed(LEAVING, key(), "weft kube-proxy", self.snat(marked));
         }
         self.add_keyed(LEAVING, key(), "weft published", new().redirected().jump(CONTAINERS));

@@ -212,9 +212,9 @@ fn claims() -> Vec<Expressions> {
         (advertises.clone(), advertises.field(OPTION, &OF_TARGET), advertised, V6),
         (solicits.clone(), solicits.field(OPTION, &OF_SENDER), solicited, V6),
     ] {
-        let of_holder = of_holder.together(&fields).all_among(sets.holders.set);
+        let of_holder = of_holder.together(&fields).among(sets.holders.set);
         rules.push(of_holder.verdict(Verdict::Accept));
-        let given = about.together(&fields).all_among(sets.given.set);
+        let given = about.together(&fields).among(sets.given.set);
         rules.push(given.counter().verdict(Verdict::Drop));
     }
     rules

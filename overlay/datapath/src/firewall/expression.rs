@@ -176,7 +176,8 @@ impl Expressions {
         self.push("payload", payload)
     }
 
-    /// The last loaded value is in a set: `@SET`.
+    /// The last loaded value is in a set: `@SET`. The lookup reads as many bytes as the set's key
+    /// has, also of a concatenation.
     pub(crate) fn among(self, set: &str) -> Self {
         self.push("lookup", Attributes::default().text(1, set).number(2, REGISTER))
     }
@@ -201,12 +202,6 @@ impl Expressions {
             register += field.length.div_ceil(4);
             loaded.load_field(*field, at)
         })
-    }
-
-    /// Matches if the fields that `together` loaded are in a set: `@SET`. The lookup reads as many
-    /// bytes as the set's key has.
-    pub(crate) fn all_among(self, set: &str) -> Self {
-        self.push("lookup", Attributes::default().text(1, set).number(2, FIRST_SMALL))
     }
 
     /// The field equals the value.
@@ -261,14 +256,9 @@ impl Expressions {
             .compare(Is::Other, &0u32.to_ne_bytes())
     }
 
-    /// The connection's mark has a bit: `ct mark and BIT != 0`.
-    pub(crate) fn of_marked_connection(self, bit: u32) -> Self {
-        self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(Is::Other, &0u32.to_ne_bytes())
-    }
-
-    /// The connection's mark lacks a bit: `ct mark and BIT == 0`.
-    pub(crate) fn of_unmarked_connection(self, bit: u32) -> Self {
-        self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(Is::Equal, &0u32.to_ne_bytes())
+    /// Compares a bit of the connection's mark: `ct mark and BIT == BIT`.
+    pub(crate) fn connection_mark(self, is: Is, bit: u32) -> Self {
+        self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(is, &bit.to_ne_bytes())
     }
 
     /// Sets a bit in the conntrack mark: `ct mark set ct mark or BIT`.
@@ -358,11 +348,6 @@ impl Expressions {
             .number(3, REGISTER)
             .number(5, PORT_REGISTER);
         self.load(REGISTER, &octets).load(PORT_REGISTER, &port.to_be_bytes()).push("nat", change)
-    }
-
-    /// Looks up the destination in a verdict map: `ip daddr vmap @MAP`.
-    pub(crate) fn destination_vmap(self, family: Family, map: &str) -> Self {
-        self.load_address(Side::Destination, family).vmap(map)
     }
 
     /// Looks up the last loaded value in a verdict map: `vmap @MAP`.

@@ -1,6 +1,6 @@
 //! Matches on interface names, routes, marks and conntrack state.
 
-use super::expression::{Expressions, Is, Meta, REGISTER};
+use super::expression::{Expressions, Is, Meta, REGISTER, Side};
 use super::message::{Attributes, Family};
 
 /// `NFT_CT_STATE`: the key of `ct state`.
@@ -36,26 +36,16 @@ impl Expressions {
         self.push("fib", lookup.number(3, OF_DESTINATION)).compare(Is::Equal, prefix.as_bytes())
     }
 
-    /// `meta mark & BIT == 0`.
-    pub(super) fn without_mark_bit(self, bit: u32) -> Self {
-        self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Equal, &[0; 4])
+    /// `meta mark & BITS == VALUE`.
+    pub(super) fn mark_bits(self, bits: u32, is: Is, value: u32) -> Self {
+        self.load_meta(Meta::Mark).mask(&bits.to_ne_bytes()).compare(is, &value.to_ne_bytes())
     }
 
-    /// `meta mark & BIT != 0`.
-    pub(super) fn with_mark_bit(self, bit: u32) -> Self {
-        self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Other, &[0; 4])
-    }
-
-    /// Loads `ct original proto-dst`.
-    pub(super) fn load_original_port(self) -> Self {
-        const DESTINATION_PORT: u32 = 12;
-        self.load_original(DESTINATION_PORT)
-    }
-
-    /// `ct original proto-src PORT`.
-    pub(super) fn original_source_port(self, port: u16) -> Self {
+    /// Loads `ct original proto-src` or `proto-dst`.
+    pub(super) fn load_original_port(self, side: Side) -> Self {
         const SOURCE_PORT: u32 = 11;
-        self.load_original(SOURCE_PORT).compare(Is::Equal, &port.to_be_bytes())
+        const DESTINATION_PORT: u32 = 12;
+        self.load_original(if side == Side::Source { SOURCE_PORT } else { DESTINATION_PORT })
     }
 
     /// Loads `ct original ip daddr`.

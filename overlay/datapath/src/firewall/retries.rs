@@ -49,6 +49,6 @@ pub(super) fn rules(family: Family) -> [Expressions; 2] {
     let noted = backend().push("dynset", write(REFUSING, UPDATE));
     [
         backend().not_among(REFUSING).together(&key).push("dynset", write(RETRIED, ADD)),
-        noted.together(&key).all_among(RETRIED).verdict(Verdict::Drop),
+        noted.together(&key).among(RETRIED).verdict(Verdict::Drop),
     ]
 }

@@ -23,7 +23,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::connections::Connections;
-use super::expression::Expressions;
+use super::expression::{Expressions, Side};
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
@@ -247,7 +247,8 @@ fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
     let forwarded = chain(family, FORWARDED);
     changes.push(rule::add_chain(&forwarded, hook(PREROUTING_HOOK)));
     for chain in [output, forwarded] {
-        let expressions = Expressions::default().destination_vmap(family, SERVICES);
+        let expressions =
+            Expressions::default().load_address(Side::Destination, family).vmap(SERVICES);
         changes.push(rule::add_rule(&chain, Place::Tail, "weft services", expressions));
     }
     changes

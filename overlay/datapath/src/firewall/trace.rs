@@ -140,7 +140,9 @@ impl Tracer {
         for (side, address) in ends {
             let has_address = || Expressions::default().address(side, Is::Equal, address.into());
             let probe = || has_address().field(Field::transport(0, 2), &SOURCE_PORT.to_be_bytes());
-            let rejection = has_address().original_source_port(SOURCE_PORT);
+            let rejection = has_address()
+                .load_original_port(Side::Source)
+                .compare(Is::Equal, &SOURCE_PORT.to_be_bytes());
             for (name, expressions) in [
                 ("prerouting", probe().trace()),
                 ("input", probe().verdict(Verdict::Drop)),
