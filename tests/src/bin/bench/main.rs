@@ -39,7 +39,7 @@ use bed::Fixtures;
 use table::{Row, Table};
 
 /// Time limit for one part of the benchmark, including the setup of its test cluster.
-const PART_MAX: Duration = Duration::from_secs(240);
+const PART_MAX: Duration = Duration::from_secs(600);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
