@@ -25,7 +25,7 @@ use weft_policy::Table;
 pub use self::engine_bridges::{GATEWAY_BRIDGE, engine_interfaces};
 use self::engine_links::EngineLinks;
 pub use self::engine_links::{EngineSandboxes, Trigger};
-pub use self::status::{BalancerStatus, PolicyStatus, ProgramStatus};
+pub use self::status::{BalancerStatus, FiltersView, PolicyStatus, ProgramStatus};
 use crate::bpf::attachments::{self, LinkRole, Placement, Target, Wanted};
 pub use crate::bpf::capacity::Capacities;
 use crate::bpf::desired::{Desired, DesiredServices, Devices, FastPathMode};

@@ -32,17 +32,17 @@ impl Executor {
 
     /// The fast path's status; `None` if it is not running.
     pub fn shortcut(&self) -> Option<Status> {
-        self.filters.fast_path_status()
+        self.filters().fast_path_status()
     }
 
     /// The fast path's traffic to and from a host.
     pub fn shortcut_traffic(&self, host: IpAddr) -> Traffic {
-        self.filters.fast_path_traffic(host)
+        self.filters().fast_path_traffic(host)
     }
 
     /// Why the fast path failed to start, or why it carries only some packets.
     pub fn shortcut_failure(&self) -> Option<&str> {
-        self.filters.fast_path_failure()
+        self.filters().fast_path_failure()
     }
 
     /// Records the IP addresses of the endpoints that `ops` hand to a container engine. Call it
@@ -80,12 +80,12 @@ impl Executor {
 
     /// Returns the state of network policies.
     pub fn policy_status(&self) -> PolicyStatus {
-        self.filters.policy_status()
+        self.filters().policy_status()
     }
 
     /// Returns the flows that were opened or denied since the last call.
     pub fn take_flow_records(&mut self) -> Vec<FlowRecord> {
-        self.filters.flow_records().map(|take| take()).unwrap_or_default()
+        self.filters().flow_records().map(|take| take()).unwrap_or_default()
     }
 
     /// Sets the services, which [`Self::ensure_services`] applies.
@@ -107,7 +107,7 @@ impl Executor {
 
     /// Returns the state of the eBPF load balancer.
     pub fn balancer_status(&self) -> BalancerStatus {
-        self.filters.balancer_status()
+        self.filters().balancer_status()
     }
 
     /// Returns the backend that the eBPF load balancer chose for a flow from a local client to a
@@ -118,6 +118,6 @@ impl Executor {
         protocol: Protocol,
         ends: (SocketAddr, SocketAddr),
     ) -> Option<IpAddr> {
-        self.filters.service_backend(network, protocol, ends)
+        self.filters().service_backend(network, protocol, ends)
     }
 }

@@ -66,7 +66,7 @@ impl Executor {
         self.counts.is_refused = refusal.is_some();
         self.counts.earlier.retain(|host, _| hosts.contains(host));
         let of = |host: &IpAddr| {
-            let mut all = self.filters.fast_path_traffic(*host);
+            let mut all = self.filters().fast_path_traffic(*host);
             for counted in [&self.counts.earlier, &self.counts.present] {
                 all += counted.get(host).copied().unwrap_or_default();
             }

@@ -8,15 +8,15 @@ use weft_planner::op::KernelOp;
 
 use super::{AccessStatus, Executor, PolicyStatus};
 use crate::bpf::desired::LocalVtep;
-use crate::filters::{EngineSandboxes, Filters, Trigger};
+use crate::filters::{EngineSandboxes, Filters, FiltersView, Trigger};
 use crate::kernel::error::NetlinkError;
 use crate::programs::policy;
 use crate::programs::return_path::{self, ReturnPath};
 
 impl Executor {
     #[doc(hidden)]
-    pub const fn filters(&self) -> &Filters {
-        &self.filters
+    pub const fn filters(&self) -> FiltersView<'_> {
+        FiltersView(&self.filters)
     }
 
     #[doc(hidden)]
@@ -80,7 +80,7 @@ impl Executor {
         if unavailable.is_none() {
             self.filters.load(&mut self.connections, &policy::SPEC).await?;
         }
-        Ok(PolicyStatus { unavailable, ..self.filters.policy_status() })
+        Ok(PolicyStatus { unavailable, ..self.filters().policy_status() })
     }
 
     /// Applies the state from [`Planner::set_access`] to the kernel. Call it after executing the
@@ -113,7 +113,7 @@ impl Executor {
         let mut status = self.access.status.clone();
         let counters = self.filters.program().map(ReturnPath::counters);
         [status.evicted_flows, status.port_conflicts] = counters.unwrap_or_default();
-        status.error = self.filters.return_path_error().or(status.error);
+        status.error = self.filters().return_path_error().or(status.error);
         status
     }
 }

@@ -61,12 +61,14 @@ pub enum Trigger {
     Scan,
 }
 
-impl Filters {
+impl super::FiltersView<'_> {
     /// Whether changes of the host's links can need a new filter.
     pub fn follows_engine_links(&self) -> bool {
-        self.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
+        self.0.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
     }
+}
 
+impl Filters {
     fn covers_all(&self, namespace: &str) -> bool {
         let tables = self.desired.policies.as_ref();
         tables.and_then(|all| all.get(namespace)).is_some_and(|(_, table)| table.covers_all())
