@@ -86,7 +86,7 @@ impl OverlayTask {
         self.executor.sync_access(&self.planner, true).await;
         self.filter_engine_links(Trigger::Scan).await;
         self.note_conflicts();
-        tracing::debug!(?took, netlink_messages = response_count() - responses, "scan complete");
+        tracing::debug!(netlink_messages = response_count() - responses, "scan complete");
         Scan { took, networks: observed.namespaces.len() as u32, failed }
     }
 }
