@@ -1,5 +1,8 @@
 //! The CPU time of an agent and its resolver with 20 and with 200 networks. Each network has one
 //! endpoint on each of three hosts.
+//!
+//! The hosts share the kernel's lists of neighbours, sysctls and `tc` blocks, so the peers' devices
+//! add to the agent's system time. With `WEFT_BENCH_SMALL`, the peers stay at 20 networks.
 
 use std::time::{Duration, Instant};
 
@@ -31,9 +34,11 @@ async fn rows() -> anyhow::Result<Vec<Row>> {
     let mut testbed = Testbed::cluster(HOSTS).await;
     let (mut attached, mut attach_ms) = (Vec::new(), Vec::new());
     for numbers in [0..FEW, FEW..MANY] {
+        let is_alone = numbers.start > 0 && std::env::var_os("WEFT_BENCH_SMALL").is_some();
+        let hosts = if is_alone { 1 } else { HOSTS };
         for name in numbers.clone().map(|number| format!("n{number}")) {
             testbed.hosts[0].client.create_network(&NetworkCreate::named(&name)).await?;
-            for host in 0..HOSTS {
+            for host in 0..hosts {
                 knows(&testbed.hosts[host].client, &name).await;
                 attached.push(testbed.attach(host, &name, &format!("h{host}")).await);
             }
