@@ -93,6 +93,7 @@ async fn doctor_names_the_second_cluster_of_a_reinstalled_founder() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_distinguish_a_reinstalled_host_from_its_old_node() {
     let mut testbed = Testbed::cluster(3).await;
+    testbed.has_voters(3).await;
     let old = node_id(&testbed.hosts[2]).await;
     testbed.hosts[2].kill();
     reinstall(&mut testbed.hosts[2], &[]).await;

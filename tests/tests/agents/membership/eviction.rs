@@ -13,6 +13,7 @@ async fn keys(host: &Host) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
     let mut testbed = Testbed::cluster(3).await;
+    testbed.has_voters(3).await;
     let pair = Pair::attach(&testbed).await;
     let (old_token, old_keys) = (token_file(&testbed, "old"), keys(&testbed.hosts[2]).await);
     let evicted = node_id(&testbed.hosts[2]).await;

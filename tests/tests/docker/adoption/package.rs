@@ -248,6 +248,15 @@ async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn setup_makes_a_node_disposable() {
+    let mut docker = Docker::without_weft(1).await;
+    docker.start_packaged_agent(0).await;
+    assert_eq!(docker.weft_swarm(0, &["setup", "--forget-after-seconds", "9"]).code, 2);
+    with_restart(&mut docker, 0, &["setup", "--init", "--forget-after-seconds", "900"]);
+    docker.testbed.hosts[0].finds("quorum", "`h1` cannot be removed automatically").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
     let mut docker = Docker::without_weft(2).await;
     docker.join_swarm(1, Role::Worker);
