@@ -14,7 +14,7 @@ use crate::table::Row;
 
 const ROUNDS: usize = 9;
 /// Sequential queries in each round.
-const QUERIES: u32 = 1500;
+const QUERIES: u32 = 500;
 const TARGET: Duration = Duration::from_micros(100);
 
 /// Runs the benchmark on its own thread, because the benchmark blocks on `docker` commands.
