@@ -59,6 +59,7 @@ pub struct NetworkDb {
     second_cluster: Option<(SocketAddr, Instant)>,
     /// See [`NetworkDb::set_voters`].
     voters: BTreeSet<NodeId>,
+    has_older_member: bool,
     streams: Streams,
     channels: BTreeMap<NodeId, Channel>,
     outbox: Outbox,
@@ -184,6 +185,7 @@ impl NetworkDb {
             told_by: None,
             second_cluster: None,
             voters: BTreeSet::new(),
+            has_older_member: false,
             streams: Streams::new(
                 timing.stream_patience,
                 timing.stream_idle,

@@ -80,7 +80,7 @@ pub(crate) struct Voting {
 
 impl Voting {
     pub(crate) fn new(id: NodeId, quorum: Quorum, db: &mut NetworkDb, now: Instant) -> Self {
-        db.set_voters(quorum.history().voters().cloned().unwrap_or_default());
+        db.set_voters(quorum.history().voters().cloned().unwrap_or_default(), false);
         Self {
             quorum,
             declaration: tunnel_ends::declared(db, id),
@@ -210,6 +210,8 @@ impl Node {
         if self.voting.is_stopped {
             return;
         }
+        let is_mixed = release::is_mixed(self);
+        self.db.set_voters(self.voting.voters().collect(), is_mixed);
         if !self.has_majority() {
             self.voting.failures.restart_clocks(now);
         }
@@ -223,7 +225,7 @@ impl Node {
         is_busy |= self.answer_removals(now) | self.drive_leaving(now);
         if is_busy {
             self.voting.wake(now + BUSY_INTERVAL);
-        } else if self.voting.is_enabled() || self.voting.quorum.is_undecided() {
+        } else {
             self.voting.wake(now + IDLE_INTERVAL);
         }
     }
@@ -285,7 +287,6 @@ impl Node {
     }
 
     fn apply_decision(&mut self, decision: Decision, now: Instant) {
-        self.db.set_voters(decision.voters);
         self.voting.proposals.reset();
         self.voting.wake(now);
         if let Change::Leave(node) = decision.change {

@@ -35,10 +35,16 @@ impl NetworkDb {
         self.submit(ClaimBody::Forget { victims, reach }, now)
     }
 
-    /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove half of them.
+    /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove nodes. Only if
+    /// a member runs an older release, it accepts those that leave a majority of the voters.
     #[doc(hidden)]
-    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
-        self.voters = voters;
+    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>, has_older_member: bool) {
+        (self.voters, self.has_older_member) = (voters, has_older_member);
+    }
+
+    fn needs_decision(&self, targets: &[NodeId]) -> bool {
+        let removed = self.voters.iter().filter(|voter| targets.contains(voter)).count();
+        !self.voters.is_empty() && (!self.has_older_member || removed * 2 >= self.voters.len())
     }
 
     /// Records a removal that the voters have decided.
@@ -64,7 +70,7 @@ impl NetworkDb {
     }
 
     /// Returns whether to ignore a message because a pending proposal would remove its sender from
-    /// the cluster, or because it proposes to remove half of the voters.
+    /// the cluster, or because it proposes a removal that the voters must decide.
     pub(super) fn refuses(&self, from: NodeId, message: &Message) -> bool {
         match message {
             // Membership messages are never ignored, because they show whether the sender is alive.
@@ -72,11 +78,7 @@ impl NetworkDb {
             Message::Claims(claims::Message::Propose {
                 body: ClaimBody::Forget { victims, reach: Reach::Everyone },
                 ..
-            }) if self.voters.iter().filter(|voter| victims.contains(voter)).count() * 2
-                >= self.voters.len().max(1) =>
-            {
-                true
-            }
+            }) if self.needs_decision(victims) => true,
             Message::Claims(_) => self.claims.is_outside(from),
             Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use weft_networkdb::quorum;
 
+use super::IDLE_INTERVAL;
 use crate::{Node, codec};
 
 pub(crate) const CHANNEL: u8 = 3;
@@ -67,8 +68,9 @@ impl Node {
             return;
         };
         let voters: Vec<NodeId> = self.voting.voters().filter(is_peer).collect();
-        self.voting.heartbeat =
-            Heartbeat { due: Some(now + HEARTBEAT_INTERVAL), last_recipient: Some(next) };
+        // A new node cannot tell a cluster without the quorum from lost messages.
+        let interval = if self.voting.is_enabled() { HEARTBEAT_INTERVAL } else { IDLE_INTERVAL };
+        self.voting.heartbeat = Heartbeat { due: Some(now + interval), last_recipient: Some(next) };
         self.voting.quorum.announce(next);
         if !self.voting.is_voter(self.id) {
             return;

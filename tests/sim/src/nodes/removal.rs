@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::{NodeId, Space, Write};
 use weft_ipam::read_ranges;
-use weft_networkdb::{Change, FactKind};
+use weft_networkdb::{Change, FactKind, Reach};
 use weft_planner::op::FdbEntry;
 use weft_planner::{PEER_TABLE, names};
 
@@ -26,6 +26,13 @@ impl Nodes {
     pub fn report_swarm_removals(&mut self, host: usize, nodes: BTreeSet<NodeId>) {
         let now = self.local(host);
         self.process_mut(host).node.set_swarm_removals(nodes, now);
+        self.drain(host);
+    }
+
+    /// Requests a removal even if the node has not synchronised its records.
+    pub fn forget_without_waiting(&mut self, host: usize, target: usize) {
+        let (now, targets) = (self.local(host), Vec::from_iter(self.hosts[target].id()));
+        self.process_mut(host).node.forget(targets, Reach::Everyone, now);
         self.drain(host);
     }
 

@@ -77,6 +77,22 @@ fn a_minority_with_new_nodes_works_but_removes_nobody() {
 }
 
 #[test]
+fn a_node_that_has_not_learned_of_the_voters_cannot_bypass_them() {
+    let (mut nodes, _) = cluster(3, None);
+    nodes.crash(0, Crash::Now);
+    nodes.run(seconds(30));
+    // The join uses a stream, whereas the decisions arrive in datagrams.
+    nodes.network.loss = 1.0;
+    nodes.join(3, &[1]);
+    nodes.run(Duration::from_millis(100));
+    assert_eq!((voters(&nodes, 3), nodes.failed_in(3)), (0, 1));
+    nodes.forget_without_waiting(3, 0);
+    nodes.network.loss = 0.0;
+    nodes.run(seconds(10));
+    assert_eq!((voters(&nodes, 3), nodes.failed_in(3)), (3, 1));
+}
+
+#[test]
 fn an_absent_host_blocks_no_removal_and_returns_with_its_address_and_its_vote() {
     let (mut nodes, _) = cluster(5, None);
     let addresses = nodes.addresses(0);
