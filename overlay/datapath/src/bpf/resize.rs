@@ -118,7 +118,9 @@ impl Resize {
     }
 
     fn copy(&mut self) -> Result<(), NetlinkError> {
-        self.transfers.iter_mut().try_for_each(Transfer::copy)
+        // One full map must not cost the other maps their entries.
+        let results: Vec<_> = self.transfers.iter_mut().map(Transfer::copy).collect();
+        results.into_iter().collect()
     }
 
     /// Copies changes until the `previous` programs are unloaded, or the result is dropped.
@@ -170,16 +172,23 @@ impl Transfer {
         let mut changed: Vec<_> = changed.collect();
         // A smaller LRU map then evicts the oldest flows.
         changed.sort_by_cached_key(|(_, value)| seen_ns(self.table, value));
+        let (mut result, mut failed) = (Ok(()), Vec::new());
         for (key, value) in changed {
             if self.to.read(key).as_ref() == self.copied.get(key)
                 && let Err(error) = self.to.write(key, Some(value))
                 && self.is_newest
             {
-                return Err(error);
+                result = Err(error);
+                failed.push(key.clone());
             }
         }
+        // The next copy tries these entries again.
+        for key in failed {
+            entries.remove(&key);
+            entries.extend(self.copied.remove_entry(&key));
+        }
         self.copied = entries;
-        Ok(())
+        result
     }
 }
 
