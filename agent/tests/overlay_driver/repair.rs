@@ -34,6 +34,7 @@ async fn rules_routes_and_links_are_repaired_without_the_periodic_scan() {
     for (namespace, change) in [
         (host, "nft flush ruleset"),
         (host, "nft flush chain inet weft published"),
+        (host, "nft flush chain inet weft ports-8080"),
         (host, "ip rule del priority 7948"),
         (host, "ip route flush table 7950"),
         (host, "ip route flush table 7951"),

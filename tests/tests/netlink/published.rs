@@ -364,7 +364,8 @@ async fn lost_rules_of_published_ports_are_detected_and_restored() {
     let ensure = || vec![KernelOp::EnsurePublished { endpoint: ID, ports: all.clone() }];
     let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     for (disturbance, left) in [
-        ("flush chain inet weft published", None),
+        ("flush chain inet weft published", Some(BTreeSet::new())),
+        ("add element inet weft ports { 9 : accept }", Some(BTreeSet::new())),
         ("flush chain inet weft prerouting", Some(BTreeSet::new())),
         ("flush chain inet weft ports-8080", Some(BTreeSet::new())),
         ("flush map inet weft ports", Some(BTreeSet::new())),

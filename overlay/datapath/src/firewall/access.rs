@@ -169,7 +169,7 @@ impl Firewall {
         Ok(found)
     }
 
-    /// The number of rules and filled verdict maps in all `weft-access` tables together.
+    /// The number of rules and verdict map elements in all `weft-access` tables together.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
         let mut count = self.count_rules(Family::Netdev, TABLE).await?;
         for family in FAMILIES {
@@ -177,7 +177,7 @@ impl Firewall {
             count += rules;
             if rules > 0 {
                 for map in MAPS {
-                    count += usize::from(self.has_elements(family, TABLE, map).await?);
+                    count += self.count_elements(family, TABLE, map).await?;
                 }
             }
         }
@@ -194,7 +194,7 @@ struct Table {
     family: Family,
     host: IpAddr,
     changes: Vec<Change>,
-    /// The number of rules and verdict maps.
+    /// The number of rules and verdict map elements.
     rules: usize,
     maps: BTreeMap<&'static str, Dispatch>,
     /// The most recent id given to an nftables map in this transaction.
@@ -251,7 +251,7 @@ impl Table {
     /// the host some time, so they exist only while they are needed.
     fn add_lookups(&mut self) {
         let used: BTreeSet<_> = self.maps.keys().copied().collect();
-        self.rules += used.len();
+        self.rules += self.maps.values().map(Dispatch::key_count).sum::<usize>();
         self.changes
             .extend(std::mem::take(&mut self.maps).into_values().flat_map(Dispatch::create));
         let filter = |number| Hook { kind: "filter", number, priority: 0 };

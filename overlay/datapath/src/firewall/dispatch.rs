@@ -6,16 +6,18 @@
 //! chain NAME-8080 { … }
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use nix::errno::Errno;
 
 use super::expression::{Expressions, JUMP};
 use super::maps;
-use super::message::{Attributes, Family, NftMessage, Verb};
+use super::message::{Attributes, Family, NftMessage, Verb, each};
 use super::rule::{self, ChainId, Change, Firewall, Place};
 use crate::kernel::error::NetlinkError;
+
+const LISTINGS_MAX: usize = 4;
 
 /// What selects a chain. All keys of one map are of the same variant and address family.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +66,10 @@ impl Dispatch {
 
     pub(super) fn add(&mut self, key: Key, comment: &str, expressions: Expressions) {
         self.chains.entry(key).or_default().push((comment.to_owned(), expressions));
+    }
+
+    pub(super) fn key_count(&self) -> usize {
+        self.chains.len()
     }
 
     /// The changes that create the map and its chains in a new table.
@@ -130,27 +136,36 @@ impl Firewall {
                 let found = present.get(&wanted.chain_name(key));
                 found.is_some_and(|found| found.iter().eq(rules.iter().map(|rule| &rule.0)))
             });
-        if is_current && (present.is_empty() || self.has_elements(family, table, name).await?) {
+        if is_current && self.count_elements(family, table, name).await? == present.len() {
             return Ok(Vec::new());
         }
         Ok([rule::flush_set(family, table, name)].into_iter().chain(wanted.fill(present)).collect())
     }
 
-    /// Whether a map exists and is not empty. An exact count would be unreliable while the kernel
-    /// resizes the map.
-    pub(super) async fn has_elements(
+    /// Counts the elements of a map or set, which need not exist.
+    pub(super) async fn count_elements(
         &mut self,
         family: Family,
         table: &str,
         map: &str,
-    ) -> Result<bool, NetlinkError> {
+    ) -> Result<usize, NetlinkError> {
         const ELEMENTS: u16 = 3;
-        let named = Attributes::default().text(1, table).text(2, map);
-        let request = NftMessage::new(Verb::GetElement, family, named);
-        let found = match self.0.dump(|| format!("list map `{map}`"), request).await {
-            Err(error) if error.is(Errno::ENOENT) => Vec::new(),
-            found => found?,
-        };
-        Ok(found.iter().filter_map(|one| one.attribute(ELEMENTS)).any(|list| !list.is_empty()))
+        let mut elements = BTreeSet::new();
+        // While the kernel resizes a map, a listing can repeat or miss elements.
+        for _ in 0..LISTINGS_MAX {
+            let named = Attributes::default().text(1, table).text(2, map);
+            let request = NftMessage::new(Verb::GetElement, family, named);
+            let found = match self.0.dump(|| format!("list map `{map}`"), request).await {
+                Err(error) if error.is(Errno::ENOENT) => Vec::new(),
+                found => found?,
+            };
+            let before = elements.len();
+            let listed = found.iter().filter_map(|one| one.attribute(ELEMENTS)).flat_map(each);
+            elements.extend(listed.map(|(_, element)| element.to_vec()));
+            if elements.len() == before {
+                break;
+            }
+        }
+        Ok(elements.len())
     }
 }

@@ -1,4 +1,4 @@
-//! Spares new connections the walk through the masquerade rules, of which each pool has one.
+//! An index of the masquerade rules, of which each pool has one.
 //!
 //! ```text
 //! chain postrouting { jump pool-index comment "weft LINK index HASH"; … }
@@ -28,7 +28,7 @@ const CHAIN: &str = "pool-index";
 const SETS: [(Family, &str); 2] = [(Family::Ip, "pools4"), (Family::Ip6, "pools6")];
 
 impl Firewall {
-    /// Rebuilds the index if the masquerade rules have changed.
+    /// Rebuilds the index if the masquerade rules have changed, or if it is damaged.
     pub(crate) async fn index_pools(&mut self) -> Result<(), NetlinkError> {
         let (postrouting, index) = (ours("postrouting"), ours(CHAIN));
         let present = self.rules(&postrouting).await?;
@@ -37,7 +37,14 @@ impl Firewall {
         let Some((link, first)) = links.first().zip(present.first()) else { return Ok(()) };
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&pools);
         let comment = format!("weft {link} index {hash:x}");
-        if first.comment.as_ref() == Some(&comment) {
+        let mut is_current = first.comment.as_ref() == Some(&comment)
+            && self.rules(&index).await?.len() == rules().count();
+        for (family, set) in SETS {
+            let own = pools.iter().copied().filter(|one| one.is_ipv6() == (family == Family::Ip6));
+            let bounds = intervals(own).len() * 2;
+            is_current &= self.count_elements(Family::Inet, TABLE, set).await? == bounds;
+        }
+        if is_current {
             return Ok(());
         }
         let mut changes = vec![rule::add_called_chain(&index), rule::flush_chain(&index)];

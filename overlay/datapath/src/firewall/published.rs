@@ -230,6 +230,11 @@ impl Firewall {
             found.entry(endpoint).or_default().insert(port);
         }
         if found.is_empty() {
+            // If another program has flushed the list, the ports' chains still forward.
+            if self.count_elements(Family::Inet, TABLE, PORT_MAP).await? > 0 {
+                let rules = self.table_rules(Family::Inet, TABLE).await?;
+                found.extend(rules.iter().filter_map(parse).map(|(id, _)| (id, BTreeSet::new())));
+            }
             return Ok(found);
         }
         if !self.forwarding_changes(&listed).await?.is_empty() {
