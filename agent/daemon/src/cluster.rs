@@ -409,7 +409,8 @@ fn membership_error(error: MembershipError) -> ControlError {
     let text = error.to_string();
     match error {
         MembershipError::Member(_) => ControlError::conflict(text)
-            .with_hint("to create or join another cluster, run `weft leave` first"),
+            .with_hint("if that is the right cluster, nothing is needed; to create or join another \
+                 cluster, run `weft leave` first"),
         MembershipError::NoCluster => no_cluster(),
         MembershipError::Busy => ControlError::conflict(text)
             .with_hint("wait for it to finish; `weft status` shows the progress"),

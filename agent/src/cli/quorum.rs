@@ -21,7 +21,7 @@ pub(crate) enum QuorumCommand {
     Enable(QuorumEnableArgs),
 }
 
-/// Lists the voters, and when each node is removed automatically.
+/// Lists the voters, and each node's conditions for automatic removal.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft quorum status --json")]
 pub(crate) struct QuorumStatusArgs {
