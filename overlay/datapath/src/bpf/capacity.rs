@@ -9,6 +9,8 @@ use crate::kernel::error::NetlinkError;
 
 const GIB: u64 = 1 << 30;
 
+type OpenMap = fn(&'static str, MapData) -> Result<Box<dyn RawMap>, NetlinkError>;
+
 /// The limits that determine the size of a host's eBPF maps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capacities {
@@ -88,7 +90,7 @@ pub(crate) struct Resizable {
     pub(super) content: Content,
     /// The map's size at the default [`Capacities`].
     default_size: u32,
-    open: fn(&'static str, MapData) -> Result<Box<dyn RawMap>, NetlinkError>,
+    open: OpenMap,
 }
 
 impl Resizable {
