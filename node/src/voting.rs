@@ -65,7 +65,7 @@ pub(crate) struct Voting {
     due: Option<Instant>,
     /// The node has left, was removed or was rolled back.
     is_stopped: bool,
-    /// The members whose removal is news, unlike the removals that a new node catches up on.
+    /// The members whose removal is to be reported. A new node reports no earlier removal.
     unreported: BTreeSet<NodeId>,
     /// The endpoints that are being deleted because their addresses were taken over.
     detaching: BTreeSet<EndpointId>,
@@ -294,8 +294,8 @@ impl Node {
         }
         let Change::Remove { targets, evidence } = decision.change else { return };
         self.voting.takeover.is_complete = false;
-        let is_news = |node: &NodeId| self.voting.unreported.remove(node);
-        let nodes: Vec<NodeId> = targets.iter().copied().filter(is_news).collect();
+        let is_unreported = |node: &NodeId| self.voting.unreported.remove(node);
+        let nodes: Vec<NodeId> = targets.iter().copied().filter(is_unreported).collect();
         if evidence == Evidence::Departed {
             return;
         }

@@ -408,9 +408,10 @@ fn membership_error(error: MembershipError) -> ControlError {
     use weft_networkdb::JoinRefusal;
     let text = error.to_string();
     match error {
-        MembershipError::Member(_) => ControlError::conflict(text)
-            .with_hint("if that is the right cluster, nothing is needed; to create or join another \
-                 cluster, run `weft leave` first"),
+        MembershipError::Member(_) => ControlError::conflict(text).with_hint(
+            "if that is the right cluster, nothing is needed; to create or join another \
+                 cluster, run `weft leave` first",
+        ),
         MembershipError::NoCluster => no_cluster(),
         MembershipError::Busy => ControlError::conflict(text)
             .with_hint("wait for it to finish; `weft status` shows the progress"),

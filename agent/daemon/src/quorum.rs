@@ -92,8 +92,7 @@ pub(crate) fn decides(node: &Node, is_target: impl Fn(&Member) -> bool) -> bool 
 pub(crate) fn lacks_voters(node: &Node, is_target: impl Fn(&Member) -> bool) -> bool {
     let Some(voters) = node.quorum_status().voters else { return false };
     let remaining = || node.db().members().filter(|one| one.state.is_live() && !is_target(one));
-    // Live nodes without a vote are about to be promoted.
-    let has_too_few = voters.len().max(remaining().count()) < VOTERS_MIN;
+    let has_too_few = remaining().count() + 1 < VOTERS_MIN;
     remaining().filter(|one| voters.contains(&one.id)).count() * 2 <= voters.len()
         || (has_too_few && decides(node, &is_target))
 }

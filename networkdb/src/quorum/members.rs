@@ -48,15 +48,20 @@ impl Members {
         // replaces a failed voter at once, whereas a demotion takes minutes.
         let promoted = new.filter(|_| voters.len().is_multiple_of(2) || spare.next().is_some());
         let absent = || voters.iter().copied().filter(|node| !self.can_vote(*node));
-        let targets: BTreeSet<NodeId> =
-            remaining().filter(|node| self.is_expired(*node)).take(TARGETS_MAX).collect();
         std::iter::once(Change::Reelect { members: self.hash() })
             .chain(absent().filter_map(|old| Some(Change::Replace { old, new: new? })))
             .chain(absent().map(Change::Leave))
             .chain(promoted.map(Change::Promote))
-            .chain([Change::Remove { targets, evidence: Evidence::Expired }])
+            .chain([self.expiry(history)])
             .chain(absent().map(Change::Demote))
             .find(|change| rules::apply(history, author, change.clone(), self).is_ok())
+    }
+
+    /// Returns the removal of the disposable nodes whose time has expired, which may be none.
+    pub fn expiry(&self, history: &History) -> Change {
+        let is_due = |node: &NodeId| self.is_expired(*node) && !history.is_removed(*node);
+        let targets = self.current().filter(is_due).take(TARGETS_MAX).collect();
+        Change::Remove { targets, evidence: Evidence::Expired }
     }
 
     /// Returns whether this list justifies a change that `author` proposes.

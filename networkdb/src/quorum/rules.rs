@@ -6,7 +6,7 @@ use weft_api::NodeId;
 
 use super::{Change, Decision, Evidence, History, Members};
 
-/// Fewer voters remove no node, and a demotion never leaves fewer.
+/// A smaller cluster removes no node, and a demotion never leaves fewer voters.
 pub const VOTERS_MIN: usize = 3;
 /// The maximum number of voters.
 pub const VOTERS_MAX: usize = 7;
@@ -66,7 +66,12 @@ pub(super) fn apply(
         Change::Leave(node) => require(voters.remove(node), Refusal::Outdated)?,
         Change::Remove { targets, evidence } => {
             voters.retain(|voter| !targets.contains(voter));
-            let has_enough = before >= VOTERS_MIN || *evidence == Evidence::Departed;
+            // Fewer voters may remove a node without a vote, unless the cluster is as small.
+            let nodes = || members.current().filter(|node| !history.is_removed(*node));
+            let has_peer = nodes().any(|node| node != author && members.can_vote(node));
+            let has_enough = before >= VOTERS_MIN
+                || (has_peer && nodes().count() >= VOTERS_MIN)
+                || *evidence == Evidence::Departed;
             require(has_enough && voters.len() * 2 > before, Refusal::TooFewVoters)?;
         }
     }

@@ -132,7 +132,10 @@ fn failures_shrink_the_voters_from_seven_to_three() {
         assert_eq!(cluster.voters().len(), after);
     }
     cluster.propose(7, remove(&[5])).unwrap();
-    assert_eq!(cluster.propose(7, remove(&[0])), Err(Refusal::TooFewVoters));
+    cluster.propose(7, remove(&[0])).unwrap();
+    assert!(cluster.history().is_removed(id(0)), "two voters remove a node without a vote");
+    cluster.fail(6, DEMOTION_DELAY);
+    assert_eq!(cluster.propose(7, remove(&[6])), Err(Refusal::TooFewVoters));
 }
 
 #[test]

@@ -87,16 +87,17 @@ impl Node {
         id
     }
 
-    /// After `weft forget --force`, makes this node the only voter if there is no majority.
+    /// After `weft forget --force`, makes this node the only voter if half of the voters are gone.
+    /// Voters that are merely unreachable may be the majority of a partition.
     pub(crate) fn finish_forced_removal(&mut self, id: ClaimId, outcome: &Outcome, now: Instant) {
         if self.voting.requests.forced.remove(&id)
             && let Outcome::Forgotten(nodes) = outcome
-            && !self.has_majority()
+            && !self.voting.is_majority(|voter| !self.is_gone(voter))
         {
             let history = self.voting.quorum.history();
             let targets = nodes.iter().copied().filter(|node| !history.is_removed(*node)).collect();
             let members = self.quorum_members(now);
-            // A cluster without the quorum has no voters to replace.
+            // This is refused without the quorum, or if the voters have just removed the nodes.
             _ = self.voting.quorum.force(targets, &members);
             self.flush_quorum(now);
         }

@@ -65,7 +65,13 @@ impl Node {
 
     fn check_lease(&mut self, now: Instant) {
         let replies = &self.voting.lease.valid_until;
-        let counts = |voter| voter == self.id || replies.get(&voter).is_some_and(|end| now < *end);
+        // A voter that was rolled back to an older release answers no ping, and removes no node.
+        let is_older = |voter| {
+            !self.can_vote(voter) && self.db.standing(voter).is_some_and(|state| state.is_live())
+        };
+        let counts = |voter| {
+            voter == self.id || is_older(voter) || replies.get(&voter).is_some_and(|end| now < *end)
+        };
         let is_expired = self.lease_duration().is_some() && !self.voting.is_majority(counts);
         self.voting.lease.is_expired = is_expired;
         self.ipam.set_paused(is_expired, now);

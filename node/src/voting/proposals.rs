@@ -103,7 +103,8 @@ impl Node {
             (departed.take(TARGETS_MAX).collect(), Evidence::Departed),
         ];
         let removals = removals.map(|(targets, evidence)| Change::Remove { targets, evidence });
-        next.into_iter().chain(removals).collect()
+        let expiry = is_voter.then(|| members.expiry(self.voting.quorum.history()));
+        next.into_iter().chain(expiry).chain(removals).collect()
     }
 
     /// Counts the live nodes that propose an automatic change before this node does.

@@ -13,8 +13,8 @@ use weft_networkdb::MemberState;
 use crate::endpoints::{End, EndpointCommand};
 use crate::{Effect, Node};
 
-/// The first round tells each peer of the removal, after which the peer accepts nothing from the
-/// removed nodes. The second fetches everything that the peer has accepted.
+/// The first round notifies each peer of the removal, after which the peer accepts nothing from
+/// the removed nodes. The second fetches everything that the peer has accepted.
 const SYNC_ROUNDS: u32 = 2;
 /// How long a round waits for peers that are live, but that this node cannot reach.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);

@@ -82,12 +82,12 @@ impl Nodes {
         let is_takeover = spans(write).iter().any(|span| {
             span.owner == own && span.version.is_multiple_of(1 << 16) && !before.contains(span)
         });
-        let is_informed = |node| {
-            db.standing(node).is_some_and(|state| {
-                node == own || state.is_gone() || (state.is_live() && db.facts_synced(node))
-            })
+        let is_informed = |peer: usize| {
+            let Some(node) = self.hosts[peer].id() else { return true };
+            let answers = self.runs(peer) && self.reaches(host, peer) && !self.is_stalled(peer);
+            db.standing(node).is_some_and(|state| state.is_gone() || (state.is_live() && answers))
         };
-        is_takeover && !self.hosts.iter().filter_map(|host| host.id()).all(is_informed)
+        is_takeover && !(0..self.len()).all(is_informed)
     }
 
     /// Checks [`Invariant::OneReachableHolder`] against the host's kernel and resolver. The

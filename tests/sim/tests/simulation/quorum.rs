@@ -19,9 +19,9 @@ fn cluster(members: usize, forget_after_seconds: Option<u32>) -> (Nodes, Network
     nodes.init(0);
     (1..members).for_each(|host| nodes.join(host, &[0]));
     nodes.run(seconds(5));
-    nodes.create(0, "red", Some("10.9.0.0/24".parse().unwrap()));
+    nodes.create(0, "red", Some("10.9.0.0/24".parse().expect("a subnet")));
     nodes.quiet(seconds(10));
-    let network = nodes.network_named(0, "red").unwrap();
+    let network = nodes.network_named(0, "red").expect("the network exists");
     (0..members).for_each(|host| nodes.attach(host, network));
     nodes.quiet(seconds(10));
     (nodes, network)
@@ -174,6 +174,17 @@ fn two_nodes_remove_nobody_without_force_and_recover_with_it() {
     nodes.run(seconds(10));
     nodes.destroy(1);
     nodes.quiet(seconds(40));
+}
+
+#[test]
+fn forcing_out_one_node_gives_a_minority_no_power_over_the_others() {
+    let (mut nodes, _) = cluster(7, Some(120));
+    nodes.crash(6, Crash::Now);
+    nodes.split(&[0, 1, 2], &[3, 4, 5]);
+    nodes.run(seconds(60));
+    nodes.forget(0, &[6], Reach::Present);
+    nodes.run(seconds(300));
+    assert_eq!((nodes.failed_in(0), voters(&nodes, 0)), (3, 7));
 }
 
 #[test]
