@@ -7,6 +7,8 @@ use tokio_util::task::AbortOnDropHandle;
 use weft_overlay::netlink::connection::response_count;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Half an hour. Periodic requests of other tasks must not extend a stuck start for ever.
+const CHECKS_MAX: u32 = 7200;
 /// How long the start may make no progress. This is systemd's default for the whole start.
 const EXTENSION_US: u32 = 90_000_000;
 
@@ -19,7 +21,7 @@ impl Readiness {
     pub(crate) fn starting() -> Self {
         Self(AbortOnDropHandle::new(tokio::spawn(async {
             let mut reported = None;
-            loop {
+            for _ in 0..CHECKS_MAX {
                 if reported.replace(response_count()) != reported {
                     notify(NotifyState::ExtendTimeoutUsec(EXTENSION_US));
                 }

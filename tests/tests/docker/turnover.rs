@@ -37,7 +37,8 @@ async fn listed(docker: &Docker, observer: usize, id: NodeId) -> Option<QuorumNo
 
 /// Waits until a peer knows a host's Swarm node, and returns the ids in Weft and in the Swarm.
 async fn identify(docker: &Docker, host: usize, peer: usize) -> (NodeId, String) {
-    let id = docker.testbed.hosts[host].client.status().await.unwrap().node.unwrap();
+    let id =
+        docker.testbed.hosts[host].client.status().await.expect("a status").node.expect("a member");
     let swarm_node = async || listed(docker, peer, id).await?.swarm_node;
     (id, eventually("the Swarm node is declared", swarm_node).await)
 }
@@ -62,9 +63,10 @@ async fn replace(docker: &mut Docker, host: usize, token: &str) {
 
     // Keep only the image and the stateless plugin, whose installation is slow.
     let disk = docker.testbed.path(&docker.testbed.hosts[host].name);
-    std::fs::remove_dir_all(disk.join("data")).unwrap();
+    std::fs::remove_dir_all(disk.join("data")).expect("the state is deleted");
     for part in ["swarm", "network", "containers"] {
-        std::fs::remove_dir_all(disk.join("var-lib/docker").join(part)).unwrap();
+        std::fs::remove_dir_all(disk.join("var-lib/docker").join(part))
+            .expect("the Swarm is deleted");
     }
     docker.start_packaged_agent(host).await;
     docker.engines[host].start(&[]);
