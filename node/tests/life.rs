@@ -530,6 +530,7 @@ fn revision_increases_only_for_the_endpoint_that_changes() {
 fn a_network_with_the_vni_of_a_local_network_is_refused_although_it_wins() {
     let mut host = Host::new();
     let blue = host.network();
+    #[expect(clippy::result_large_err, reason = "the released type of an answer")]
     let attach = |host: &mut Host, network: &Definition, id| {
         host.ask(|node, call, now| node.make_endpoint(make(network, id), call, now)).unwrap()
     };
