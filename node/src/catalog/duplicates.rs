@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_networkdb::{Cause, Change, Entry, TableEvent};
+use weft_networkdb::{Cause, Change, Entry, SWARM_NETWORK_OPTION, TableEvent};
 use weft_planner::PEER_TABLE;
 
 use super::Container;
@@ -59,7 +59,11 @@ impl Node {
 
     fn find_losers(&self, network: NetworkId, among: &BTreeSet<IpAddr>) -> BTreeSet<EndpointId> {
         let mut losers = BTreeSet::new();
-        let has_owners = self.db.definition(network).is_some_and(|one| one.ipam == crate::IPAM);
+        // A Swarm's leader assigns its addresses to tasks on any node, and may fail before the
+        // record of such an allocation has reached this node.
+        let has_owners = self.db.definition(network).is_some_and(|one| {
+            one.ipam == crate::IPAM && !one.options.contains_key(SWARM_NETWORK_OPTION)
+        });
         if !has_owners || !self.voting.is_enabled() {
             return losers;
         }
@@ -71,7 +75,7 @@ impl Node {
         }
         holders.retain(|_, all| all.iter().any(|(_, node)| *node != all[0].1));
         for (address, all) in holders {
-            // A Swarm's leader assigns its addresses to tasks on any node.
+            // A Swarm can also use a network that it did not create.
             let space = self.space_of(network, address);
             if let Some(space) = space.filter(|one| self.ipam.allocation(*one, address).is_none()) {
                 let owner = self.ipam.owner(space, address);
