@@ -1,6 +1,7 @@
 //! Selects the sizes of the eBPF maps (ADR 59).
 
-use std::fs;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::sys::sysinfo::sysinfo;
@@ -13,7 +14,7 @@ const MARKER: &str = "scaled-limits";
 
 /// Marks a new installation.
 pub(crate) fn scale_defaults(data_dir: &Path) {
-    if let Err(error) = fs::write(data_dir.join(MARKER), "") {
+    if let Err(error) = File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER)) {
         tracing::warn!(%error, "cannot scale the eBPF maps with the host's memory");
     }
 }
