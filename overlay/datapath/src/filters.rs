@@ -307,7 +307,6 @@ impl Filters {
         let indexes: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link.index)).collect();
         let devices = self.networks.entry(namespace.to_owned()).or_default();
         let first = |role| links.iter().find(|it| it.role == role).map(|it| it.index);
-        devices.can_filter_gateway &= devices.gateway == first(LinkRole::Gateway);
         devices.gateway = first(LinkRole::Gateway);
         devices.first_tunnel = first(LinkRole::Tunnel);
         if let Some(link) = devices.gateway.filter(|_| !devices.can_filter_gateway)
