@@ -14,7 +14,9 @@ const MARKER: &str = "scaled-limits";
 
 /// Marks a new installation.
 pub(crate) fn scale_defaults(data_dir: &Path) {
-    if let Err(error) = File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER)) {
+    if let Err(error) =
+        File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER))
+    {
         tracing::warn!(%error, "cannot scale the eBPF maps with the host's memory");
     }
 }
