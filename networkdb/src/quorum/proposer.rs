@@ -81,7 +81,10 @@ impl Quorum {
         let voters = self.history.voters().filter(|_| !is_election);
         let acceptors = voters.cloned().unwrap_or_else(|| members.participants().collect());
         let needed = voters.map_or(acceptors.len(), |voters| voters.len() / 2 + 1);
-        let (phase, replied) = (Phase::Prepare { adopted: None }, BTreeSet::new());
+        // A node without a vote may have accepted an election, which the voters need not know of.
+        let (adopted, accepted) = self.vote.accepted.clone().unzip();
+        let decision = accepted.unwrap_or(decision);
+        let (phase, replied) = (Phase::Prepare { adopted }, BTreeSet::new());
         self.attempt =
             Some(Attempt { ballot, decision, change, phase, acceptors, needed, replied });
         self.ask_acceptors(members);
