@@ -81,13 +81,15 @@ fn a_node_that_has_not_learned_of_the_voters_cannot_bypass_them() {
     let (mut nodes, _) = cluster(3, None);
     nodes.crash(0, Crash::Now);
     nodes.run(seconds(30));
-    // The join uses a stream, whereas the decisions arrive in datagrams.
-    nodes.network.loss = 1.0;
     nodes.join(3, &[1]);
-    nodes.run(Duration::from_millis(100));
+    // The member list arrives a round trip before the decisions.
+    for _ in 0..1000 {
+        if nodes.failed_in(3) == 0 {
+            nodes.run(Duration::from_micros(20));
+        }
+    }
     assert_eq!((voters(&nodes, 3), nodes.failed_in(3)), (0, 1));
     nodes.forget_without_waiting(3, 0);
-    nodes.network.loss = 0.0;
     nodes.run(seconds(10));
     assert_eq!((voters(&nodes, 3), nodes.failed_in(3)), (3, 1));
 }

@@ -288,9 +288,8 @@ fn forget_3(nodes: &mut Nodes, successor: usize) {
     });
     nodes.forget(successor, &[3], Reach::Everyone);
     nodes.until(seconds(10), "host 3 is forgotten", |nodes| {
-        (0..3).all(|host| nodes.failed_in(host) == 0)
+        (0..3).all(|host| nodes.failed_in(host) == 0) && nodes.tally().forgotten == 1
     });
-    assert_eq!(nodes.tally().forgotten, 1);
 }
 
 /// Restarts host 3 after `weft forget` has removed it, and waits until it learns of the removal and
@@ -385,6 +384,10 @@ fn random_schedules_hold_every_invariant() {
     assert!(sum.tally.endpoints > SEEDS, "schedules do something");
     assert_eq!(sum.hosts.1, 25, "some are large");
     for (name, count) in sum.tally.rows() {
+        // `random_replacements_lose_no_capacity` covers these.
+        if ["replacements", "duplicates"].contains(&name) {
+            continue;
+        }
         assert!(count > 0, "{name} never happens");
     }
 }
