@@ -16,9 +16,9 @@ const MAX_CONCURRENT: usize = 16;
 /// Maximum number of concurrent attempts to forgotten (removed) nodes. The limit is separate, so
 /// that these attempts do not delay other targets.
 const MAX_FORGOTTEN: usize = 2;
-/// Multiplies the maximum backoff for nodes removed with `weft forget`, which are unlikely to
-/// return.
-const FORGOTTEN_BACKOFF: u32 = 5;
+/// Multiplies the maximum backoff for removed nodes, which are unlikely to return. With more such
+/// nodes, their number is the factor, so that years of replaced hosts do not add attempts.
+const FORGOTTEN_BACKOFF: usize = 5;
 
 /// A target to dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,8 +93,9 @@ impl Dialer {
 
     /// Records a failed attempt, and schedules the next one after a backoff.
     pub(crate) fn failed(&mut self, target: Target, jitter: Duration, now: Instant) {
-        let factor = if target.is_forgotten() { FORGOTTEN_BACKOFF } else { 1 };
-        let longest = self.longest * factor;
+        let forgotten = self.queues[1].waiting.len().max(FORGOTTEN_BACKOFF);
+        let factor = if target.is_forgotten() { forgotten } else { 1 };
+        let longest = self.longest.saturating_mul(factor.try_into().unwrap_or(u32::MAX));
         if let Some(mut attempt) = self.take(target) {
             attempt.failures = attempt.failures.saturating_add(1);
             attempt.at = Some(now + attempt.pause + jitter.min(attempt.pause / 4));
@@ -214,6 +215,25 @@ mod tests {
         assert_eq!(pauses, [1, 2, 4, 8, 8, 8, 8, 8]);
         dialer.drop_target(target);
         assert_eq!(dialer.poll_timeout(), None);
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
+    fn attempts_do_not_grow_with_the_number_of_removed_nodes() {
+        let start = Instant::now();
+        let mut dialer = Dialer::new(OWN, SECOND, SECOND * 4);
+        for byte in 0..200 {
+            dialer.want(Target::Forgotten(NodeId::from_bytes([byte; 16])), start);
+        }
+        let mut attempts = [0; 2];
+        for second in 0..8000 {
+            let now = start + SECOND * second;
+            for target in dialer.due(now) {
+                attempts[second as usize / 4000] += 1;
+                dialer.failed(target, Duration::ZERO, now);
+            }
+        }
+        assert!((900..1100).contains(&attempts[1]), "one in four seconds: {attempts:?}");
     }
 
     #[test]
