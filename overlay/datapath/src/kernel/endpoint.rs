@@ -191,7 +191,8 @@ async fn complete(
         addresses: wanted.addresses.clone(),
         routes: wanted.routes.clone(),
     };
-    sandbox::configure(inside, sandbox, &interface).await
+    sandbox::configure(inside, sandbox, &interface).await?;
+    link::wait_until_running(network, &wanted.port).await
 }
 
 /// The bridge end of a veth pair.

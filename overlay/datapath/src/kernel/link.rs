@@ -18,8 +18,10 @@ use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::namespace::Namespace;
 
-/// The interval for polling whether a link is gone.
+/// The interval for polling whether a link is gone or running.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The kernel processes carrier changes at least once a second.
+const RUNNING_POLLS_MAX: usize = 1000;
 
 /// Above this number, or for most of the links, a dump is cheaper than a request for each link.
 const SINGLE_READS_MAX: usize = 32;
@@ -51,6 +53,8 @@ pub struct Link {
     pub group: u32,
     /// The link uses ARP or neighbour discovery, unlike a tunnel.
     pub(crate) resolves: bool,
+    /// The kernel has processed the link's carrier, so a bridge forwards frames on the link.
+    is_running: bool,
     pub(crate) data: Option<InfoData>,
 }
 
@@ -82,6 +86,7 @@ impl Link {
             peer_namespace: None,
             group: 0,
             resolves: !flags.contains(LinkFlags::Noarp),
+            is_running: flags.contains(LinkFlags::Running),
             data: None,
         };
         for attribute in message.attributes {
@@ -149,6 +154,22 @@ async fn look_up(
 /// [`NetlinkError::NoLink`] when it does not.
 pub async fn get(connection: &mut Connection, name: &str) -> Result<Link, NetlinkError> {
     find(connection, name).await?.ok_or_else(|| NetlinkError::NoLink(name.to_owned()))
+}
+
+/// Waits until a link that has just gained its carrier passes frames. A kernel worker activates
+/// the link, and may be late on a busy host.
+pub(crate) async fn wait_until_running(
+    connection: &mut Connection,
+    name: &str,
+) -> Result<(), NetlinkError> {
+    for _ in 0..RUNNING_POLLS_MAX {
+        let link = get(connection, name).await?;
+        if link.is_running || !link.carrier {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Reads all links of the namespace: `ip link show`.
