@@ -5,11 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::select_all;
 use socket2::{Domain, Type};
 use tokio::net::TcpSocket;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use weft_names::Transport;
 
 use super::socket_pool::{Route, SocketPool};
@@ -33,24 +32,26 @@ pub(super) async fn forward(
     transport: Transport,
 ) -> Option<Vec<u8>> {
     let mut servers = servers.iter();
-    let mut running = FuturesUnordered::new();
+    // `FuturesUnordered` would yield after each poll, which wakes another worker thread.
+    let mut running = Vec::new();
     let mut failure = None;
     loop {
         if let Some((server, from)) = servers.find_map(|one| Some((*one, route(one.ip())?))) {
-            running.push(async move {
-                (
-                    timeout(SERVER_TIMEOUT, exchange(pool, server, from, query, transport)).await,
-                    from,
-                )
-            });
+            running.push(Box::pin(async move {
+                let exchange = exchange(pool, server, from, query, transport);
+                (timeout(SERVER_TIMEOUT, exchange).await, from)
+            }));
         }
-        let finished = tokio::select! {
-            finished = running.next() => finished,
-            () = sleep(NEXT_SERVER_AFTER) => continue,
+        if running.is_empty() {
+            return failure.or_else(|| weft_names::deny(query));
+        }
+        let Ok((finished, index, _)) = timeout(NEXT_SERVER_AFTER, select_all(&mut running)).await
+        else {
+            continue;
         };
+        drop(running.remove(index));
         match finished {
-            None => return failure.or_else(|| weft_names::deny(query)),
-            Some((Ok(Ok(answer)), _)) => {
+            (Ok(Ok(answer)), _) => {
                 if answer.get(3).is_some_and(|code| !RETRIED_CODES.contains(&(code & 15))) {
                     return Some(answer);
                 }
@@ -58,8 +59,8 @@ pub(super) async fn forward(
             }
             // Treat a server without a route as absent, and do not return SERVFAIL. After SERVFAIL
             // for a search domain, musl gives up without trying the plain container name.
-            Some((Ok(Err(error)), Route::Container)) if is_unroutable(&error) => {}
-            Some(_) => failure = failure.or_else(|| weft_names::fail(query)),
+            (Ok(Err(error)), Route::Container) if is_unroutable(&error) => {}
+            _ => failure = failure.or_else(|| weft_names::fail(query)),
         }
     }
 }
