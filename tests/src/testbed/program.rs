@@ -46,6 +46,7 @@ pub(super) fn runtime_prefix(name: &str) -> PathBuf {
 }
 
 /// Builds a command for the binary under test, without this process's `WEFT_*` variables.
+/// `WEFT_FAST_PATH` is kept, so that a whole suite can run without the fast path.
 pub(super) fn command() -> Command {
     command_of(&weft_binary())
 }
@@ -54,7 +55,7 @@ pub(super) fn command() -> Command {
 pub(super) fn command_of(weft: &Path) -> Command {
     let mut command = Command::new(weft);
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("WEFT_") {
+        if name.to_string_lossy().starts_with("WEFT_") && name != "WEFT_FAST_PATH" {
             command.env_remove(name);
         }
     }
