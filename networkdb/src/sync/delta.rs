@@ -109,6 +109,22 @@ impl Sync {
         }
     }
 
+    /// Requests the deletions of detached peers that still have entries here. A third node can pass
+    /// on such entries after their owner has stopped announcing its deletions.
+    pub(crate) fn pull_from_detached(&mut self, most: usize) {
+        let mut stale = Vec::new();
+        for (network, replica) in self.replicas.iter().filter(|(id, _)| self.is_attached(**id)) {
+            for (owner, log) in replica.logs().filter(|(_, log)| log.live_entries() > 0) {
+                if !self.takes_part(owner, *network) && self.peers.is_up(owner) {
+                    stale.push((*network, owner, log.extent().clone()));
+                }
+            }
+        }
+        for (network, owner, extent) in stale.into_iter().take(most) {
+            self.pull(owner, network, vec![(owner, extent)]);
+        }
+    }
+
     fn await_log(
         &mut self,
         network: NetworkId,

@@ -10,9 +10,9 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::table::replica::Replica;
 
-/// Maximum number of extra messages of each of two kinds per anti-entropy round: checks of peers
-/// whose cluster-wide records are not synchronised yet, and announcements for networks that this
-/// node has detached from.
+/// Maximum number of extra messages of each kind per anti-entropy round: checks of peers whose
+/// cluster-wide records are not synchronised yet, announcements for networks that this node has
+/// detached from, and requests to peers that have detached.
 const EXTRA_CHECKS: usize = 16;
 
 impl Sync {
@@ -40,6 +40,7 @@ impl Sync {
         let unsynced = self.peers.unsynced().into_iter().filter(|peer| !checked.contains(peer));
         unsynced.take(EXTRA_CHECKS).collect::<Vec<_>>().into_iter().for_each(|p| self.check(p));
         self.announce_detached(EXTRA_CHECKS);
+        self.pull_from_detached(EXTRA_CHECKS);
     }
 
     /// Brings the next anti-entropy round forward after a change.

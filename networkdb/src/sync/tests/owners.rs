@@ -248,6 +248,23 @@ fn rule_7_deletes_of_a_detach_arrive_though_the_node_restarted_meanwhile() {
 }
 
 #[test]
+fn rule_7_a_detached_nodes_entry_does_not_return_through_a_third_node() {
+    let mut cluster = Cluster::attached(3);
+    cluster.detach(2);
+    cluster.create(0, "k", "v");
+    cluster.run(10);
+    cluster.detach(0);
+    cluster.run(3_500);
+    cluster.detach(1);
+    cluster.attach(1);
+    cluster.run(3_500);
+    cluster.deliver(2, 1, push(id(0), vec![record(1, "k", Some("v"))]));
+    assert_eq!(cluster.value(1, "k").as_deref(), Some("v"));
+    cluster.run(3_500);
+    assert_eq!(cluster.value(1, "k"), None);
+}
+
+#[test]
 fn rule_7_attachments_of_others_survive_a_restart() {
     let mut cluster = Cluster::attached(3);
     cluster.isolate(0);
