@@ -68,8 +68,8 @@ pub(crate) use policy::{
     PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 pub(crate) use quorum::{QuorumArgs, QuorumCommand};
+pub(crate) use service::{LocalScope, ServiceInspectArgs, ServiceOptions};
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
-pub(crate) use service::{ServiceInspectArgs, ServiceOptions};
 pub(crate) use swarm::{SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
@@ -133,6 +133,9 @@ pub fn definition() -> clap::Command {
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
         .mut_subcommand("service", |service| {
             service.subcommand(inspect).mut_subcommand("create", ServiceOptions::augment_args)
+        })
+        .mut_subcommand("network", |group| {
+            group.mut_subcommand("create", network::DockerFlag::augment_args)
         })
         .mut_subcommand("forget", |forget| {
             ForgetFailed::augment_args(forget)
@@ -198,6 +201,8 @@ impl Invocation {
             Some(("events", args, _)) => {
                 event::parse(args).map(|args| Self::Released(Box::new(Command::Events(args))))
             }
+            Some(("network", _, Some(("create", args)))) => network::parse_create(args)
+                .map(|args| Self::Released(Box::new(Command::Network(args)))),
             Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
             Some(("invite", args, _)) => InviteArgs::from_arg_matches(args).map(Self::Invite),
             Some(("expose", args, _)) => ExposeArgs::from_arg_matches(args).map(Self::Expose),

@@ -8,6 +8,7 @@
 pub mod declarations;
 mod desired;
 mod entries;
+pub mod locality;
 #[doc(hidden)]
 pub mod port_conflicts;
 pub mod port_edits;

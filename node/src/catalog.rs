@@ -8,7 +8,7 @@ mod duplicates;
 mod storage;
 mod tracker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -70,6 +70,8 @@ impl Container {
 pub struct Network {
     containers: BTreeMap<EndpointId, Arc<Container>>,
     services: Arc<[Service]>,
+    /// The names of the services that prefer local backends, in lower case.
+    local_first: Arc<BTreeSet<String>>,
 }
 
 impl Network {
@@ -91,6 +93,26 @@ impl Network {
     /// Returns the containers that receive the new connections of each virtual IP.
     pub fn backends(&self) -> BTreeMap<IpAddr, Vec<&Container>> {
         select_backends(self.containers().map(|(_, container)| container))
+    }
+
+    /// Like [`Self::backends`], for the clients on one node.
+    pub fn backends_for(&self, node: NodeId) -> BTreeMap<IpAddr, Vec<&Container>> {
+        let mut backends = self.backends();
+        for (address, all) in backends.iter_mut().filter(|_| !self.local_first.is_empty()) {
+            let Some(local) = all.iter().find(|one| one.node == node) else { continue };
+            let service = self.services.iter().find(|one| one.addresses.contains(address));
+            let name = service.map(|one| one.name.name.as_str());
+            let name = name.or_else(|| weft_names::service_of_task(&local.names));
+            if name.is_some_and(|name| self.prefers_local(name)) {
+                all.retain(|one| one.node == node);
+            }
+        }
+        backends
+    }
+
+    /// Whether a service's virtual IP prefers the backends on the client's host.
+    pub fn prefers_local(&self, service: &str) -> bool {
+        self.local_first.contains(&service.to_ascii_lowercase())
     }
 }
 
@@ -215,7 +237,10 @@ impl Catalog {
         let networks = Arc::make_mut(&mut self.networks);
         let network = Arc::make_mut(networks.entry(id).or_default());
         change(network);
-        if network.containers.is_empty() && network.services.is_empty() {
+        if network.containers.is_empty()
+            && network.services.is_empty()
+            && network.local_first.is_empty()
+        {
             networks.remove(&id);
         }
     }

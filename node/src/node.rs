@@ -77,6 +77,7 @@ pub struct Node {
     pub(crate) voting: Voting,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
+    is_locality_outdated: bool,
     /// A policy, network or member has changed since the policies were compared with their copies.
     are_policies_outdated: bool,
     /// False during [`Node::new`], whose caller may still have to report a rollback.
@@ -129,6 +130,7 @@ impl Node {
             tracker,
             voting,
             are_services_outdated: true,
+            is_locality_outdated: true,
             are_policies_outdated: true,
             can_repair_policies: false,
             lost: BTreeMap::new(),
@@ -318,6 +320,9 @@ impl Node {
                 self.tracker.set_services(network.id, services);
             }
         }
+        if std::mem::take(&mut self.is_locality_outdated) {
+            self.tracker.set_local_first(crate::access::locality::all(self));
+        }
     }
 
     /// Updates the policies' copies, and returns whether it wrote a record.
@@ -363,7 +368,12 @@ impl Node {
 
     fn update_catalog(&mut self, output: &weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
+        self.is_locality_outdated |= matches!(
+            output,
+            Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }
+        );
         if let Db::Table(event) = output {
+            self.is_locality_outdated |= &*event.table == crate::access::declarations::TABLE;
             self.tracker.handle_table_event(&self.db, event, now);
         } else if let Db::Member(
             MemberEvent::Up(Member { id, .. }) | MemberEvent::Left(id) | MemberEvent::Forgotten(id),

@@ -47,6 +47,13 @@ pub struct ServiceSpec {
     pub published: Option<Publication>,
 }
 
+/// The resource `/networks/{network}/services/{service}/locality`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Locality {
+    /// The virtual IP uses only the backends on the client's host, while one of them is healthy.
+    pub prefer_local: bool,
+}
+
 /// A wrapper of the client that makes the requests for exposed networks and services.
 #[derive(Debug, Clone, Copy)]
 pub struct Access<'a>(pub &'a Client);
@@ -76,6 +83,20 @@ impl Access<'_> {
     pub async fn create_service(self, spec: &ServiceSpec) -> Called<ServiceResource> {
         self.0.send(Method::POST, Target::new("/services/configured"), spec).await
     }
+
+    /// Reads how a service's virtual IP selects backends.
+    pub async fn locality(self, service: &ServiceResource) -> Called<Locality> {
+        self.0.get(locality(service)).await
+    }
+
+    /// Sets how a service's virtual IP selects backends, regardless of labels.
+    pub async fn set_locality(self, service: &ServiceResource, new: Locality) -> Called<Locality> {
+        self.0.send(Method::PUT, locality(service), &new).await
+    }
+}
+
+fn locality(ServiceResource { network_id, name, .. }: &ServiceResource) -> Target {
+    Target::new(format!("/networks/{network_id}/services/{}/locality", segment(name)))
 }
 
 fn exposure(network: &str) -> Target {

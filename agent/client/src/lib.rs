@@ -7,6 +7,7 @@ pub mod access;
 pub mod client;
 pub mod config;
 pub mod docker_names;
+pub mod docker_networks;
 pub mod engine;
 pub mod exit_reason;
 pub mod failed_nodes;

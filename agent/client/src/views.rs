@@ -6,6 +6,7 @@
 //! falls back to the older routes.
 
 mod event;
+mod inventory;
 mod listing;
 mod trace;
 
@@ -17,6 +18,7 @@ use crate::client::{Called, Client, ClientError, Target, WatchStream, events_tar
 use crate::failed_nodes::FailedNodes;
 
 pub use event::{Event, Severity, Topic};
+pub use inventory::{Inventory, InventoryItem};
 pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
 pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
 
@@ -45,6 +47,11 @@ impl Views<'_> {
         };
         let target = Target::new("/cluster/services").optional("network", &query.network);
         or_released(self.0.get(target).await, released).await
+    }
+
+    /// Collects the containers' Compose projects and published ports from their nodes.
+    pub async fn inventory(self) -> Called<Inventory> {
+        self.0.get(Target::new("/cluster/inventory")).await
     }
 
     /// Runs the doctor's checks on one node, or on all.

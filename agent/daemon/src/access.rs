@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
-use weft_agent_client::access::{ExposeRequest, ExposureResource, ServiceSpec};
+use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_api::access::Publication;
 use weft_api::control::{ControlError, ServiceResource};
@@ -267,5 +267,18 @@ impl AccessApi for HostAccess {
     async fn create_service(self: Arc<Self>, spec: ServiceSpec) -> Answer<ServiceResource> {
         let tasks = self.tasks.clone();
         tasks.run(async move { self.create(spec).await }).await?
+    }
+
+    async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
+        self.diagnostics.locality(self.definitions.resolve(&network).await?.id, service).await
+    }
+
+    async fn set_locality(
+        &self,
+        network: NetworkRef,
+        service: String,
+        new: Locality,
+    ) -> Answer<Locality> {
+        self.services.set_locality(&network, &service, new).await.map(|()| new)
     }
 }

@@ -1,5 +1,7 @@
 //! Implements the control API by passing each call to its component.
 
+mod docker_networks;
+
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -31,6 +33,7 @@ use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
+use crate::docker::Plugin;
 use crate::endpoints::Endpoints;
 use crate::engine::Holds;
 use crate::host::{HostRouting, WireGuard};
@@ -59,6 +62,7 @@ pub(crate) struct Handlers {
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) access: Option<Arc<HostAccess>>,
     pub(crate) policies: Option<Arc<Policies>>,
+    pub(crate) docker: Option<Arc<Plugin>>,
 }
 
 /// A source of [`Handlers`]. It lets `compat::Api` share their implementation of the API.
@@ -175,11 +179,19 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|api| async move { api.networks.create(request).await }).await
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create(request).await?).await
+        })
+        .await
     }
 
     async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|api| async move { api.networks.create_overlapping(request).await }).await
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create_overlapping(request).await?).await
+        })
+        .await
     }
 
     async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
@@ -193,6 +205,7 @@ impl<S: HandlerSource> ControlApi for S {
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
         self.run(|api| async move {
             if held == HeldByEngine::Refuse {
+                api.await_unused(&network).await?;
                 return api.networks.delete(&network).await;
             }
             api.holds.force_release(&network).await?;

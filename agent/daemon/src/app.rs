@@ -231,7 +231,7 @@ impl App {
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
-        let diagnostics = controller.new_diagnostics(plugin);
+        let diagnostics = controller.new_diagnostics(plugin.clone());
         let mut tasks =
             Supervisor::start(controller.tasks.clone(), |stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
@@ -278,6 +278,7 @@ impl App {
         let api = Arc::new(Handlers {
             access: Some(access),
             policies: Some(policies),
+            docker: plugin,
             ..controller.new_handlers(diagnostics.clone())
         });
         tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
@@ -408,6 +409,7 @@ async fn start_docker(
     tasks.background.spawn_on(&plugin, Plugin::collect_garbage);
     tasks.background.spawn_on(&plugin, Plugin::follow_names);
     tasks.background.spawn_on(&plugin, Plugin::await_swarm_network);
+    tasks.background.spawn_on(&plugin, Plugin::provision_networks);
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),

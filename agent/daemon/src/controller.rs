@@ -295,6 +295,7 @@ impl Controller {
             diagnostics,
             access: None,
             policies: None,
+            docker: None,
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::core::CoreHandle;
 const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long to wait for the initial sync after a join or a start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A read-only view of the cluster's networks.
 #[derive(Debug)]
@@ -160,6 +161,21 @@ impl Definitions {
                 return Ok(());
             }
         }
+    }
+
+    /// Waits briefly for the tables of a network that this node has just attached to, so that its
+    /// first container can resolve and reach the containers of peers.
+    pub(crate) async fn wait_for_tables(&self, network: NetworkId) -> Answer<()> {
+        let deadline = std::time::Instant::now() + SYNC_TIMEOUT;
+        let is_waiting = move |node: &mut Node, now| {
+            now < deadline
+                && node.db().is_fetching(network, now)
+                && node.catalog().network(network).records().all(|(_, it)| it.node == node.id())
+        };
+        while self.core.with_node(is_waiting).await? {
+            tokio::time::sleep(TABLES_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Completes at the next change of the definitions. Call it before reading them.

@@ -6,8 +6,10 @@
 mod access;
 mod added_addresses;
 mod directory;
+mod docker_networks;
 mod doctor;
 mod events;
+mod inventory;
 mod metrics;
 mod monitor;
 mod peer_client;

@@ -22,6 +22,7 @@ mod network_match;
 mod networks;
 mod pool_id;
 mod pool_retries;
+mod provisioner;
 mod recent_subnets;
 mod records;
 mod refusals;
@@ -70,6 +71,7 @@ use pool_retries::PoolRetries;
 use records::Records;
 use refusals::Refusals;
 
+pub(crate) use provisioner::admit;
 pub use server::PluginServer;
 pub(crate) use swarm_repair::has_unallocated;
 
@@ -125,6 +127,7 @@ struct State {
     pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
     refusals: Refusals,
+    provisioner: provisioner::Provisioner,
     recent_subnets: recent_subnets::RecentSubnets,
     /// The connection for periodic reads from the engine's API.
     polled_engine: watch::Sender<Option<Engine>>,

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::Deserialize;
 use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_names::TASKS;
 
@@ -201,7 +202,8 @@ impl EngineApi {
                 Network::default()
             });
             place.is_internal = network.internal;
-            let misplaced = details::weft_labels(network.labels.unwrap_or_default());
+            let mut misplaced = details::weft_labels(network.labels.unwrap_or_default());
+            misplaced.remove(DOCKER_OPTION);
             if !misplaced.is_empty() {
                 details.network_labels.insert(place.network_name.clone(), misplaced);
             }

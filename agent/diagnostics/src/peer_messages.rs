@@ -16,7 +16,7 @@ use weft_policy::{Interface, Member, Port, Via};
 
 use crate::doctor::policy::Bypass;
 
-pub use call::{Call, DoctorDepth, HostPathRequest, Observations, WatchRequest};
+pub use call::{Call, DoctorDepth, HostPathRequest, NetworkChange, Observations, WatchRequest};
 
 /// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;

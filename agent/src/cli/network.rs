@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use clap::{Args, Subcommand};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_networks::DOCKER_OPTION;
 
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
 use crate::cli::{Connection, Output};
@@ -44,6 +45,7 @@ pub enum NetworkCommand {
 #[command(after_help = "\
 Examples:
   weft network create blue
+  weft network create shop --docker      # also in Docker, on every host
   weft network create green --ipv6 --internal
   weft network create red --subnet 10.9.0.0/16 --gateway 10.9.0.1 --ip-range 10.9.128.0/17
   weft network create both --subnet 10.8.0.0/24 --subnet fd00:8::/64 --mtu 1400")]
@@ -103,6 +105,24 @@ pub struct NetworkCreateArgs {
     pub ipam_options: Vec<KeyValue>,
 }
 
+// An additional flag of `weft network create`. Clap would use a doc comment as the command's help.
+#[derive(Debug, Args)]
+pub(crate) struct DockerFlag {
+    /// Also create the network in the Docker Engine of every host, now and later. On a Swarm
+    /// manager, create one attachable Swarm network instead
+    #[arg(long, display_order = 0)]
+    docker: bool,
+}
+
+/// Parses `weft network create`, in which `--docker` stands for a network option.
+pub(super) fn parse_create(matches: &ArgMatches) -> Result<NetworkArgs, clap::Error> {
+    let mut args = NetworkCreateArgs::from_arg_matches(matches)?;
+    if DockerFlag::from_arg_matches(matches)?.docker {
+        args.options.push(KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() });
+    }
+    Ok(NetworkArgs { command: NetworkCommand::Create(args) })
+}
+
 /// Lists the cluster's networks.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -145,7 +165,8 @@ pub struct NetworkInspectArgs {
 /// Removes networks from the whole cluster, with their policies.
 ///
 /// The command fails if a network has endpoints on any node. A removed network's subnets can be
-/// reused, but its VXLAN network identifiers (VNIs) are never reused.
+/// reused, but its VXLAN network identifiers (VNIs) are never reused. A network that was created
+/// with `--docker` is also removed from Docker.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft network rm blue\n  weft network rm blue green")]
 pub struct NetworkRmArgs {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use ipnetwork::IpNetwork;
 use weft_api::access::PortMapping;
 
@@ -83,9 +83,23 @@ pub(crate) struct ServiceOptions {
     /// On the published ports, keep each client address on one backend until the backends change
     #[arg(long, requires = "publish")]
     pub(crate) sticky: bool,
-    /// On the published ports, use the node's own backends if it has a healthy one
-    #[arg(long, requires = "publish")]
-    pub(crate) prefer_local: bool,
+    /// Use a node's own backends if it has a healthy one. Without a value, this applies to the
+    /// published ports if `--publish` is given, and otherwise to the virtual IP
+    #[arg(long, require_equals = true, value_name = "SCOPE", requires_if("ports", "publish"))]
+    pub(crate) prefer_local: Option<Option<LocalScope>>,
+}
+
+/// The connections that prefer local backends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LocalScope {
+    /// Connections to the published ports
+    Ports,
+    /// Containers' connections to the virtual IP
+    Vip,
+    /// Both kinds of connections
+    All,
+    /// Neither kind
+    None,
 }
 
 /// Lists services, including Swarm services.

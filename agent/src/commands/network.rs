@@ -1,5 +1,7 @@
 //! `weft network`.
 
+mod engines;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -8,6 +10,7 @@ use weft_agent_client::access::Access;
 use weft_agent_client::client::Client;
 use weft_agent_client::client::{Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
@@ -77,6 +80,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
             !network_options::is_read(key)
+                && (*key != GATEWAY_OPTION || !is_provisioned(&request.options))
                 && network_options::encryption(key, value)
                     == network_options::EncryptionRequest::Unsaid
         };
@@ -86,12 +90,14 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
             ));
         }
     }
+    let engines = &engines::wait(&client, &network).await?;
     if args.output.json {
-        return output::json(&network);
+        output::json(&engines::Created { network: &network, engines })?;
+    } else {
+        output::line(&network.id.to_string())?;
+        output::say(&format!("`{}` has {}", network.name, pools(&network)));
     }
-    output::line(&network.id.to_string())?;
-    output::say(&format!("`{}` has {}", network.name, pools(&network)));
-    Ok(())
+    engines::report_creation(&network, engines)
 }
 
 /// Prints a warning if this host cannot use the new network, or if the network's name differs from
@@ -166,21 +172,21 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     let held = if args.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     for network in &args.networks {
         let waiting = "waiting for the other members to accept the change";
-        let before = declared_for(&client, network).await;
+        let resource = client.network(network, Detail::Plain).await?;
+        let before = declared_for(&client, &resource.name).await;
         with_progress(waiting, client.delete_network(network, held)).await?;
         output::say(&format!("removed `{network}`"));
         before
             .iter()
             .for_each(|one| output::say(&output::printable(&format!("removed its {one}"))));
+        let engines = engines::wait(&client, &resource).await?;
+        engines::warn(&engines, &format!("may still have `{}`", resource.name));
     }
     Ok(())
 }
 
 /// Describes a network's policies and exposures. An older agent may be unable to list them.
-async fn declared_for(client: &Client, network: &str) -> Vec<String> {
-    let Ok(NetworkResource { name, .. }) = client.network(network, Detail::Plain).await else {
-        return Vec::new();
-    };
+async fn declared_for(client: &Client, name: &str) -> Vec<String> {
     let policies = Policies(client).list().await.unwrap_or_default().into_iter();
     let exposures = Access(client).exposures().await.unwrap_or_default().into_iter();
     let policies =
@@ -265,6 +271,7 @@ fn vnis(network: &NetworkResource) -> String {
 fn row(network: &NetworkResource) -> Vec<String> {
     let option = |name| (network.options.get(name).is_some_and(|value| value == "true"), name);
     let notes = [
+        (is_provisioned(&network.options), "docker"),
         (network.internal, "internal"),
         option(Definition::MULTICAST),
         option(Definition::FLOATING),

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde::Serialize;
 use tokio::time::Instant;
-use weft_agent_client::access::{Access, ServiceSpec};
+use weft_agent_client::access::{Access, Locality, ServiceSpec};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{ServiceView, Views};
@@ -12,8 +13,8 @@ use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
 
 use crate::cli::{
-    ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs, ServiceOptions,
-    ServiceRmArgs,
+    LocalScope, ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs,
+    ServiceOptions, ServiceRmArgs,
 };
 use crate::commands::output::{self, or_dash};
 use crate::commands::{listing, progress};
@@ -21,6 +22,15 @@ use crate::commands::{listing, progress};
 /// How long to wait for the hosts to report their backends.
 const BACKENDS_TIMEOUT: Duration = Duration::from_millis(1500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The JSON output of `weft service inspect`.
+#[derive(Serialize)]
+struct Inspection<'a> {
+    #[serde(flatten)]
+    view: &'a ServiceView,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    prefer_local: bool,
+}
 
 /// Creates, lists and removes services.
 pub(crate) async fn exec(command: ServiceCommand) -> Result<(), Failure> {
@@ -39,7 +49,10 @@ pub(crate) async fn create(
     let client = Client::new(args.connection.socket);
     let mut publication = Publication::default();
     (publication.ports, publication.from) = (options.publish, options.from);
-    (publication.sticky, publication.prefer_local) = (options.sticky, options.prefer_local);
+    let implied = if publication.ports.is_empty() { LocalScope::Vip } else { LocalScope::Ports };
+    let scope = options.prefer_local.map(|scope| scope.unwrap_or(implied));
+    publication.sticky = options.sticky;
+    publication.prefer_local = matches!(scope, Some(LocalScope::Ports | LocalScope::All));
     let published = Some(publication).filter(|publication| !publication.ports.is_empty());
     // Use the basic API route unless a fixed address or published port is requested, because older
     // agents lack the route that supports those options.
@@ -49,6 +62,11 @@ pub(crate) async fn create(
         let spec = ServiceSpec { service, addresses: options.ip, published };
         progress::with_progress("checking all nodes", Access(&client).create_service(&spec)).await?
     };
+    // Without a value, `--prefer-local` for published ports leaves the virtual IP unchanged.
+    if scope == Some(LocalScope::Vip) || options.prefer_local.flatten().is_some() {
+        let prefer_local = matches!(scope, Some(LocalScope::Vip | LocalScope::All));
+        Access(&client).set_locality(&made, Locality { prefer_local }).await?;
+    }
     let ServiceView { service, unhealthy, .. } = wait_for_backends(&client, made).await?;
     if service.containers.is_empty() && unhealthy.is_some() {
         let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
@@ -123,14 +141,17 @@ pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
             return Err(Failure::failed(error).with_hint("select one with --network"));
         }
     };
-    if args.output.json {
-        return output::json(view);
-    }
     let service = &view.service;
+    // An older agent lacks the route, and ignores the setting.
+    let Locality { prefer_local } = Access(&client).locality(service).await.unwrap_or_default();
+    if args.output.json {
+        return output::json(&Inspection { view, prefer_local });
+    }
+    let preference = if prefer_local { "; prefers local backends" } else { "" };
     output::fields(&[
         ("name", service.name.clone()),
         ("network", service.network.clone()),
-        ("address", joined(&service.addresses)),
+        ("address", joined(&service.addresses) + preference),
         ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
         ("backends", view.health()),
         ("published", or_dash(view.published.as_ref().map(describe))),

@@ -28,7 +28,7 @@ const SETTINGS: u8 = b'l';
 pub struct Declaration {
     /// The service's name, in lower case.
     pub service: String,
-    /// The service is a Swarm's, so only `publication` applies.
+    /// The service is a Swarm's, so only `publication` and `prefer_local` apply.
     pub is_task: bool,
     /// The container has no label `weft.service`, so `service` and `port` are defaults.
     pub is_implied: bool,
@@ -38,6 +38,9 @@ pub struct Declaration {
     pub addresses: Vec<IpAddr>,
     /// The published ports.
     pub publication: Option<Publication>,
+    /// The virtual IP prefers the backends on the client's host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefer_local: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -86,6 +89,12 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
         Some(((is_reachable, was_healthy, rank, endpoint), declarer))
     });
     ranked.collect::<BTreeMap<_, _>>().into_values().rev().collect()
+}
+
+/// Lists the service of each declaration that has `prefer_local`.
+pub(super) fn preferring_local(node: &Node, network: NetworkId) -> impl Iterator<Item = String> {
+    let all = values(node, network).map(|(_, value)| value.declaration);
+    all.filter(|one| one.prefer_local).map(|one| one.service)
 }
 
 /// Whether this node has received the declarations of a network's reachable nodes.

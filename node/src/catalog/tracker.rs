@@ -155,6 +155,18 @@ impl Tracker {
         }
     }
 
+    /// Replaces the services that prefer local backends, in all networks.
+    pub(crate) fn set_local_first(&mut self, mut all: BTreeMap<NetworkId, BTreeSet<String>>) {
+        for (id, _) in self.catalog.networks() {
+            all.entry(id).or_default();
+        }
+        for (id, names) in all {
+            if *self.catalog.network(id).local_first != names {
+                self.catalog.edit(id, |network| network.local_first = names.into());
+            }
+        }
+    }
+
     fn is_reachable(&self, db: &NetworkDb, container: &Container) -> bool {
         !self.unreachable.contains_key(&container.node) && !container.is_of_earlier_boot(db)
     }

@@ -1,7 +1,7 @@
 //! Installing Weft in a running Swarm with `weft swarm`, and keeping it there.
 
 mod image;
-mod package;
+pub(super) mod package;
 mod pools;
 mod redeployment;
 mod stack;

@@ -12,6 +12,7 @@ mod parity;
 mod podman;
 mod policies;
 mod port_upgrade;
+mod provisioning;
 mod published_service;
 mod routing_mesh;
 mod seeds;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use weft_agent_client::access::{ExposeRequest, ExposureResource, ServiceSpec};
+use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
 use weft_api::control::ServiceResource;
 
 use super::{Answer, NetworkRef};
@@ -23,4 +23,13 @@ pub trait AccessApi: Send + Sync + 'static {
     async fn exposures(&self) -> Answer<Vec<ExposureResource>>;
 
     async fn create_service(self: Arc<Self>, spec: ServiceSpec) -> Answer<ServiceResource>;
+
+    async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality>;
+
+    async fn set_locality(
+        &self,
+        network: NetworkRef,
+        service: String,
+        new: Locality,
+    ) -> Answer<Locality>;
 }

@@ -45,7 +45,9 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/invitations/{id}", delete(invitation::revoke))
         .route("/cluster/containers", get(view::containers))
         .route("/cluster/services", get(view::services))
+        .route("/cluster/inventory", get(view::inventory))
         .route("/cluster/doctor", get(view::doctor))
+        .route("/cluster/docker-networks", post(view::await_engines))
         .route("/cluster/failed", get(view::failed_nodes))
         .route("/cluster/trace", post(view::trace))
         .route("/cluster/events", get(view::events))
@@ -79,6 +81,10 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/events/follow", get(event::follow))
         .route("/services", get(service::list).post(service::create))
         .route("/networks/{network}/services/{service}", delete(service::remove))
+        .route(
+            "/networks/{network}/services/{service}/locality",
+            get(access::locality).put(access::set_locality),
+        )
         .route("/services/configured", post(access::create_service))
         .route("/exposures", get(access::list))
         .route("/networks/{network}/exposure", put(access::expose).delete(access::unexpose))

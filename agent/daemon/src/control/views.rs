@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
+use weft_agent_client::docker_networks::{DockerNetwork, NodeEngine};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
-    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Listing, ServiceView, Trace,
+    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Inventory, Listing, ServiceView, Trace,
 };
 use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
 
@@ -20,7 +21,12 @@ pub trait ClusterViews: Send + Sync + 'static {
 
     async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>>;
 
+    async fn inventory(&self) -> Answer<Inventory>;
+
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings>;
+
+    /// See [`DockerNetwork::await_engines`].
+    async fn await_engines(&self, network: DockerNetwork) -> Answer<Vec<NodeEngine>>;
 
     async fn failed_nodes(&self) -> Answer<FailedNodes>;
 

@@ -1,11 +1,13 @@
 //! Checks exposed networks and published ports, on this node and on all others.
 
 use futures_util::StreamExt;
+use weft_agent_client::access::Locality;
 use weft_agent_diagnostics::doctor;
 use weft_agent_diagnostics::peer_messages::Call;
+use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_api::control::{Check, ControlError, ErrorKind};
-use weft_node::{Node, access};
+use weft_node::{Node, access, release};
 
 use super::Diagnostics;
 use super::peer_client::Timeouts;
@@ -14,6 +16,7 @@ use crate::control::Answer;
 /// Timeouts for asking a node to check its support for host access. They leave time for the node to
 /// load its eBPF programs during the check.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
+const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
 const CONCURRENT_CALLS: usize = 64;
 const NODES_LISTED_MAX: usize = 5;
 
@@ -31,6 +34,23 @@ impl Diagnostics {
         status.error = status.error.or(refused);
         let closed = self.core.with_node(|node, _| ports_without_family(node)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
+    }
+
+    /// Reads a service's locality on a node of its network, because only those know the labels.
+    pub(crate) async fn locality(&self, network: NetworkId, service: String) -> Answer<Locality> {
+        let source = self.core.with_node(move |node, _| {
+            let attached =
+                node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+            let usable =
+                attached.filter(|it| it.state.is_live() && !release::is_older(it.boot.nonce));
+            usable.map(|it| it.id).min_by_key(|id| *id != node.id()).unwrap_or(node.id())
+        });
+        let call = Call::PrefersLocal(network, service);
+        Ok(Locality { prefer_local: self.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
+    }
+
+    pub(super) async fn prefers_local(&self, id: NetworkId, service: String) -> Answer<bool> {
+        self.core.with_node(move |node, _| node.catalog().network(id).prefers_local(&service)).await
     }
 
     /// Checks that every live node can load the eBPF programs that route replies, and can open

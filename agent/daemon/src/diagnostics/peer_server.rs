@@ -167,6 +167,8 @@ impl Diagnostics {
                     json(self.enforcer.await_edit((network, &name), stamp).await)
                 }
                 Call::Flows(query) => json(Ok(self.enforcer.flows(&query).await)),
+                Call::AwaitEngine(change) => json(self.await_engine(change).await),
+                Call::PrefersLocal(network, name) => json(self.prefers_local(network, name).await),
                 Call::CheckAccess(ports) => json(self.overlay.check_access(ports).await),
             }
         })

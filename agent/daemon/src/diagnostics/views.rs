@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
+use weft_agent_client::docker_networks::{DockerNetwork, NodeEngine};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{
-    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Listing, ServiceView, Trace,
+    ContainerView, DoctorQuery, EbpfMaps, Event, Findings, Inventory, Listing, ServiceView, Trace,
 };
 use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
 use weft_node::access;
@@ -38,8 +39,16 @@ impl ClusterViews for Diagnostics {
         Ok(Listing { items, unknown: directory.unknown })
     }
 
+    async fn inventory(&self) -> Answer<Inventory> {
+        self.cluster_inventory().await
+    }
+
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings> {
         self.diagnose_nodes(query.node).await
+    }
+
+    async fn await_engines(&self, network: DockerNetwork) -> Answer<Vec<NodeEngine>> {
+        self.await_all_engines(network).await
     }
 
     async fn failed_nodes(&self) -> Answer<FailedNodes> {

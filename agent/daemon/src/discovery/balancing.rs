@@ -79,7 +79,8 @@ impl Balancing {
         *is_complete = catalog.is_complete();
         for id in catalog.changed_networks(&self.applied) {
             let network = catalog.network(id);
-            let selected = network.backends().into_iter().map(|(address, all)| {
+            let selected = network.backends_for(node.unwrap_or_default());
+            let selected = selected.into_iter().map(|(address, all)| {
                 (address, all.into_iter().flat_map(|one| one.addresses.iter().copied()).collect())
             });
             let selected: BTreeMap<_, _> = selected.collect();

@@ -5,13 +5,14 @@ mod labels;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use weft_agent_client::access::Locality;
 use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::health;
 use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_ipam::Want;
 use weft_node::access::declarations::{self, Settings};
-use weft_node::access::{self, Published, stopping};
+use weft_node::access::{self, Published, locality, stopping};
 use weft_node::services::{Service, ServiceName, of_network, reservations};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
@@ -138,14 +139,34 @@ impl Services {
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.definitions.resolve(network).await?;
         self.edit_settings(definition.id, name, |_| None).await?;
+        self.write_locality(definition.id, name, None).await?;
         let was_published = self.set_published(definition.id, name, None).await?;
         if self.release(&definition, &name.to_ascii_lowercase(), |_| true).await? || was_published {
             self.journal
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));
             return Ok(());
         }
-        let text = format!("`{}` has no service `{name}`", definition.name);
-        Err(ControlError::not_found(text).with_hint("`weft service ls` lists the services"))
+        Err(no_service(&definition, name))
+    }
+
+    /// Sets whether an existing service's virtual IP prefers local backends.
+    pub(crate) async fn set_locality(
+        &self,
+        network: &NetworkRef,
+        name: &str,
+        locality: Locality,
+    ) -> Answer<()> {
+        let definition = self.definitions.resolve(network).await?;
+        if self.services_named(&definition, &name.to_ascii_lowercase()).await?.is_empty() {
+            return Err(no_service(&definition, name));
+        }
+        self.write_locality(definition.id, name, Some(locality.prefer_local)).await
+    }
+
+    async fn write_locality(&self, id: NetworkId, name: &str, value: Option<bool>) -> Answer<()> {
+        let name = name.to_owned();
+        let write = move |node: &mut Node, now| locality::set(node, (id, &name), value, now);
+        self.core.with_node(write).await?.map_err(|error| ControlError::invalid(error.to_string()))
     }
 
     /// Writes the record of a service's published ports. Returns whether they have changed.
@@ -221,6 +242,11 @@ impl Services {
             })
             .await
     }
+}
+
+fn no_service(network: &Definition, name: &str) -> ControlError {
+    ControlError::not_found(format!("`{}` has no service `{name}`", network.name))
+        .with_hint("`weft service ls` lists the services")
 }
 
 /// Returns the part of a service whose problems are reported. It omits the backends that are

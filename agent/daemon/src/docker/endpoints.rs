@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
+use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
@@ -117,6 +118,9 @@ impl Plugin {
         if self.engine_endpoints.policies(definition.id).is_some() {
             let (dns, engine_endpoint) = (self.dns.clone(), request.endpoint_id.clone());
             self.tasks.spawn(first_connections::resend(dns, key.clone(), engine_endpoint));
+        }
+        if is_provisioned(&definition.options) {
+            self.definitions.wait_for_tables(definition.id).await?;
         }
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
         // if the namespace does not exist yet: engines before version 28 create it after this call.

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
 use weft_agent_client::network_options::{self, bridge};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
+use weft_node::endpoints::EgressProvider;
 use weft_node::swarm::SWARM_IPAM_OPTION;
 
 use super::settings::Settings;
@@ -122,6 +124,9 @@ impl NetworkSpec {
         let mut options = self.settings.others.clone();
         options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
         options.extend(more);
+        if is_provisioned(&options) && self.settings.way_out == EgressProvider::Weft {
+            options.insert(GATEWAY_OPTION.to_owned(), "weft".to_owned());
+        }
         if let Some(vnis) = &self.settings.vnis {
             options.insert(VXLAN_IDS.to_owned(), vnis.clone());
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use weft_agent_client::docker_names::{LOCAL_PREFIX, SHORT_ID_LENGTH, is_engine_local};
+use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::{IpamData, Scope};
@@ -74,8 +75,14 @@ impl Plugin {
                 .with_hint("omit --ipv4=false, or add --ipv6"));
         }
         let (definition, from) = self.resolve_network(&id, &spec).await?;
-        let attached_for =
-            if is_swarm_network(&id) { AttachedFor::Endpoints } else { AttachedFor::TheNetwork };
+        // An idle engine must not block the deletion of a network that is removed for all nodes.
+        let is_agents =
+            spec.settings.cluster_network.is_some() && is_provisioned(&spec.settings.others);
+        let attached_for = if is_swarm_network(&id) || is_agents {
+            AttachedFor::Endpoints
+        } else {
+            AttachedFor::TheNetwork
+        };
         let hold = Hold {
             engine_network: id,
             network: definition.id,
@@ -314,6 +321,11 @@ impl Plugin {
         }
         let Some(network) = self.holds.release(id).await? else { return Ok(()) };
         let definition = self.definitions.get(network).await?;
+        if definition.as_ref().is_some_and(|it| is_provisioned(&it.options))
+            && !is_swarm_network(id)
+        {
+            self.state.provisioner.request_round();
+        }
         if definition.is_some_and(|definition| is_created_by_docker(&definition))
             && !is_swarm_network(id)
         {

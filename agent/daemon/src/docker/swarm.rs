@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::Definition;
 use weft_api::control::ControlError;
@@ -25,7 +26,7 @@ use super::networks::{check_swarm_owner, create_hint, own_name};
 use super::pool_id::PoolId;
 use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
-use super::swarm_listing::{SWARM_OPTION, SwarmListing, swarm_id};
+use super::swarm_listing::{SwarmListing, swarm_id};
 use super::transient::{RETRY_DELAY, concurrent_change};
 use super::{Plugin, checked_id};
 use crate::control::Answer;

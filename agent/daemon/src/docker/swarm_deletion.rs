@@ -4,6 +4,7 @@
 //! name or subnet. The remaining tasks then keep their devices until they stop (ADR 49).
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_networks::is_provisioned;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_api::Definition;
 use weft_api::control::ControlError;
@@ -26,7 +27,7 @@ impl Plugin {
         self.end_grants(id).await?;
         for definition in self.definitions.all().await? {
             if swarm_network_id(&definition) == Some(id) {
-                self.retire_removed(&definition).await?;
+                self.handle_removal(&definition).await?;
             }
         }
         Ok(())
@@ -38,8 +39,17 @@ impl Plugin {
         self.core.persist(writes).await
     }
 
+    /// Retires a network that the Swarm has removed, unless the agents must create it again.
+    pub(super) async fn handle_removal(&self, definition: &Definition) -> Answer<()> {
+        if is_provisioned(&definition.options) {
+            self.state.provisioner.request_round();
+            return Ok(());
+        }
+        self.retire_removed(definition).await
+    }
+
     /// Schedules a removed network's deletion for when its tasks have stopped.
-    pub(super) async fn retire_removed(&self, definition: &Definition) -> Answer<()> {
+    async fn retire_removed(&self, definition: &Definition) -> Answer<()> {
         // Withdraw the network's exposure to hosts (`weft expose`) and its published services.
         // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;

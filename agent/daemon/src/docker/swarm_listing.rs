@@ -5,16 +5,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 use weft_agent_client::client::segment;
+use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_client::engine::swarm::text;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::{Definition, NetworkId};
 use weft_node::swarm::swarm_network_id;
 
 use super::settings::CLUSTER_NETWORK;
-
-/// The network option with the id of the Swarm that the network was created for. Several Swarms can
-/// share a cluster, and each knows only its own networks.
-pub(super) const SWARM_OPTION: &str = "weft.swarm.id";
 
 /// A Swarm's networks.
 #[derive(Debug)]

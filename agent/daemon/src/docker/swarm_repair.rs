@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
+use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::NodeId;
 use weft_api::driver::Scope;
 use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
-use super::swarm_listing::{SWARM_OPTION, SwarmListing};
+use super::swarm_listing::SwarmListing;
 use crate::control::Answer;
 
 /// Interval between searches for networks whose removal this agent missed.
@@ -76,7 +77,7 @@ impl Plugin {
         for definition in all.iter().filter(|one| !self.is_retired(one)) {
             if listing.owns(definition) && listing.lacks(definition) {
                 self.end_grants(swarm_network_id(definition).unwrap_or_default()).await?;
-                self.retire_removed(definition).await?;
+                self.handle_removal(definition).await?;
             } else if listing.has_replaced(definition, &all) {
                 self.networks.delete_removed(definition).await?;
             }

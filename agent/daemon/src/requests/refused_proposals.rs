@@ -1,6 +1,7 @@
 //! Converts the cluster's refusal of a proposed network creation or deletion into an API error with
 //! a hint.
 
+use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_networkdb::ClaimError;
@@ -12,13 +13,14 @@ use crate::errors::{Names, listed};
 /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
 async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
     let definition = core.with_node(move |node, _| node.db().definition(id).cloned()).await;
-    let Ok(Some(Definition { subnets, internal, mtu, .. })) = definition else {
+    let Ok(Some(Definition { subnets, internal, mtu, options, .. })) = definition else {
         return String::new();
     };
     let subnets = subnets.iter().map(|subnet| subnet.pool.to_string());
     let internal = internal.then(|| "--internal".to_owned());
     let mtu = mtu.map(|mtu| format!("--mtu {mtu}"));
-    format!(": {}", subnets.chain(internal).chain(mtu).collect::<Vec<_>>().join(", "))
+    let docker = is_provisioned(&options).then(|| "--docker".to_owned());
+    format!(": {}", subnets.chain(internal).chain(mtu).chain(docker).collect::<Vec<_>>().join(", "))
 }
 
 async fn unanswered(core: &CoreHandle, members: &[NodeId], names: &Names) -> ControlError {

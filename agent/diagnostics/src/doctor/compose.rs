@@ -71,8 +71,8 @@ pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> 
             peers.iter().filter(|(_, theirs)| theirs.get(name).is_some_and(|one| one != id));
         let hosts: BTreeSet<&str> = others.map(|(host, _)| host.as_str()).collect();
         let hint = format!(
-            "to connect them, recreate the network on each host with `--ipam-opt network={name}`, \
-             or with the same `driver_opts` and subnet in a Compose file"
+            "to connect them, remove the network on each host, run `weft network create {name} \
+             --docker`, and mark it `external: true` in a Compose file"
         );
         (!hosts.is_empty()).then(|| {
             let detail = format!(

@@ -58,6 +58,22 @@ pub enum Call {
     AwaitPolicy(NetworkId, String, Stamp),
     /// Lists the flows that the receiver has recorded. The response is a `Vec<Flow>`.
     Flows(FlowQuery),
+    /// Waits until the receiver's Docker Engine has followed a change. The response is an
+    /// `EngineState`.
+    AwaitEngine(NetworkChange),
+    /// Asks whether a service's virtual IP prefers local backends. The response is a `bool`.
+    PrefersLocal(NetworkId, String),
+}
+
+/// The creation or deletion of a network with `--docker`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkChange {
+    /// The network's id.
+    pub id: NetworkId,
+    /// The network's name.
+    pub name: String,
+    /// Whether the change is the deletion.
+    pub is_deleted: bool,
 }
 
 /// Selects which checks of `weft doctor` run.

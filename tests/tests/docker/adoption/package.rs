@@ -18,7 +18,7 @@ fn token_file(docker: &Docker, command: &str) -> String {
 
 /// Starts the packaged agent on each node, and runs `weft swarm setup` as the Swarm guide
 /// describes.
-pub(super) async fn set_up(docker: &mut Docker) {
+pub(crate) async fn set_up(docker: &mut Docker) {
     for host in 0..docker.engines.len() {
         docker.start_packaged_agent(host).await;
     }

@@ -85,6 +85,7 @@ pub(super) fn stack(model: &Model, stack: usize, indexes: &[usize]) -> Value {
             network["driver_opts"] = json!({"gateway": "weft"});
         }
     }
+    let network = external_network(model, stack).unwrap_or(network);
     json!({"version": "3.8", "services": services, "networks": {"default": network}})
 }
 
@@ -107,7 +108,13 @@ pub(super) fn project(model: &Model, stack: usize, host: usize) -> Option<Value>
         network["ipam"]["config"] = json!([{"subnet": BLOG_SUBNET, "ip_range": BLOG_RANGE}]);
         network["driver_opts"] = json!({"gateway": "weft"});
     }
+    let network = external_network(model, stack).unwrap_or(network);
     (!services.is_empty()).then(|| json!({"services": services, "networks": {"default": network}}))
+}
+
+fn external_network(model: &Model, stack: usize) -> Option<Value> {
+    let network = json!({"name": model.stacks[stack].network(), "external": true});
+    (model.external_stack == Some(stack)).then_some(network)
 }
 
 pub(super) fn policy(stack: &Stack) -> Option<Value> {

@@ -100,6 +100,8 @@ pub(super) struct Model {
     pub(super) powered_off: Option<usize>,
     /// `None` if all nodes are managers, and with Compose.
     pub(super) only_manager: Option<usize>,
+    /// The stack whose network comes from `weft network create --docker`, with every third seed.
+    pub(super) external_stack: Option<usize>,
     /// Every service name and alias that a stack has ever had.
     pub(super) used_names: BTreeSet<String>,
 }
@@ -195,7 +197,15 @@ impl Model {
         stacks[BLOG].services[WEB].starts_first = true;
         stacks[BLOG].services[DB].is_dnsrr = true;
         let only_manager = (mode != Mode::Compose && seed % 2 == 1).then_some(0);
-        Self { mode, stacks, powered_off: None, only_manager, used_names: BTreeSet::new() }
+        let external_stack = (mode != Mode::Overlay && seed.is_multiple_of(3)).then_some(SHOP);
+        Self {
+            mode,
+            stacks,
+            powered_off: None,
+            only_manager,
+            external_stack,
+            used_names: BTreeSet::new(),
+        }
     }
 
     pub(super) fn apply(&mut self, step: Step) {

@@ -76,6 +76,7 @@ impl Cluster {
                     if old.policy.is_some() {
                         self.set_policy(stack);
                     }
+                    self.remove_external_network(stack).await;
                 }
             }
         }
@@ -93,7 +94,20 @@ impl Cluster {
         self.until(async || succeeded(&self.manager().docker(arguments))).await;
     }
 
+    async fn remove_external_network(&self, stack: usize) {
+        let network = self.model.stacks[stack].network();
+        let run = |verb| self.live_host().weft(&["network", verb, &network]);
+        if self.model.external_stack == Some(stack) && run("inspect").code == 0 {
+            self.until(async || succeeded(&run("rm"))).await;
+        }
+    }
+
     async fn deploy(&mut self, stack: usize, services: &[usize]) {
+        if self.model.external_stack == Some(stack) {
+            let create = ["network", "create", "--docker", &self.model.stacks[stack].network()];
+            let host = self.docker.testbed.hosts.iter().find(|it| it.name == self.manager().name);
+            self.until(async || succeeded(&host.expect("a host").weft(&create))).await;
+        }
         if self.model.mode == Mode::Compose {
             for host in self.model.live_hosts() {
                 self.update_project(stack, host);

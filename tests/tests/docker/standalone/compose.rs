@@ -166,7 +166,8 @@ async fn doctor_reports_repeated_containers_shared_names_and_unconnected_network
 #[tokio::test(flavor = "multi_thread")]
 async fn projects_that_copy_the_guides_network_block_span_hosts_and_stay_separate() {
     let docker = Shared::docker().await;
-    let guide = include_str!("../../../../docs/guides/docker.md").split("```yaml\n").skip(1);
+    let guide =
+        include_str!("../../../../docs/reference/docker-plugin.md").split("```yaml\n").skip(1);
     let blocks: Vec<&str> = guide.filter_map(|rest| rest.split("```").next()).collect();
     let versions = [(COMPOSE_5, blocks[0], "new"), ("/usr/bin/docker-compose", blocks[1], "old")];
     for (program, block, age) in versions {

@@ -9,7 +9,7 @@ use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
 
 use super::reports::{Cause, Problem};
-use super::syntax::{ADDRESS, PUBLISH, Request, SERVICE};
+use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE};
 use crate::access::check_gateway;
 use crate::control::Answer;
 use crate::discovery::check_service_support;
@@ -27,10 +27,12 @@ pub(super) fn place(
     problems: &mut Vec<Problem>,
 ) -> BTreeMap<EndpointId, Declaration> {
     let mut all = BTreeMap::new();
-    if request.service.is_some() {
+    let is_task = container.swarm_service.is_some();
+    if request.service.is_some() || (is_task && request.prefer_local) {
+        let label = if is_task { LOCAL_VIP } else { SERVICE };
         match suitable(places, |place| declaration(container, request, place)) {
             Ok(found) => all.extend(found),
-            Err(error) => problems.push(Problem::of_error(SERVICE, Cause::Placement, error)),
+            Err(error) => problems.push(Problem::of_error(label, Cause::Placement, error)),
         }
     }
     if request.publication.is_some() {
@@ -75,9 +77,10 @@ fn declaration(
     request: &Request,
     (endpoint, network): Place<'_>,
 ) -> Answer<Declaration> {
+    let common = Declaration { prefer_local: request.prefer_local, ..Declaration::default() };
     if let Some(service) = &container.swarm_service {
         let service = service.to_ascii_lowercase();
-        return Ok(Declaration { service, is_task: true, ..Declaration::default() });
+        return Ok(Declaration { service, is_task: true, ..common });
     }
     check_service_support(network)?;
     let mut ports = request.publication.iter().flat_map(|publication| &publication.ports);
@@ -99,5 +102,5 @@ fn declaration(
     let mut addresses = request.addresses.clone();
     addresses.retain(|ip| network.subnets.iter().any(|subnet| subnet.pool.contains(*ip)));
     let is_implied = request.service.is_none();
-    Ok(Declaration { service: name, is_implied, port, addresses, ..Declaration::default() })
+    Ok(Declaration { service: name, is_implied, port, addresses, ..common })
 }

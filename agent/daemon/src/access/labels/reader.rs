@@ -73,6 +73,7 @@ impl Reader {
             let opens_ports = |one: &Declaration| {
                 let mut open = published.iter().filter(|((_, name), _)| *name == one.service);
                 one.is_task
+                    && one.publication.is_some()
                     && !open.any(|(_, it)| Some(&it.publication) == one.publication.as_ref())
             };
             if swarm_service.is_none() && !is_mixed && declared.values().any(opens_ports) {
@@ -194,6 +195,10 @@ fn evaluate(
     if of_swarm.is_some_and(|service| service.is_dnsrr) && request.publication.take().is_some() {
         let reason = "published ports need a virtual IP, which `endpoint_mode: dnsrr` removes";
         problems.push(Problem::new(syntax::PUBLISH, Cause::Placement, reason));
+    }
+    if of_swarm.is_some_and(|it| it.is_dnsrr) && std::mem::take(&mut request.prefer_local) {
+        let reason = "it needs a virtual IP, which `endpoint_mode: dnsrr` removes";
+        problems.push(Problem::new(syntax::LOCAL_VIP, Cause::Placement, reason));
     }
     for (key, own) in container.labels.iter().filter(|(key, own)| labels[*key] != **own) {
         let reason = format!("the tasks also have this label, and their value `{own}` is ignored");

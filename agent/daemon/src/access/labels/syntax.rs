@@ -10,11 +10,12 @@ use super::reports::{Cause, Problem};
 
 pub(super) const SERVICE: &str = "weft.service";
 pub(super) const ADDRESS: &str = "weft.service.ip";
+pub(super) const LOCAL_VIP: &str = "weft.service.prefer-local";
 pub(super) const PUBLISH: &str = "weft.publish";
 const FROM: &str = "weft.publish.from";
 const STICKY: &str = "weft.publish.sticky";
 const PREFER_LOCAL: &str = "weft.publish.prefer-local";
-const KEYS: [&str; 6] = [SERVICE, ADDRESS, PUBLISH, FROM, STICKY, PREFER_LOCAL];
+const KEYS: [&str; 7] = [SERVICE, ADDRESS, LOCAL_VIP, PUBLISH, FROM, STICKY, PREFER_LOCAL];
 /// Marks the service of `weft swarm install`.
 const INSTALLER: &str = "weft.installer";
 
@@ -32,6 +33,7 @@ pub(super) struct Request {
     pub(super) service: Option<ServiceName>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) publication: Option<Publication>,
+    pub(super) prefer_local: bool,
 }
 
 /// Parses the labels. No port is published if a label that starts with `weft.publish` is invalid,
@@ -46,11 +48,16 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
                 Err("the Swarm defines a task's service and its virtual IP".to_owned())
             }
             SERVICE => service(value).map(|service| request.service = Some(service)),
-            ADDRESS if !labels.contains_key(SERVICE) && !labels.contains_key(PUBLISH) => {
+            ADDRESS | LOCAL_VIP
+                if kind == Kind::Container
+                    && !labels.contains_key(SERVICE)
+                    && !labels.contains_key(PUBLISH) =>
+            {
                 Err(format!("it needs the label `{SERVICE}` or `{PUBLISH}`"))
             }
             ADDRESS => list(value, |item| item.parse().or(Err(is_not(item, "an IP address"))))
                 .map(|addresses| request.addresses = addresses),
+            LOCAL_VIP => flag(value).map(|prefers| request.prefer_local = prefers),
             PUBLISH => list(value, str::parse).map(|ports| publication.ports = ports),
             FROM | STICKY | PREFER_LOCAL if !labels.contains_key(PUBLISH) => {
                 Err(format!("it needs the label `{PUBLISH}`"))
@@ -139,6 +146,13 @@ mod tests {
             let outcome = parsed(&[(PUBLISH, "8080:80"), bad], Kind::Container);
             assert_eq!(outcome, (None, vec![bad.0.to_owned()]));
         }
+    }
+
+    #[test]
+    fn only_a_task_prefers_local_backends_without_another_label() {
+        assert!(parsed(&[(LOCAL_VIP, "true")], Kind::Task).1.is_empty());
+        assert_eq!(parsed(&[(LOCAL_VIP, "true")], Kind::Container).1, [LOCAL_VIP]);
+        assert_eq!(parsed(&[(LOCAL_VIP, "near")], Kind::Task).1, [LOCAL_VIP]);
     }
 
     #[test]

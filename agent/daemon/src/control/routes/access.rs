@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use weft_agent_client::access::{ExposeRequest, ServiceSpec};
+use weft_agent_client::access::{ExposeRequest, Locality, ServiceSpec};
 use weft_api::control::{ControlError, ErrorKind};
 
 use crate::control::extract::{Body, PathParams};
@@ -41,4 +41,19 @@ pub(crate) async fn create_service(
     Body(spec): Body<ServiceSpec>,
 ) -> Reply {
     created(&context, access(&context)?.create_service(spec)).await
+}
+
+pub(crate) async fn locality(
+    State(context): State<Context>,
+    PathParams((network, service)): PathParams<(NetworkRef, String)>,
+) -> Reply {
+    found(&context, access(&context)?.locality(network, service)).await
+}
+
+pub(crate) async fn set_locality(
+    State(context): State<Context>,
+    PathParams((network, service)): PathParams<(NetworkRef, String)>,
+    Body(new): Body<Locality>,
+) -> Reply {
+    found(&context, access(&context)?.set_locality(network, service, new)).await
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use weft_agent_client::docker_networks::DockerNetwork;
 use weft_agent_client::views::DoctorQuery;
 use weft_api::control::{
     ContainerQuery, ControlError, ErrorKind, EventQuery, ServiceQuery, TraceRequest,
@@ -39,6 +40,17 @@ pub(crate) async fn doctor(
     QueryParams(query): QueryParams<DoctorQuery>,
 ) -> Reply {
     found(&context, views(&context)?.doctor(query)).await
+}
+
+pub(crate) async fn inventory(State(context): State<Context>) -> Reply {
+    found(&context, views(&context)?.inventory()).await
+}
+
+pub(crate) async fn await_engines(
+    State(context): State<Context>,
+    Body(network): Body<DockerNetwork>,
+) -> Reply {
+    found(&context, views(&context)?.await_engines(network)).await
 }
 
 pub(crate) async fn failed_nodes(State(context): State<Context>) -> Reply {

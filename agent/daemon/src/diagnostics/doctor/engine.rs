@@ -44,6 +44,7 @@ impl Diagnostics {
             checks.push(engine::names(&docker.engine, result));
         }
         checks.extend(engine::networks(&networks));
+        checks.extend(self.docker.iter().flat_map(|plugin| plugin.provisioning_checks()));
         Ok(checks)
     }
 

@@ -1,0 +1,91 @@
+//! Waits for the engines of all nodes to create or remove a network with `--docker`.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+use weft_agent_client::docker_networks::{DockerNetwork, EngineState, NodeEngine};
+use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
+use weft_networkdb::Member;
+use weft_node::{Node, release};
+
+use super::Diagnostics;
+use super::peer_client::Timeouts;
+use crate::control::Answer;
+
+const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
+/// How long one call waits for the engine. It is below the time limit for a peer's request.
+const CALL_DURATION: Duration = Duration::from_secs(12);
+const CALLS_MAX: usize = 3;
+const CONCURRENT_NODES: usize = 128;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Diagnostics {
+    pub(super) async fn await_all_engines(
+        &self,
+        network: DockerNetwork,
+    ) -> Answer<Vec<NodeEngine>> {
+        let id = network.id;
+        let read = self.core.with_node(move |node, _| {
+            let members = node.db().members().filter(|member| !member.state.is_gone());
+            (members.cloned().collect::<Vec<_>>(), node.db().is_deleted(id))
+        });
+        let (mut members, is_deleted) = read.await?;
+        // Older agents have nothing to remove, and need not create a Swarm's network.
+        if is_deleted || network.is_swarms {
+            members.retain(|member| !release::is_older(member.boot.nonce));
+        }
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        let change = &NetworkChange { id, name: network.name, is_deleted };
+        let calls = stream::iter(members).map(|member| async move {
+            NodeEngine { state: self.await_engine_of(&member, change).await, node: member.name }
+        });
+        Ok(calls.buffered(CONCURRENT_NODES).collect().await)
+    }
+
+    async fn await_engine_of(&self, member: &Member, change: &NetworkChange) -> EngineState {
+        if release::is_older(member.boot.nonce) {
+            let reason = "it runs an earlier release, and gets the network after its upgrade";
+            return EngineState::Unavailable(reason.to_owned());
+        }
+        let unreachable = || EngineState::Unavailable("it is unreachable".to_owned());
+        let mut state = unreachable();
+        if !member.state.is_live() {
+            return state;
+        }
+        for _ in 0..CALLS_MAX {
+            let response = self.call(member.id, TIMEOUTS, Call::AwaitEngine(change.clone())).await;
+            state = response.unwrap_or_else(|_| unreachable());
+            if !matches!(state, EngineState::Pending(_)) {
+                break;
+            }
+        }
+        state
+    }
+
+    /// Waits until a change has reached this node and its engine.
+    pub(super) async fn await_engine(&self, change: NetworkChange) -> Answer<EngineState> {
+        let NetworkChange { id, name, is_deleted } = change;
+        let has_socket = self.settings.docker.as_ref().is_some_and(|it| it.engine.exists());
+        let is_held = self.core.with_endpoints(move |all| all.holds().any(|it| it.network == id));
+        if is_deleted && !has_socket && !is_held.await? {
+            return Ok(EngineState::Ready);
+        }
+        let Some(plugin) = &self.docker else {
+            return Ok(EngineState::Unavailable("`docker_socket` is not set there".to_owned()));
+        };
+        let deadline = Instant::now() + CALL_DURATION;
+        let has_arrived = move |node: &mut Node, _| {
+            if is_deleted { node.db().is_deleted(id) } else { node.db().definition(id).is_some() }
+        };
+        while !self.core.with_node(has_arrived).await? {
+            if Instant::now() >= deadline {
+                return Ok(EngineState::Pending(
+                    "its agent has not received the change".to_owned(),
+                ));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(plugin.await_provisioned(&name, deadline - Instant::now()).await)
+    }
+}

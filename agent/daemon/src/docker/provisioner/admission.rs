@@ -1,0 +1,125 @@
+//! Validates a request with `--docker`, and decides whether the network is a Swarm's.
+
+use tokio::time::timeout;
+use weft_agent_client::docker_networks::{GATEWAY_OPTION, SWARM_OPTION, is_provisioned};
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_client::network_options::VXLAN_IDS;
+use weft_api::Definition;
+use weft_api::control::{ControlError, NetworkCreate};
+use weft_networkdb::SWARM_NETWORK_OPTION;
+
+use super::ENGINE_TIMEOUT;
+use super::observation::SwarmRole;
+use crate::control::Answer;
+use crate::docker::Plugin;
+use crate::docker::network_match::{DOCKER, MADE_BY};
+use crate::docker::reservations::request_of;
+use crate::docker::settings::Settings;
+
+/// The names that `docker run --network` does not treat as a user's network.
+const RESERVED_NAMES: [&str; 5] = ["bridge", "container", "default", "host", "none"];
+
+/// Completes a request with `--docker`. `existing` is the network that has its name.
+pub(crate) async fn admit(
+    plugin: Option<&Plugin>,
+    request: &mut NetworkCreate,
+    existing: Option<&Definition>,
+) -> Answer<()> {
+    check(request)?;
+    request.options.retain(|key, value| key != GATEWAY_OPTION || value != "engine");
+    let swarm = match plugin {
+        Some(plugin) => plugin.managed_swarm().await?,
+        None => None,
+    };
+    if let Some(existing) = existing {
+        check_same_kind(existing, swarm.as_ref())?;
+    }
+    let (Some(plugin), Some(swarm)) = (plugin, swarm) else { return Ok(()) };
+    // The leader replaces the network with what the Swarm sends, and the following would be lost.
+    if request.options.contains_key(VXLAN_IDS)
+        || request.subnets.iter().any(|it| it.range.is_some())
+    {
+        let error = "in a Swarm, --docker supports neither --ip-range nor a fixed VNI";
+        let hint = format!("use `docker network create -d {}`", plugin.swarm_driver());
+        return Err(ControlError::invalid(error).with_hint(hint));
+    }
+    plugin.routing.publish().await;
+    let overlap = plugin.routing.check_subnet_overlap(request).await;
+    overlap.map_err(|error| error.with_hint("choose another subnet; a Swarm ignores --force"))?;
+    request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
+    request.options.insert(SWARM_OPTION.to_owned(), swarm);
+    if let Some(existing) = existing {
+        add_allocation(request, existing);
+    }
+    Ok(())
+}
+
+fn check(request: &NetworkCreate) -> Answer<()> {
+    if !Definition::is_built_in(&request.driver) || request.ipam != weft_node::IPAM {
+        return Err(ControlError::invalid("--docker needs Weft's own network and IPAM drivers")
+            .with_hint("omit --driver and --ipam-driver"));
+    }
+    if RESERVED_NAMES.contains(&request.name.as_str()) {
+        let error = format!("Docker reserves the network name `{}`", request.name);
+        return Err(ControlError::invalid(error).with_hint("choose another name"));
+    }
+    Settings::of_driver(&request.options)?.check()
+}
+
+fn check_same_kind(existing: &Definition, swarm: Option<&String>) -> Answer<()> {
+    let how = match existing.options.get(SWARM_OPTION) {
+        _ if !is_provisioned(&existing.options) => "without --docker",
+        theirs if theirs == swarm => return Ok(()),
+        Some(_) => "in a Swarm that this host is not in",
+        None => "for standalone engines, but this host is in a Swarm",
+    };
+    let name = &existing.name;
+    Err(ControlError::conflict(format!("network `{name}` already exists {how}"))
+        .with_hint(format!("choose another name, or run `weft network rm {name}` first")))
+}
+
+/// Copies what the Swarm has added to a network, so that a repeated request matches the network.
+fn add_allocation(request: &mut NetworkCreate, existing: &Definition) {
+    let mut allocated = request_of(existing);
+    request.options.extend(allocated.options.remove_entry(SWARM_NETWORK_OPTION));
+    // A Swarm gives even an internal network a gateway.
+    if request.internal {
+        for subnet in &mut request.subnets {
+            let theirs = allocated.subnets.iter().find(|one| one.pool == subnet.pool);
+            subnet.gateway = subnet.gateway.or(theirs.and_then(|one| one.gateway));
+        }
+        if request.subnets.is_empty() {
+            request.subnets = allocated.subnets;
+        }
+    }
+}
+
+impl Plugin {
+    /// Returns the id of the engine's Swarm. Fails if this node cannot create networks in it.
+    async fn managed_swarm(&self) -> Answer<Option<String>> {
+        let unknown = |reason: &str| {
+            ControlError::unavailable(format!("cannot read this host's role in a Swarm: {reason}"))
+                .with_hint("check Docker with `docker info`, or use another host")
+        };
+        let read = async { SwarmRole::read(&Engine::connect(&self.engine).await?, self).await };
+        let role =
+            if self.engine_is_stopped() { None } else { Some(timeout(ENGINE_TIMEOUT, read).await) };
+        match role.transpose().map_err(|_| unknown("Docker does not respond"))? {
+            None | Some(Err(EngineError::Socket { .. })) => {
+                let last = self.core.with_node(|node, _| node.declaration_of(node.id()).swarm);
+                last.await?.map_or(Ok(None), |_| Err(unknown("Docker is not running")))
+            }
+            Some(Err(error)) => Err(unknown(&error.to_string())),
+            Some(Ok(None)) => Ok(None),
+            Some(Ok(Some(SwarmRole { manager_of: None, .. }))) => {
+                Err(ControlError::forbidden("a Swarm worker cannot create a network with --docker")
+                    .with_hint("run this command on a manager"))
+            }
+            Some(Ok(Some(SwarmRole { has_plugin: false, .. }))) => {
+                Err(ControlError::forbidden("this host is in a Swarm, but lacks Weft's plugin")
+                    .with_hint("run `weft swarm setup` on every node"))
+            }
+            Some(Ok(Some(role))) => Ok(role.manager_of),
+        }
+    }
+}

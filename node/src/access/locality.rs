@@ -1,0 +1,47 @@
+//! The services whose virtual IPs prefer the backends on the client's host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weft_api::NetworkId;
+use weft_networkdb::FactError;
+
+use super::{declarations, read, records, write};
+use crate::Node;
+
+/// A record's key is the network's id, this byte, and the service's name.
+const TAG: u8 = b'n';
+
+/// Lists the services' names by network. One container's label suffices, and a command's setting
+/// overrides the labels.
+pub(crate) fn all(node: &Node) -> BTreeMap<NetworkId, BTreeSet<String>> {
+    let labelled = |id| (id, declarations::preferring_local(node, id).collect::<BTreeSet<_>>());
+    let mut all: BTreeMap<_, _> = node.db().own_attachments().into_iter().map(labelled).collect();
+    for (network, name, prefers_local) in records::<bool>(node, TAG) {
+        let (names, name) = (all.entry(network).or_default(), String::from_utf8_lossy(name));
+        if prefers_local {
+            names.insert(name.into_owned());
+        } else {
+            names.remove(&*name);
+        }
+    }
+    all
+}
+
+/// Stores a command's setting. With `None`, the service follows the labels again.
+///
+/// # Errors
+/// The replicated database refused the record.
+pub fn set(
+    node: &mut Node,
+    (network, name): (NetworkId, &str),
+    prefers_local: Option<bool>,
+    now: Instant,
+) -> Result<(), FactError> {
+    let name = name.to_ascii_lowercase();
+    let key = (network, TAG, name.as_bytes());
+    if read::<bool>(node, key) == prefers_local {
+        return Ok(());
+    }
+    write(node, key, prefers_local, now)
+}
