@@ -12,5 +12,7 @@ pub mod peer_messages;
 pub mod ping;
 pub mod probe;
 pub mod stall;
+#[doc(hidden)]
+pub mod terms;
 pub mod trace;
 pub mod tunnels;

@@ -55,9 +55,9 @@ pub struct AgentArgs {
     /// UDP port for WireGuard, which encrypted networks use [default: 51820]
     #[arg(long, value_name = "PORT")]
     pub wireguard_port: Option<u16>,
-    /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible;
-    /// also spelled --fast-path [default: true]
-    #[arg(long, visible_alias = "fast-path", value_name = "BOOL")]
+    /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible
+    /// [default: true]
+    #[arg(long = "fast-path", visible_alias = "shortcut", value_name = "BOOL")]
     pub shortcut: Option<bool>,
     /// Serve the Docker plugin API on this socket, such as /run/docker/plugins/weft.sock
     #[arg(long, value_name = "PATH")]

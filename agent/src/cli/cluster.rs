@@ -253,8 +253,8 @@ pub enum IpamCommand {
 /// Lists the address pools.
 ///
 /// FREE HERE is the number of addresses that this node can allocate without requesting more from a
-/// peer. RESTING is the number of released addresses that are waiting to be reused. The reuse delay
-/// (`rest_seconds`) is one minute by default.
+/// peer. IN REUSE DELAY is the number of released addresses that are waiting to be reused. The
+/// delay (`rest_seconds`) is one minute by default.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -9,6 +9,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{DoctorQuery, Finding, Views};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
+use weft_agent_diagnostics::terms::display_name;
 use weft_api::control::{Check, CheckStatus, DoctorReport};
 
 use crate::cli::{DoctorArgs, DoctorScope};
@@ -100,7 +101,8 @@ async fn without_agent(agent: Check) -> DoctorReport {
 }
 
 fn render(report: &DoctorReport, paint: impl Fn(&str) -> String) -> String {
-    let width = report.checks.iter().map(|check| check.check.chars().count()).max().unwrap_or(0);
+    let names = report.checks.iter().map(|check| display_name(&check.check));
+    let width = names.map(|name| name.chars().count()).max().unwrap_or(0);
     report
         .checks
         .iter()
@@ -110,7 +112,7 @@ fn render(report: &DoctorReport, paint: impl Fn(&str) -> String) -> String {
                 CheckStatus::Warn => "warn",
                 CheckStatus::Fail => "FAIL",
             };
-            let name = printable(&check.check);
+            let name = printable(display_name(&check.check));
             let line = format!("{}  {name:width$}  {}\n", paint(mark), printable(&check.detail));
             match &check.hint {
                 Some(hint) => format!("{line}      {:width$}  hint: {}\n", "", printable(hint)),

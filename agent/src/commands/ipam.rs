@@ -17,7 +17,7 @@ pub(crate) async fn exec(command: IpamCommand) -> Result<(), Failure> {
 async fn list(args: IpamLsArgs) -> Result<(), Failure> {
     let pools = Client::new(args.connection.socket).ipam().await?;
     let header =
-        ["NETWORK", "SPACE", "POOL", "SIZE", "USED HERE", "RESTING", "FREE HERE", "SHARES"];
+        ["NETWORK", "SPACE", "POOL", "SIZE", "USED HERE", "IN REUSE DELAY", "FREE HERE", "SHARES"];
     output::list(&args.output, &pools, &header, row)
 }
 

@@ -6,6 +6,7 @@ use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::{PAUSED, Quorum, QuorumStatus};
 use weft_agent_client::views::{EbpfMaps, Views};
+use weft_agent_diagnostics::terms::counter_name;
 use weft_api::control::{ClusterState, StatusResource};
 
 use crate::cli::StatusArgs;
@@ -53,7 +54,7 @@ pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     output::fields(&fields)?;
     let counted = status.counters.iter().filter(|(_, count)| **count > 0);
     let rows: Vec<_> =
-        counted.map(|(cause, count)| vec![cause.clone(), count.to_string()]).collect();
+        counted.map(|(cause, count)| vec![counter_name(cause), count.to_string()]).collect();
     if rows.is_empty() {
         return Ok(());
     }

@@ -10,6 +10,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_client::views::{Backend, Destination, Trace, TraceStatus, Views};
 use weft_agent_daemon::diagnostics::OfflineTracer;
+use weft_agent_diagnostics::terms::display_name;
 use weft_api::control::{ControlError, HopState, TraceHop, TraceRequest};
 
 use crate::cli::TraceArgs;
@@ -127,7 +128,7 @@ fn mark(state: HopState) -> String {
 }
 
 fn hop_row(hop: &TraceHop) -> Vec<String> {
-    vec![hop.host.clone(), hop.hop.clone(), mark(hop.state), hop.detail.clone()]
+    vec![hop.host.clone(), display_name(&hop.hop).to_owned(), mark(hop.state), hop.detail.clone()]
 }
 
 fn backend_row(one: &Backend) -> Vec<String> {

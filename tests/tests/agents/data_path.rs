@@ -212,8 +212,12 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
     let report = testbed.hosts[0].doctor();
     let found = report.checks.iter().find(|check| check.check == "shortcut").expect("the check");
     assert_eq!(found.detail, "eBPF fast path: on (1 local, 1 remote containers)");
+    for (command, name) in [("doctor", "  fast path  "), ("status", "fast_path_to_hosts")] {
+        let text = testbed.hosts[0].weft(&[command]).stdout;
+        assert!(text.contains(name) && !text.contains("shortcut"), "{text}");
+    }
 
-    let testbed = Testbed::configured(2, "shortcut = false\n").await;
+    let testbed = Testbed::configured(2, "fast_path = false\n").await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     expect_pairs(&attach_everywhere(&testbed, &["blue"]).await, 1450).await;
     let counters = testbed.hosts[0].client.status().await.expect("a status").counters;

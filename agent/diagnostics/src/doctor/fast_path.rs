@@ -10,7 +10,7 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     let Some(status) = status else {
         let detail = match failure {
             Some(failure) => format!("the eBPF fast path is unavailable: {failure}"),
-            None => "the eBPF fast path is off (`shortcut = false`)".to_owned(),
+            None => "the eBPF fast path is off (`fast_path = false`)".to_owned(),
         };
         return Check::ok(name, detail);
     };
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn reason_for_the_bridge_path_is_reported() {
-        assert!(shortcut(None, None).detail.contains("shortcut = false"));
+        assert!(shortcut(None, None).detail.contains("fast_path = false"));
         assert!(shortcut(None, Some("no such helper")).detail.ends_with("no such helper"));
         let status = Status { ports: 2, peers: 7, ..Status::default() };
         assert_eq!(

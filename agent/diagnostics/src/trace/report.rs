@@ -5,6 +5,7 @@ use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use super::name::NAME;
 use super::side::REPAIR_HINT;
 use super::{Hops, Loss, Ping, Side, listed};
+use crate::terms::display_name;
 
 /// The name of the last trace hop, which holds the result of the end-to-end pings.
 const PACKETS: &str = "packets";
@@ -190,8 +191,8 @@ pub fn no_common_network(from: TraceEnd, to: TraceEnd) -> TraceReport {
         network(&to)
     );
     let hint = format!(
-        "attach `{}` to `{}`; in Docker, create a shared network with `--ipam-opt network=NAME` on \
-         every host",
+        "attach `{}` to `{}`; in Docker, create a shared network with `weft network create NAME \
+         --docker`",
         to.name,
         network(&from)
     );
@@ -425,10 +426,10 @@ fn verdict(
             format!("no fault was found from `{from}` to `{to}`, but no ping could be sent")
         }
         (Some(TraceHop { host, hop, detail, .. }), Some(true)) => {
-            format!("pings pass, but {detail} (`{hop}` on `{host}`)")
+            format!("pings pass, but {detail} (`{}` on `{host}`)", display_name(hop))
         }
         (Some(TraceHop { host, hop, detail, .. }), _) => {
-            format!("`{from}` to `{to}`: {detail} (`{hop}` on `{host}`)")
+            format!("`{from}` to `{to}`: {detail} (`{}` on `{host}`)", display_name(hop))
         }
     }
 }

@@ -10,6 +10,7 @@ use super::locate::{CONNECTION, Evidence, SERVICE};
 use super::report::cause_rank;
 use super::{Hops, HostPath};
 use crate::probe::observer::Listener;
+use crate::terms::display_name;
 
 /// The service, container or machine that a tested address belongs to. A client can reach the same
 /// owner at any of its addresses, for example over IPv4 instead of IPv6.
@@ -312,7 +313,7 @@ impl Parts {
         }
         match (explanation, shown) {
             (Some(TraceHop { host, hop, detail, state: HopState::Fault, .. }), _) => {
-                parts.push(format!("{detail} (`{hop}` on `{host}`)"));
+                parts.push(format!("{detail} (`{}` on `{host}`)", display_name(hop)));
             }
             (Some(hop), _) => parts.push(hop.detail.clone()),
             (None, Some(one)) if owners.len() == 1 => parts.push(one.finding.detail.clone()),
