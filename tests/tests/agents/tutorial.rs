@@ -1,10 +1,10 @@
-//! Runs the command blocks of docs/guides/getting-started.md.
+//! Runs the command blocks of docs/guides/namespaces.md.
 
 use std::process::Command;
 
 use weft_tests::testbed::weft_binary;
 
-const GUIDE: &str = include_str!("../../../docs/guides/getting-started.md");
+const GUIDE: &str = include_str!("../../../docs/guides/namespaces.md");
 /// Replaces the guide's build step, and hides the host's directories that the guide writes to.
 const PROLOGUE: &str = r#"
 mount -t tmpfs tmpfs /usr/local/bin
@@ -18,7 +18,7 @@ fn lines_of_blocks(language: &str) -> impl Iterator<Item = &'static str> {
 }
 
 #[test]
-fn getting_started_guide_works_as_pasted() {
+fn namespace_tutorial_works_as_pasted() {
     let commands: Vec<_> =
         lines_of_blocks("sh\n").filter(|line| !line.starts_with("cargo build")).collect();
     let output = Command::new("timeout")

@@ -1,5 +1,6 @@
 //! Weft against Docker: each scenario runs on one engine with bridge networks and on two engines
-//! with Weft. Programs must observe the same, except for the differences in docs/guides/docker.md.
+//! with Weft. Programs must observe the same, except for the differences in
+//! docs/reference/docker-plugin.md.
 //!
 //! `WEFT_SEEDS=A..B` selects the scenarios.
 

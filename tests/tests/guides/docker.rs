@@ -1,28 +1,34 @@
-//! The README, and the guides to Docker and to load balancing.
+//! The README, and the guides to Docker and to services.
 
 use weft_tests::testbed::{Machines, eventually};
 
 use crate::page::{blocks, install};
+use crate::shell::{paste, save};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_docker_hosts_are_connected_as_the_readme_and_the_guides_say() {
     let machines = Machines::boot(2).await;
     let hostname = |container: &str| machines.sh(0, &format!("docker exec {container} hostname"));
-    let [_, first, second] = blocks("README.md", "Connect two Docker hosts", "sh");
+    let [_, quick_start] = blocks("README.md", "Connect two Docker hosts", "sh");
     (0..2).for_each(|machine| install(&machines, machine));
-    machines.sh(0, &first).done();
-    machines.copy("invitation", 0, 1);
-    let printed = machines.sh(1, &second);
-    assert!(printed.stdout.ends_with(&hostname("hello").stdout), "{printed:?}");
+    assert!(quick_start.lines().count() <= 5, "{quick_start}");
+    let printed = paste(&machines, 0, &quick_start);
+    assert!(printed.ends_with(&hostname("hello").stdout), "{printed:?}");
 
     let [create, server, client] = blocks("docs/guides/docker.md", "Create a network", "sh");
-    (0..2).for_each(|machine| machines.sh(machine, &create).done());
+    machines.sh(0, &create).done();
     machines.sh(0, &server).done();
     assert_eq!(machines.sh(1, &client).line(), hostname("web").line());
 
     machines.sh(0, "docker rm --force web").done();
-    let [service] = blocks("docs/guides/load-balancing.md", "Without a Swarm", "sh");
-    (0..2).for_each(|machine| machines.sh(machine, &service).done());
+    // One backend comes from the guide's Compose file, and one from the reference's commands.
+    let [file] = blocks("docs/guides/services.md", "Load-balance a service", "yaml");
+    save(&machines, 0, "compose.yml", &file);
+    machines.sh(0, "docker compose up --detach").done();
+    let exists = async || (machines.sh(1, "weft service ls | grep web").code == 0).then_some(());
+    eventually("the label creates the service", exists).await;
+    let [service] = blocks("docs/reference/services.md", "Create a service with a command", "sh");
+    machines.sh(1, &service).done();
     let fetch = "for _ in $(seq 30); do wget -q -O - http://web/hostname; done | sort -u | wc -l";
     let fetch = format!("docker run --rm --network blue busybox sh -c '{fetch}'");
     let both = async || (machines.sh(1, &fetch).line() == "2").then_some(());

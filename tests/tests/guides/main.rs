@@ -3,8 +3,10 @@
 
 mod dns;
 mod docker;
+mod getting_started;
 mod page;
 mod policy;
+mod shell;
 mod swarm;
 mod upgrades;
 mod vpn;

@@ -32,7 +32,12 @@ pub(crate) fn install(machines: &Machines, machine: usize) {
 
 /// Returns the script that [`install`] runs.
 pub(crate) fn install_command() -> String {
-    let [command, _, _] = blocks("README.md", "Connect two Docker hosts", "sh");
+    let [command, _] = blocks("README.md", "Connect two Docker hosts", "sh");
+    in_package_directory(&command)
+}
+
+/// Adapts a command that installs the package to this machine's architecture and build directory.
+pub(crate) fn in_package_directory(command: &str) -> String {
     let command = command.replace("_amd64", &format!("_{ARCHITECTURE}"));
     format!("cd {}; {command}", Machines::packages().display())
 }

@@ -3,20 +3,15 @@
 use weft_tests::testbed::eventually;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 
-use crate::page::{blocks, install};
-use crate::swarm::{self, ENTRY, Swarm};
+use crate::page::blocks;
+use crate::swarm::{ENTRY, Swarm};
 
 const GUIDE: &str = "docs/guides/policies.md";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let swarm = Swarm::of(2, 0).await;
-    (0..2).for_each(|node| install(&swarm.0, node));
-    let [init, _] = blocks(swarm::GUIDE, "Install from the package", "sh");
-    swarm.0.sh(0, &init).done();
-    swarm.set_up(1, 0);
-    let [network] = blocks(swarm::GUIDE, "Move a running stack", "yaml");
-    swarm.deploy(&network, "shop_weft").await;
+    swarm.follow_the_guide().await;
     let sh = |script: &str| swarm.0.sh(ENTRY, script);
     let to_redis =
         "echo QUIT | docker exec -i $(docker ps -qf name=shop_traefik) nc -w 2 redis 6379";
@@ -52,7 +47,7 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     let [shown] = blocks(GUIDE, "Enforce", "text");
     assert_eq!(sh(&verify).stdout, shown);
     let trace = sh("weft trace $(docker ps --format '{{.Names}}' -f name=shop_traefik) redis:6379");
-    assert!(trace.stdout.contains("policy `shop_weft` isolates"), "{trace:?}");
+    assert!(trace.stdout.contains("policy `shop` isolates"), "{trace:?}");
 
     // A replacement task is covered by the same rules.
     sh("docker service update --quiet --force shop_redis").done();

@@ -7,8 +7,10 @@ use weft_tests::testbed::caller::Calls;
 use weft_tests::testbed::{Machines, Release, eventually_within};
 
 use crate::page::{blocks, install, install_release};
+use crate::shell::{assert_silent_doctor, paste, save};
 
-pub(crate) const GUIDE: &str = "docs/guides/swarm.md";
+const GUIDE: &str = "docs/guides/swarm.md";
+pub(crate) const PLUGIN_REFERENCE: &str = "docs/reference/docker-plugin.md";
 const STACK: &str = include_str!("stack.yml");
 /// The node that runs Traefik. It is the only one that stays a manager throughout.
 pub(crate) const ENTRY: usize = 1;
@@ -41,7 +43,7 @@ impl Swarm {
     }
 
     /// Runs the guide's command for a node that joins Weft through `manager`.
-    pub(crate) fn set_up(&self, node: usize, manager: usize) {
+    fn set_up(&self, node: usize, manager: usize) {
         let [_, command] = blocks(GUIDE, "Install from the package", "sh");
         let remote = command.strip_prefix("ssh manager ").and_then(|rest| rest.split_once('|'));
         let (remote, local) = remote.expect("a pipe from the manager");
@@ -53,14 +55,28 @@ impl Swarm {
         self.0.sh(node, &format!("cat piped | {local}")).done();
     }
 
+    /// Installs Weft in a Swarm of two nodes, and deploys the stack in the network `shop`.
+    pub(crate) async fn follow_the_guide(&self) {
+        (0..2).for_each(|node| install(&self.0, node));
+        let [init, _] = blocks(GUIDE, "Install from the package", "sh");
+        paste(&self.0, 0, &init);
+        self.set_up(1, 0);
+        let [create, _, _] = blocks(GUIDE, "Use Weft in a stack", "sh");
+        paste(&self.0, 0, &create);
+        let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
+        self.deploy(&network, "shop").await;
+    }
+
     /// Deploys the stack with this network block, and waits until all tasks are in `network`.
     pub(crate) async fn deploy(&self, block: &str, network: &str) {
         // Use DNS round robin with Docker's overlay, which would need the kernel's IPVS for a
         // virtual IP. `scripts/guest ingress` tests that case.
-        let mode = if block.contains("weft") { "vip" } else { "dnsrr" };
+        let mode = if block.is_empty() { "dnsrr" } else { "vip" };
         let file = STACK.replace("MODE", mode) + block;
-        let deploy = "docker stack deploy --detach --resolve-image=never -c - shop";
-        self.0.sh(ENTRY, &format!("{deploy} <<'FILE'\n{file}FILE")).done();
+        save(&self.0, ENTRY, "stack.yml", &file);
+        let [_, deploy, _] = blocks(GUIDE, "Use Weft in a stack", "sh");
+        // The machines have no registry.
+        paste(&self.0, ENTRY, &deploy.replace(" -c ", " --resolve-image=never -c "));
         let nodes = self.0.sh(ENTRY, "docker node ls --quiet").stdout.lines().count();
         let tasks = "docker inspect $(docker stack ps --quiet -f desired-state=running shop) \
             --format '{{.Status.State}} \
@@ -102,6 +118,20 @@ fn report(step: &str, calls: Calls) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_guide_moves_a_stack_and_ends_with_a_silent_doctor() {
+    let swarm = Swarm::of(2, 0).await;
+    swarm.deploy("", "shop_default").await;
+    let calls = swarm.keep_calling();
+    swarm.follow_the_guide().await;
+    report("moving to Weft", calls);
+    let [remove] = blocks(GUIDE, "Move a running stack", "sh");
+    swarm.manage(&remove).await;
+    let [_, _, doctor] = blocks(GUIDE, "Use Weft in a stack", "sh");
+    assert_silent_doctor(&swarm.0, 0, &doctor);
+    (0..2).for_each(|node| assert_silent_doctor(&swarm.0, node, "weft doctor"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_replacement() {
     let mut swarm = Swarm::of(3, 1).await;
     swarm.deploy("", "shop_default").await;
@@ -114,8 +144,9 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     calls.all_succeeded();
 
     let calls = swarm.keep_calling();
-    let [network] = blocks(GUIDE, "Move a running stack", "yaml");
-    swarm.deploy(&network, "shop_weft").await;
+    // Release 0.3.0 lacks `--docker`, so the stack file defines the network.
+    let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
+    swarm.deploy(&format!("{network}    name: shop_weft\n"), "shop_weft").await;
     swarm.manage("docker network rm shop_default").await;
     report("moving to Weft", calls);
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use weft_tests::testbed::{Machines, Release, eventually};
 
 use crate::page::{blocks, install, install_release};
-use crate::swarm::{ENTRY, GUIDE, Swarm};
+use crate::swarm::{ENTRY, PLUGIN_REFERENCE, Swarm};
 
 async fn form_a_cluster(machines: &Machines, weft: &str) {
     let are_two = format!("{weft} members | grep -c alive | grep 2");
@@ -16,8 +16,8 @@ async fn form_a_cluster(machines: &Machines, weft: &str) {
 async fn the_package_of_0_2_0_upgrades_under_traffic_and_then_serves_the_swarm() {
     let swarm = Swarm::of(2, 0).await;
     let machines = &swarm.0;
-    let [enable] = blocks("docs/guides/docker.md", "Enable the plugin", "sh");
-    let [create, ..] = blocks::<3>("docs/guides/docker.md", "Create a network", "sh");
+    let [enable] = blocks(PLUGIN_REFERENCE, "Enable the plugin", "sh");
+    let [create] = blocks(PLUGIN_REFERENCE, "Networks that Docker creates", "sh");
     for node in 0..2 {
         install_release(machines, node, Release::V0_2_0);
         machines.sh(node, &enable).done();
@@ -35,7 +35,7 @@ async fn the_package_of_0_2_0_upgrades_under_traffic_and_then_serves_the_swarm()
         install(machines, node);
         machines.sh(node, "weft swarm setup").done();
     }
-    let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
+    let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
     swarm.deploy(&network, "shop_default").await;
     let replies = machines.sh(1, "docker logs ping | grep -o 'seq=[0-9]*'").stdout;
     let expected: String = (0..replies.lines().count()).map(|n| format!("seq={n}\n")).collect();
@@ -59,13 +59,13 @@ async fn the_plugin_of_0_2_0_migrates_to_the_package_without_losing_a_request() 
     swarm.0.copy("token", 0, 1);
     enable(1, &format!("WEFT_JOIN={} token.source=/root/token", swarm.address(0)));
     form_a_cluster(&swarm.0, &weft).await;
-    let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
+    let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
     swarm
         .deploy(&format!("{network}    ipam: {{driver: \"weft:latest\"}}\n"), "shop_default")
         .await;
 
     let calls = swarm.keep_calling();
-    let [migrate] = blocks(GUIDE, "Migrate from the full plugin", "sh");
+    let [migrate] = blocks("CHANGELOG.md", "Migrate from the full plugin", "sh");
     for node in 0..2 {
         let id = |weft: &str| swarm.0.sh(node, &format!("{weft} status --json")).json::<Value>();
         let before = id(&weft)["node"].clone();

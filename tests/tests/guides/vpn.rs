@@ -126,9 +126,10 @@ async fn follow_the_guide(mut machines: Machines, vpn: &Vpn) {
     create_cluster(&machines, vpn);
 
     let [create, _, _] = blocks("docs/guides/docker.md", "Create a network", "sh");
+    machines.sh(PUBLIC, &create).done();
     for machine in ALL {
         let run = format!("docker run -d --restart always --network blue --name web{machine}");
-        machines.sh(machine, &format!("{create}{run} busybox httpd -f -h /bin")).done();
+        machines.sh(machine, &format!("{run} busybox httpd -f -h /bin")).done();
         let mtu = format!("docker exec web{machine} cat /sys/class/net/eth0/mtu");
         assert_eq!(machines.sh(machine, &mtu).line(), vpn.container_mtu);
     }

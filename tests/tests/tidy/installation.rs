@@ -22,7 +22,7 @@ fn capabilities(file: &str, [start, end]: [&str; 2], prefix: &str) -> BTreeSet<S
 fn all_installation_methods_grant_the_same_capabilities() {
     let unit = capabilities("dist/weft.service", ["CapabilityBoundingSet=", "\n"], "CAP_");
     for (file, part, prefix, implied) in [
-        ("docs/guides/install.md", ["docker run", "```"], "--cap-add ", &[][..]),
+        ("docs/reference/installation.md", ["docker run", "```"], "--cap-add ", &[][..]),
         ("compose/docker-compose.yml", ["cap_add:", "]"], " ", &[]),
         ("scripts/guest-init", ["capabilities=", "\n"], "+", &[]),
         ("dist/plugin/config.json", ["\"capabilities\"", "]"], "CAP_", &NOT_IN_PLUGINS),

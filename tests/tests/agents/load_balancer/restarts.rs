@@ -85,8 +85,8 @@ async fn services_work_after_the_documented_rollback_to_0_2_0_and_an_upgrade() {
     let service = fixture.service()[0];
     fixture.client.reaches(service, &["far"]).await;
     fixture.testbed.upgrade_to(&Release::V0_2_0.binary()).await;
-    let guide = include_str!("../../../../docs/guides/upgrade.md");
-    let step = guide.lines().find(|line| line.contains("prio 7920")).expect("the step");
+    let changelog = include_str!("../../../../CHANGELOG.md");
+    let step = changelog.lines().find(|line| line.contains("prio 7920")).expect("the step");
     for host in &fixture.testbed.hosts {
         let run_dir = host.run_dir();
         host.run("bash", &["-c", &step.replace("/run/weft", run_dir.to_str().expect("a path"))]);

@@ -1,4 +1,4 @@
-//! The intended differences: one rule for each row of the table in docs/guides/docker.md.
+//! The intended differences: one rule per row of the table in docs/reference/docker-plugin.md.
 
 use super::check::{Check, Client, Flow, Target};
 use super::probe::NO_REPLY;
@@ -138,7 +138,7 @@ fn bridge_answers_first(one: &Mismatch<'_>) -> bool {
 
 #[test]
 fn the_documented_differences_are_the_tolerated_ones() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/docker.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/docker-plugin.md");
     let page = std::fs::read_to_string(path).unwrap();
     let lines = page.split_once(HEADING).expect("the section").1.lines();
     let table = lines.skip_while(|line| !line.starts_with('|')).skip(2);

@@ -1,0 +1,36 @@
+//! The reader's shell on a machine.
+
+use weft_tests::testbed::Machines;
+
+/// Runs each line of a block, which must succeed, and returns the standard output of all lines.
+/// The machines have no SSH server, so the command after `ssh h2` runs directly on that machine.
+pub(crate) fn paste(machines: &Machines, machine: usize, block: &str) -> String {
+    let run = |line: &str| {
+        let ran = if let Some((local, remote)) = line.split_once(" | ssh h2 ") {
+            machines.sh(machine, &format!("{local} >piped")).done();
+            machines.copy("piped", machine, 1);
+            machines.sh(1, &format!("cat piped | {remote}"))
+        } else if let Some(remote) = line.strip_prefix("ssh h2 ") {
+            machines.sh(1, remote)
+        } else {
+            machines.sh(machine, line)
+        };
+        eprint!("h{}# {line}\n{}{}", machine + 1, ran.stdout, ran.stderr);
+        ran.done();
+        ran.stdout
+    };
+    block.lines().map(run).collect()
+}
+
+/// Writes a file in the shell's directory.
+pub(crate) fn save(machines: &Machines, machine: usize, name: &str, text: &str) {
+    machines.sh(machine, &format!("cat >{name} <<'FILE'\n{text}FILE")).done();
+}
+
+/// Asserts that a `weft doctor` command reports no problem. The check `clock` is exempt, because it
+/// reports an overloaded test machine.
+pub(crate) fn assert_silent_doctor(machines: &Machines, machine: usize, command: &str) {
+    let report = paste(machines, machine, command);
+    let is_problem = |line: &str| line.starts_with("warn ") && !line.starts_with("warn  clock ");
+    assert!(report.contains("ok  ") && !report.lines().any(is_problem), "{report}");
+}
