@@ -13,7 +13,7 @@ use super::peer_client::Timeouts;
 use crate::control::Answer;
 use crate::enforcer::compiling;
 
-const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
+const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
 const CONCURRENT_NETWORKS: usize = 4;
 const CONCURRENT_NODES: usize = 16;
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
