@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Query, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -12,8 +12,9 @@ use axum::{Json, Router};
 use futures_util::stream;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use weft_agent_client::access::Access;
 use weft_agent_client::client::{Client, ClientError};
-use weft_agent_client::policy::Policies;
+use weft_agent_client::policy::{CheckRequest, Policies};
 use weft_agent_client::views::Views;
 use weft_agent_daemon::control::{Refusal, Reply};
 use weft_api::control::{
@@ -31,17 +32,37 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 /// The static files: path, media type and content.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: &[(&str, &str, &str)] = &[
     ("/", "text/html", include_str!("ui/page.html")),
+    ("/map.css", "text/css", include_str!("ui/map.css")),
     ("/page.css", "text/css", include_str!("ui/page.css")),
-    ("/page.js", "text/javascript", include_str!("ui/page.js")),
+    ("/addresses.js", "text/javascript", include_str!("ui/addresses.js")),
     ("/api.js", "text/javascript", include_str!("ui/api.js")),
-    ("/dom.js", "text/javascript", include_str!("ui/dom.js")),
+    ("/application.js", "text/javascript", include_str!("ui/application.js")),
     ("/cluster.js", "text/javascript", include_str!("ui/cluster.js")),
-    ("/topology.js", "text/javascript", include_str!("ui/topology.js")),
-    ("/flows.js", "text/javascript", include_str!("ui/flows.js")),
-    ("/trace.js", "text/javascript", include_str!("ui/trace.js")),
+    ("/columns.js", "text/javascript", include_str!("ui/columns.js")),
+    ("/containers.js", "text/javascript", include_str!("ui/containers.js")),
+    ("/details.js", "text/javascript", include_str!("ui/details.js")),
+    ("/diagram.js", "text/javascript", include_str!("ui/diagram.js")),
+    ("/dom.js", "text/javascript", include_str!("ui/dom.js")),
     ("/events.js", "text/javascript", include_str!("ui/events.js")),
+    ("/flows.js", "text/javascript", include_str!("ui/flows.js")),
+    ("/graph.js", "text/javascript", include_str!("ui/graph.js")),
+    ("/hosts.js", "text/javascript", include_str!("ui/hosts.js")),
+    ("/layout.js", "text/javascript", include_str!("ui/layout.js")),
+    ("/links.js", "text/javascript", include_str!("ui/links.js")),
+    ("/map.js", "text/javascript", include_str!("ui/map.js")),
+    ("/networks.js", "text/javascript", include_str!("ui/networks.js")),
+    ("/page.js", "text/javascript", include_str!("ui/page.js")),
+    ("/policies.js", "text/javascript", include_str!("ui/policies.js")),
+    ("/problems.js", "text/javascript", include_str!("ui/problems.js")),
+    ("/route.js", "text/javascript", include_str!("ui/route.js")),
+    ("/services.js", "text/javascript", include_str!("ui/services.js")),
+    ("/text.js", "text/javascript", include_str!("ui/text.js")),
+    ("/topology.js", "text/javascript", include_str!("ui/topology.js")),
+    ("/trace.js", "text/javascript", include_str!("ui/trace.js")),
+    ("/verdict.js", "text/javascript", include_str!("ui/verdict.js")),
+    ("/workloads.js", "text/javascript", include_str!("ui/workloads.js")),
 ];
 
 /// The web UI server's state: a client for the agent, and the digest of the UI's access token.
@@ -65,6 +86,11 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         .route("/trace", post(trace))
         .route("/events/follow", get(events))
         .route("/flows", get(flows))
+        .route("/exposures", get(exposures))
+        .route("/policies", get(policies))
+        .route("/networks/{network}/policies/{name}", get(policy))
+        .route("/networks/{network}/policy-check", post(policy_check))
+        .route("/cluster/inventory", get(cluster_inventory))
         .route("/cluster/containers", get(cluster_containers))
         .route("/cluster/services", get(cluster_services))
         .route("/cluster/doctor", get(cluster_doctor))
@@ -74,7 +100,8 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         router.route(path, get(async move || file(kind, text)))
     };
     FILES
-        .into_iter()
+        .iter()
+        .copied()
         .fold(Router::new(), with_file)
         .nest("/api", api)
         .layer(from_fn(check_host))
@@ -147,6 +174,30 @@ async fn trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply 
 
 async fn flows(State(page): Shared) -> Reply {
     json_reply(Policies(&page.client).flows(&Default::default()).await)
+}
+
+async fn exposures(State(page): Shared) -> Reply {
+    json_reply(Access(&page.client).exposures().await)
+}
+
+async fn policies(State(page): Shared) -> Reply {
+    json_reply(Policies(&page.client).list().await)
+}
+
+async fn policy(State(page): Shared, Path((network, name)): Path<(String, String)>) -> Reply {
+    json_reply(Policies(&page.client).inspect(&network, &name).await)
+}
+
+async fn policy_check(
+    State(page): Shared,
+    Path(network): Path<String>,
+    Json(request): Json<CheckRequest>,
+) -> Reply {
+    json_reply(Policies(&page.client).check(&network, &request).await)
+}
+
+async fn cluster_inventory(State(page): Shared) -> Reply {
+    json_reply(Views(&page.client).inventory().await)
 }
 
 async fn cluster_containers(State(page): Shared) -> Reply {

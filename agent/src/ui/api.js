@@ -1,25 +1,41 @@
-// @ts-check
-// The agent's API, and the fields of its responses that the page uses.
+// The agent's API, and the fields of its responses that the UI uses.
 
 /**
- * @typedef {{id: string, name: string, state: string}} Member
+ * @typedef {{id: string, name: string, state: string, address: string}} Member
+ * @typedef {{name: string, id: string, type: string, subnets: {pool: string}[], mtu: number | null,
+ *   internal: boolean, frozen: boolean}} Network
+ * @typedef {{network: string, node: string, waiting?: boolean}} Exposure
  * @typedef {{name: string, names: string[], network: string, endpoint: string, host: string,
  *   node: string, addresses: string[], since_s?: number, reachable?: boolean}} Container
  * @typedef {{name: string, network: string, addresses: string[], port?: number,
- *   containers: Container[], unhealthy: Container[] | null}} Service
- * @typedef {{network: string, reason: string}} UnknownNetwork
- * @typedef {{check: string, status: string, detail: string, hint?: string, nodes: string[]}} Finding
+ *   containers: Container[], unhealthy: Container[] | null,
+ *   published?: {ports: string[], from?: string[]}}} Service
+ * @typedef {{publisher: string, address: string | null, ports: string, target: number}} Binding
+ * @typedef {{project: string | null, selector: string | null, labels: string[],
+ *   ports: Binding[]}} InventoryItem
+ * @typedef {{containers: Record<string, InventoryItem | undefined>, missing: string[]}} Inventory
+ * @typedef {{from: string[], to: string[], except_from?: string[], except_to?: string[],
+ *   ports?: string[]}} Rule
+ * @typedef {{name: string, network: string, mode: string, interfaces: string, applied_on: string,
+ *   waiting?: boolean, error?: string, isolate: {ingress: string[], egress: string[]},
+ *   allow: Rule[], deny: Rule[]}} Policy
+ * @typedef {"allowed" | "would_deny" | "denied"} Verdict
+ * @typedef {{verdict: Verdict, reason: string}} Prediction
+ * @typedef {{network: string, source: string, destination: string, port: string, verdict: Verdict,
+ *   count: number, last_ms: number}} Flow
+ * @typedef {{items: Flow[], missing: {node: string}[]}} Flows
+ * @typedef {{check: string, status: string, detail: string, hint?: string,
+ *   nodes: string[]}} Finding
  * @typedef {{at_ms: number, host: string, kind: string, network?: string, subject: string,
  *   text: string, severity: string}} ClusterEvent
  * @typedef {{host: string, hop: string, state: string, detail: string, hint?: string}} Hop
  * @typedef {{name: string, address: string, state: string, detail: string}} Backend
  * @typedef {{status: string, verdict: string, fault?: Hop, hops: Hop[], backends: Backend[]}} Trace
- * @typedef {{flows: {from: string, to: string, bytes_per_second: number}[], untold: string[]}} Traffic
- * @typedef {{network: string, source: string, destination: string, port: string, verdict: string,
- *   count: number}} Flow
- * @typedef {{items: Flow[], missing: {node: string}[]}} Flows
- * @typedef {{node: string, members: Member[], networks: {name: string}[], containers: Container[],
- *   services: Service[], unknown: UnknownNetwork[]}} Cluster
+ * @typedef {{flows: {from: string, to: string, bytes_per_second: number}[],
+ *   untold: string[]}} Traffic
+ * @typedef {{node: string, members: Member[], networks: Network[], exposures: Exposure[],
+ *   containers: Container[], services: Service[],
+ *   unknown: {network: string, reason: string}[]}} Cluster
  */
 
 /** The token was rejected. */
@@ -31,12 +47,12 @@ export const messageOf = (error) => (error instanceof Error ? error.message : St
 /** @type {(path: string, body?: object) => Promise<Response>} */
 export async function request(path, body) {
   const headers = {
-    Authorization: `Bearer ${sessionStorage.getItem("token")}`,
+    Authorization: `Bearer ${encodeURIComponent(sessionStorage.getItem("token") ?? "")}`,
     "Content-Type": "application/json",
   };
   const method = body ? "POST" : "GET";
   const response = await fetch(`api/${path}`, { method, headers, body: JSON.stringify(body) });
-  if (response.status === 401) throw new Unauthorized();
+  if (response.status === 401) throw new Unauthorized("the token was rejected");
   if (response.ok) return response;
   const { error, hint } = await response.json().catch(() => ({ error: response.statusText }));
   throw new Error(hint ? `${error}: ${hint}` : error);
@@ -48,10 +64,37 @@ export const get = async (path) => (await request(path)).json();
 /** @returns {Promise<Cluster>} */
 export async function getCluster() {
   const { name: node, cluster } = await get("status");
-  if (!cluster) return { node, members: [], networks: [], containers: [], services: [], unknown: [] };
-  const paths = ["members", "networks", "cluster/containers", "cluster/services"];
-  const [all, networks, containers, services] = await Promise.all(paths.map(get));
-  const members = all.filter((/** @type {Member} */ one) => !["left", "forgotten"].includes(one.state));
-  const { items, unknown } = containers;
-  return { node, members, networks, containers: items, services: services.items, unknown };
+  const empty = { members: [], networks: [], exposures: [], containers: [], services: [] };
+  if (!cluster) return { node, unknown: [], ...empty };
+  const paths = ["members", "networks", "exposures", "cluster/containers", "cluster/services"];
+  const [all, networks, exposures, { items, unknown }, services] = await Promise.all(
+    paths.map(get),
+  );
+  const isMember = (/** @type {Member} */ one) => !["left", "forgotten"].includes(one.state);
+  const members = all.filter(isMember);
+  return {
+    node,
+    members,
+    networks,
+    exposures,
+    containers: items,
+    services: services.items,
+    unknown,
+  };
+}
+
+/** @returns {Promise<Policy[]>} */
+export async function getPolicies() {
+  const policies = [];
+  for (const summary of await get("policies")) {
+    const [network, name] = [summary.network, summary.name].map(encodeURIComponent);
+    policies.push({ ...(await get(`networks/${network}/policies/${name}`)), ...summary });
+  }
+  return policies;
+}
+
+/** @type {(flow: Flow) => Promise<Prediction[]>} */
+export async function checkFlow({ network, source: from, destination: to, port }) {
+  const path = `networks/${encodeURIComponent(network)}/policy-check`;
+  return (await request(path, { from, to, port })).json();
 }

@@ -1,115 +1,103 @@
-// @ts-check
-// The summary, the problems, the services and the containers.
+// Loads the cluster's data, and keeps it current while the page is visible.
 
-import { badge, button, byId, count, faint, few, html, input, prose, redraw, rows } from "./dom.js";
-import { eventRow, eventsOf } from "./events.js";
-import { setTraceField } from "./trace.js";
+import { Unauthorized, get, getCluster, getPolicies, messageOf } from "./api.js";
+import { followEvents } from "./events.js";
+import { currentView } from "./route.js";
 
-/** @import { Cluster, Container, Finding, Service } from "./api.js" */
+/** @import { Cluster, Finding, Flows, Inventory, Policy, Traffic } from "./api.js" */
+/**
+ * @typedef {{cluster?: Cluster, inventory?: Inventory, policies?: Policy[], flows?: Flows,
+ *   doctor?: {checks: Finding[]}, traffic?: Traffic}} Data
+ */
 
-const ROWS_MAX = 200;
-const BACKENDS_MAX = 12;
-const SUGGESTIONS_MAX = 1000;
-const DETAIL_EVENTS_MAX = 5;
+const REFRESH_INTERVAL_MS = 10_000;
+/** The checks and the inventory inspect every node, so they run less often, and after events. */
+const INSPECTION_INTERVAL_MS = 30_000;
 
-/** The endpoint whose details are shown. */
-let selected = "";
+/** @type {Data} The latest successful responses. */
+export const data = {};
+/** @type {Map<keyof Data, string>} Why the latest request failed. */
+export const errors = new Map();
+/** Dispatches `change` after each response, and `unauthorized` if the token is rejected. */
+export const updates = new EventTarget();
 
-/** @param {Finding[] | null} problems null before the first result */
-export function renderProblems(problems) {
-  if (!problems) return redraw("problems", [faint("li", "Checking all nodes…")]);
-  redraw("problems", rows(problems, ROWS_MAX, ({ check, status, detail, hint, nodes }) =>
-    html("li", {}, badge(status), " ", html("strong", {}, check),
-      nodes.length ? ` on ${few(nodes)}: ` : ": ", ...prose(detail),
-      ...(hint ? [faint("div", hint)] : [])),
-  "None: every node passed its checks."));
+let isActive = false;
+let isFollowing = false;
+
+/**
+ * Returns a function that reloads one key of `data`. Calls during a request, or during the pause
+ * after it, cause one more request.
+ * @type {<K extends keyof Data>(key: K, pauseMs: number, load: () => Promise<Data[K]>)
+ *   => () => Promise<void>}
+ */
+function loader(key, pauseMs, load) {
+  let [isRunning, isRequested] = [false, false];
+  return async () => {
+    isRequested = isActive && !document.hidden;
+    if (isRunning) return;
+    isRunning = true;
+    while (isRequested) {
+      isRequested = false;
+      try {
+        data[key] = await load();
+        errors.delete(key);
+      } catch (error) {
+        if (error instanceof Unauthorized) {
+          isActive = false;
+          updates.dispatchEvent(new Event("unauthorized"));
+          break;
+        }
+        errors.set(key, messageOf(error));
+      }
+      if (isActive) updates.dispatchEvent(new Event("change"));
+      await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    }
+    isRunning = false;
+  };
 }
 
-/** @param {Cluster} cluster */
-export function renderCluster(cluster) {
-  const { node, members, networks, containers, services, unknown } = cluster;
-  const failed = members.filter((one) => one.state === "failed").length;
-  // A container has one entry per network, under the same name.
-  const perNetwork = Map.groupBy(containers, (one) => JSON.stringify([one.node, one.name]));
-  const total = [...perNetwork.values()].reduce((sum, same) =>
-    sum + Math.max(...[...Map.groupBy(same, (one) => one.network).values()].map((all) => all.length)), 0);
-  byId("summary").textContent = members.length === 0 ? `${node} is not in a cluster` : [
-    count(members.length, "host") + (failed ? ` (${failed} unreachable)` : ""),
-    count(networks.length, "network"),
-    (unknown.length ? "at least " : "") + count(total, "container"),
-    `seen from ${node}`,
-  ].join(", ");
-  const down = (/** @type {Service} */ one) => Number(!one.containers.length || one.unhealthy?.length !== 0);
-  const sorted = services.toSorted((one, other) => down(other) - down(one));
-  redraw("services", rows(sorted, ROWS_MAX, (one) => serviceRow(cluster, one), "No services."));
-  renderContainers(cluster);
-  const names = [...new Set([...services, ...containers].map((one) => one.name))];
-  redraw("names", names.slice(0, SUGGESTIONS_MAX).map((value) => html("option", { value })));
+const loadCluster = loader("cluster", 1000, getCluster);
+const loadPolicies = loader("policies", 3000, getPolicies);
+const loadFlows = loader("flows", 3000, () => get("flows"));
+const loadInventory = loader("inventory", 5000, () => get("cluster/inventory"));
+const loadDoctor = loader("doctor", 3000, () => get("cluster/doctor"));
+const loadTraffic = loader("traffic", 1000, () => get("traffic"));
+
+/** Measures the traffic between hosts, if the current view shows it. */
+export function measureTraffic() {
+  if (currentView() === "hosts") loadTraffic();
 }
 
-/** @type {(cluster: Cluster, container: Container) => HTMLElement} */
-const containerLink = (cluster, { endpoint, name }) => button(endpoint, name, () => {
-  selected = endpoint;
-  renderCluster(cluster);
-  byId("detail").scrollIntoView({ block: "nearest" });
-}, { class: "link", "aria-pressed": endpoint === selected });
-
-/** @type {(cluster: Cluster, service: Service) => HTMLElement} */
-function serviceRow(cluster, { name, network, addresses, port, containers, unhealthy }) {
-  const backends = [
-    ...(unhealthy ?? []).map((one) => ({ one, state: one.reachable ? "unhealthy" : "unreachable" })),
-    ...containers.map((one) => ({ one, state: "healthy" })),
-  ];
-  const state = containers.length === 0 ? "failed" : unhealthy?.length ? "degraded" : "healthy";
-  const health = unhealthy ? badge(state, `${containers.length}/${backends.length} healthy`) : badge("unknown");
-  const listed = rows(backends, BACKENDS_MAX, (backend) =>
-    html("li", {}, containerLink(cluster, backend.one), ` on ${backend.one.host} `, badge(backend.state)),
-  unhealthy ? "No backends." : "The backends are unknown.");
-  return html("li", {}, html("strong", {}, name), " ", health, " ",
-    faint("span", `${network}, ${addresses.join(", ")}${port ? `, port ${port}` : ""}`),
-    html("ul", {}, ...listed));
+function refresh() {
+  for (const load of [loadCluster, loadPolicies, loadFlows, measureTraffic]) load();
+  if (errors.has("doctor")) loadDoctor();
 }
 
-/** @param {Cluster} cluster */
-export function renderContainers(cluster) {
-  const wanted = input("filter").value.trim().toLowerCase();
-  const found = cluster.containers.filter((one) =>
-    [one.name, one.host, one.network, ...one.names, ...one.addresses]
-      .some((text) => text.toLowerCase().includes(wanted)));
-  const unknown = cluster.unknown.map(({ network, reason }) =>
-    html("li", {}, badge("unknown"), ...prose(` The containers of \`${network}\` are unknown: ${reason}`)));
-  redraw("containers", [...unknown, ...rows(found, ROWS_MAX, (one) =>
-    html("li", {}, containerLink(cluster, one), ` ${one.addresses.join(", ")} `,
-      faint("span", `${one.network} on ${one.host} `), ...(one.reachable ? [] : [badge("unreachable")])),
-  unknown.length ? "No others." : "No containers.")]);
-  renderDetail(cluster);
+function inspect() {
+  loadInventory();
+  loadDoctor();
 }
 
-/** @param {Cluster} cluster */
-function renderDetail({ containers, services }) {
-  const one = containers.find((other) => other.endpoint === selected);
-  if (!one) return redraw("detail", [faint("p", selected ? "The container is gone." : "Select a container.")]);
-  const isIt = (/** @type {Container} */ other) => other.endpoint === selected;
-  const backs = services.flatMap(({ name, containers: healthy, unhealthy }) =>
-    healthy.some(isIt) ? [`${name} (healthy)`] : unhealthy?.some(isIt) ? [`${name} (unhealthy)`] : []);
-  const fields = [
-    ["Host", one.host + (one.reachable ? "" : " (unreachable)")],
-    ["Network", one.network],
-    ["Addresses", one.addresses.join(", ")],
-    ["DNS names", one.names.join(", ")],
-    ["Services", backs.join(", ")],
-    ["Attached", one.since_s ? new Date(one.since_s * 1000).toLocaleString() : ""],
-    ["Endpoint", one.endpoint],
-  ];
-  // Replicas share a name, so they are traced by endpoint id.
-  const isShared = containers.some((other) => !isIt(other) && other.names.includes(one.name));
-  const reference = isShared ? one.endpoint : one.name;
-  const events = eventsOf(one.name, one.host).slice(0, DETAIL_EVENTS_MAX);
-  redraw("detail", [
-    html("h3", {}, one.name),
-    html("dl", {}, ...fields.flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value || "–")])),
-    button("from", "Trace from here", () => setTraceField("from", reference)), " ",
-    button("to", "Trace to here", () => setTraceField("to", reference)),
-    html("ol", { class: "rows" }, ...events.map(eventRow)),
-  ]);
+/** Starts loading with the stored token. */
+export async function connect() {
+  isActive = true;
+  // The checks load every node, so they start after the map has its data.
+  loadCluster().then(loadDoctor);
+  for (const load of [loadPolicies, loadFlows, loadInventory]) load();
+  if (isFollowing) return;
+  isFollowing = true;
+  await followEvents((events) => {
+    loadCluster();
+    if (events.some((event) => event.kind === "endpoint")) loadInventory();
+    if (events.some((event) => event.kind !== "endpoint")) {
+      loadDoctor();
+      loadPolicies();
+    }
+  });
+  isFollowing = false;
 }
+
+setInterval(refresh, REFRESH_INTERVAL_MS);
+setInterval(inspect, INSPECTION_INTERVAL_MS);
+document.addEventListener("visibilitychange", refresh);
+document.addEventListener("visibilitychange", inspect);

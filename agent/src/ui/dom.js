@@ -1,8 +1,12 @@
-// @ts-check
-// DOM helpers. All data is written as text, never as HTML.
+// Builds elements. All data is written as text, never as HTML.
+
+import { parameter, urlWith } from "./route.js";
+import { ago, clock, number } from "./text.js";
 
 /** @typedef {Node | string} Child */
 /** @typedef {Record<string, string | number | boolean>} Attributes */
+
+const PAGE_ROWS = 200;
 
 /** @param {string} id */
 export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -13,7 +17,7 @@ export const input = (id) => /** @type {HTMLInputElement} */ (byId(id));
 /** @type {<T extends Element>(element: T, attributes: Attributes, children: Child[]) => T} */
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, String(value));
-  element.append(...children);
+  element.append(...children.filter(Boolean));
   return element;
 }
 
@@ -25,26 +29,44 @@ export const html = (tag, attributes, ...children) =>
 export const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
+/** @type {(href: string, ...children: Child[]) => HTMLElement} */
+export const link = (href, ...children) => html("a", { href }, ...children);
+
+/** @type {(href: string, label: string) => HTMLElement} */
+export const action = (href, label) => html("a", { href, class: "button" }, label);
+
+/** @param {Element | null} control */
+const focusKey = (control) => control?.getAttribute("data-key") ?? control?.getAttribute("href");
+
 /**
- * `key` identifies the button across redraws.
- * @type {(key: string, label: string, action: () => void, attributes?: Attributes) => HTMLElement}
+ * Returns a function that focuses the currently focused control again, even after a redraw.
+ * @type {(parent: Element) => () => void}
  */
-export function button(key, label, action, attributes = {}) {
-  const element = html("button", { ...attributes, "data-key": key }, label);
-  element.addEventListener("click", action);
-  return element;
+export function saveFocus(parent) {
+  const active = /** @type {HTMLElement} */ (document.activeElement);
+  const key = focusKey(active);
+  if (!key || !parent.contains(active)) return () => {};
+  const controls = () => /** @type {HTMLElement[]} */ ([...parent.querySelectorAll("a, button")]);
+  const equal = () => controls().filter((one) => focusKey(one) === key);
+  const index = equal().indexOf(active);
+  return () => (equal()[index] ?? equal()[0])?.focus({ preventScroll: true });
 }
 
 /**
- * Replaces an element's children, and keeps the keyboard focus on its button.
+ * Replaces the children that have changed, which keeps selected text and the keyboard focus.
  * @type {(id: string, children: Child[]) => void}
  */
 export function redraw(id, children) {
-  const key = byId(id).contains(document.activeElement)
-    && document.activeElement?.getAttribute("data-key");
-  byId(id).replaceChildren(...children);
-  const buttons = key ? [...byId(id).querySelectorAll("button")] : [];
-  buttons.find((one) => one.dataset.key === key)?.focus({ preventScroll: true });
+  const parent = byId(id);
+  const restoreFocus = saveFocus(parent);
+  const old = [...parent.childNodes];
+  const wanted = [...html("div", {}, ...children).childNodes];
+  wanted.forEach((child, index) => {
+    if (!old[index]) parent.append(child);
+    else if (!old[index].isEqualNode(child)) old[index].replaceWith(child);
+  });
+  for (const child of old.slice(wanted.length)) child.remove();
+  restoreFocus();
 }
 
 /**
@@ -57,29 +79,77 @@ export const prose = (text) =>
 /** @type {(tag: string, text: string) => HTMLElement} */
 export const faint = (tag, text) => html(tag, { class: "faint" }, ...prose(text));
 
-/** @type {Record<string, string>} */
-const TONES = {
-  ok: "good", healthy: "good", allowed: "good", would_deny: "warn", denied: "bad",
-  warn: "warn", warning: "warn", degraded: "warn", unknown: "warn",
-  fail: "bad", failed: "bad", fault: "bad", error: "bad", unhealthy: "bad", unreachable: "bad",
-};
+const TONES = Object.entries({
+  good: ["ok", "healthy", "allowed", "allow", "alive", "enforce"],
+  warn: ["warn", "warning", "degraded", "unknown", "would_deny", "audit", "suspect", "waiting"],
+  bad: ["fail", "failed", "fault", "error", "unhealthy", "unreachable", "denied", "deny"],
+});
+
+/** @param {string} state */
+export const toneOf = (state) => TONES.find(([, states]) => states.includes(state))?.[0] ?? "faint";
 
 /** @type {(state: string, label?: string) => HTMLElement} */
-export const badge = (state, label = state) =>
-  html("span", { class: `badge ${TONES[state] ?? "faint"}` }, label);
+export const badge = (state, label = state.replace("_", " ")) =>
+  html("span", { class: `badge ${toneOf(state)}` }, label);
 
-/** @type {(number: number, noun: string) => string} */
-export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+/** @param {number} timeMs */
+export const age = (timeMs) => html("time", { title: clock.format(timeMs) }, ago(timeMs));
 
-/** @type {(names: string[], limit?: number) => string} */
-export const few = (names, limit = 6) =>
-  names.slice(0, limit).join(", ") + (names.length > limit ? ` and ${names.length - limit} more` : "");
+/** @param {Child[]} items */
+export const spaced = (items) => items.flatMap((item) => [item, " "]).slice(0, -1);
+
+/** @param {Record<string, Child>} values Empty values are omitted. */
+export function fields(values) {
+  const known = Object.entries(values).filter(([, value]) => value);
+  return html(
+    "dl",
+    {},
+    ...known.flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]),
+  );
+}
 
 /**
- * Renders the first rows of a list, and says how many are left out.
- * @type {<T>(all: T[], limit: number, row: (one: T) => HTMLElement, empty: string) => HTMLElement[]}
+ * Renders a shell command with a button that copies it.
+ * @param {string} text
  */
-export function rows(all, limit, row, empty) {
-  const rest = all.length > limit ? [faint("li", `and ${all.length - limit} more`)] : [];
-  return all.length ? [...all.slice(0, limit).map(row), ...rest] : [faint("li", empty)];
+export function command(text) {
+  const code = html("code", {}, text);
+  const button = html("button", { "data-key": text, "aria-label": `Copy ${text}` }, "Copy");
+  button.addEventListener("click", () =>
+    navigator.clipboard.writeText(text).then(
+      () => (button.textContent = "Copied"),
+      () => getSelection()?.selectAllChildren(code),
+    ),
+  );
+  return html("span", { class: "command" }, code, button);
+}
+
+/**
+ * Returns the first items of a long list, and a link to more.
+ * @type {<T>(items: T[]) => [T[], Child]}
+ */
+export function paged(items) {
+  const limit = Math.max(Number(parameter("rows")) || 0, PAGE_ROWS);
+  if (items.length <= limit) return [items, ""];
+  const href = urlWith({ rows: String(limit + PAGE_ROWS) });
+  const more = html("a", { href, "data-key": "more" }, "Show more");
+  const text = `${number(limit)} of ${number(items.length)} rows. `;
+  return [items.slice(0, limit), html("p", { class: "faint" }, text, more)];
+}
+
+/**
+ * Renders a table, or the text `empty`. The keys of `columns` are the headings.
+ * @type {<T>(items: T[], empty: string, columns: Record<string, (item: T) => Child | Child[]>)
+ *   => HTMLElement}
+ */
+export function table(items, empty, columns) {
+  if (!items.length) return html("p", { class: "faint empty" }, ...prose(empty));
+  const [shown, more] = paged(items);
+  const headings = Object.keys(columns).map((name) => html("th", { scope: "col" }, name));
+  const rows = shown.map((item) => {
+    const cells = Object.values(columns).map((cell) => html("td", {}, ...[cell(item)].flat()));
+    return html("tr", {}, ...cells);
+  });
+  const parts = [html("thead", {}, html("tr", {}, ...headings)), html("tbody", {}, ...rows)];
+  return html("div", { class: "table" }, html("table", {}, ...parts), more);
 }

@@ -1,18 +1,16 @@
-// @ts-check
 // The event stream and its filters.
 
 import { Unauthorized, request } from "./api.js";
-import { badge, faint, html, input, prose, redraw, rows } from "./dom.js";
+import { badge, faint, html, paged, prose, redraw } from "./dom.js";
+import { currentView, filtered, parameter } from "./route.js";
+import { clock, withoutTaskIds } from "./text.js";
 
 /** @import { ClusterEvent } from "./api.js" */
 
 const KEPT_MAX = 5000;
-const SHOWN_MAX = 200;
 const HISTORY_MS = 24 * 3600 * 1000;
 const RECONNECT_DELAY_MS = 2000;
 const SEVERITIES = ["info", "warning", "error"];
-
-const clock = new Intl.DateTimeFormat(undefined, { dateStyle: "short", timeStyle: "medium" });
 
 /** @type {ClusterEvent[]} The newest first. */
 let events = [];
@@ -22,23 +20,34 @@ export const eventsOf = (subject, host) =>
   events.filter((event) => event.subject === subject && event.host === host);
 
 /** @param {ClusterEvent} event */
-export const eventRow = ({ at_ms, severity, subject, text, network, host }) => html("li", {},
-  html("time", { datetime: new Date(at_ms).toISOString() }, clock.format(at_ms)), " ",
-  badge(severity), " ", html("strong", {}, subject), " ", ...prose(text), " ",
-  faint("span", `(${network ? `${network}, ` : ""}${host})`));
+export const eventRow = ({ at_ms, severity, subject, text, network, host }) =>
+  html(
+    "li",
+    {},
+    html("time", { datetime: new Date(at_ms).toISOString() }, clock.format(at_ms)),
+    " ",
+    badge(severity),
+    " ",
+    html("strong", { title: subject }, withoutTaskIds(subject)),
+    " ",
+    ...prose(withoutTaskIds(text)),
+    " ",
+    faint("span", `(${network ? `${network}, ` : ""}${host})`),
+  );
 
 export function renderEvents() {
-  const wanted = input("event-filter").value.trim().toLowerCase();
-  const least = SEVERITIES.indexOf(input("severity").value);
-  const found = events.filter(({ severity, subject, text, kind, network = "", host }) =>
-    SEVERITIES.indexOf(severity) >= least
-    && `${subject} ${text} ${kind} ${network} ${host}`.toLowerCase().includes(wanted));
-  redraw("events", rows(found, SHOWN_MAX, eventRow, "No events."));
+  const least = SEVERITIES.indexOf(parameter("severity"));
+  const severe = events.filter((event) => SEVERITIES.indexOf(event.severity) >= least);
+  const [shown, more] = paged(
+    filtered(severe, (one) => [one.subject, one.text, one.kind, one.network ?? "", one.host]),
+  );
+  const rows = shown.length ? shown.map(eventRow) : [faint("li", "No events found.")];
+  redraw("events", [...rows, more && html("li", {}, more)]);
 }
 
 /**
  * Follows the events until the token is rejected.
- * @param {(mayChangeChecks: boolean) => void} onChange called for new events, and on a disconnect
+ * @param {(events: ClusterEvent[]) => void} onChange called for new events, and on a disconnect
  */
 export async function followEvents(onChange) {
   for (;;) {
@@ -54,14 +63,14 @@ export async function followEvents(onChange) {
         /** @type {ClusterEvent[]} */
         const added = lines.map((line) => JSON.parse(line)).filter((event) => event.at_ms);
         events = [...added.reverse(), ...events].slice(0, KEPT_MAX);
-        renderEvents();
+        if (currentView() === "events") renderEvents();
         const fresh = added.filter((event) => event.at_ms > begun);
-        if (fresh.length) onChange(fresh.some((event) => event.kind !== "endpoint"));
+        if (fresh.length) onChange(fresh);
       }
     } catch (error) {
       if (error instanceof Unauthorized) return;
     }
-    onChange(false);
+    onChange([]);
     await new Promise((resolve) => setTimeout(resolve, RECONNECT_DELAY_MS));
   }
 }

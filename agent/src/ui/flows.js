@@ -1,81 +1,99 @@
-// @ts-check
-// The service map: which services connect to which, and the policies' verdicts.
+// The table of flows and its filters.
 
-import { badge, count, faint, few, html, redraw, rows, svg } from "./dom.js";
+import { OUTSIDE, VERDICTS, countClients, sumFlows } from "./application.js";
+import { age, command, faint, html, input, link, redraw, table } from "./dom.js";
+import { flowLink, serviceLink } from "./links.js";
+import { filtered, parameter, urlOf } from "./route.js";
+import { count, number, shellWord } from "./text.js";
 
-/** @import { Flow, Flows } from "./api.js" */
+/** @import { Application, Connection } from "./application.js" */
 
-/** The ends of denied flows are drawn first. */
-const ENDS_MAX = 16;
-const FLOWS_MAX = 100;
-const LABEL_LENGTH_MAX = 20;
-const [WIDTH, HEIGHT, RADIUS] = [560, 320, 10];
-/** From the worst verdict to the best. */
-const VERDICTS = ["denied", "would_deny", "allowed"];
-const TONES = ["bad", "warn", "good"];
+const COMMANDS_MAX = 2;
 
-/** @param {Flow} flow */
-const rank = (flow) => VERDICTS.indexOf(flow.verdict);
-
-/** @type {(network: string, selector: string) => string} */
-const endKey = (network, selector) => JSON.stringify([network, selector.replace(/^(service|name):/, "")]);
+/** @param {string} network */
+export const auditCommand = (network) => command(`weft policy audit ${shellWord(network)}`);
 
 /**
- * Returns the position of each client and server, on an ellipse.
- * @param {Flow[]} flows with the worst first
+ * Lists the networks that can have a policy but have none, and therefore record no flows.
+ * @param {Application} application
  */
-function place(flows) {
-  const all = new Set(flows.flatMap((one) => [one.source, one.destination].map((end) => endKey(one.network, end))));
-  const ends = [...all].slice(0, ENDS_MAX).sort();
-  const positions = new Map(ends.map((key, index) => {
-    const angle = 2 * Math.PI * index / ends.length + (ends.length === 2 ? Math.PI / 2 : 0);
-    return [key, { x: WIDTH / 2 + 190 * Math.sin(angle), y: HEIGHT / 2 - 120 * Math.cos(angle) }];
-  }));
-  return { positions, omitted: all.size - ends.length };
+export const unrecorded = ({ cluster, policies }) =>
+  cluster.networks
+    .filter(({ type }) => ["overlay", "overlay-encrypted"].includes(type))
+    .map(({ name }) => name)
+    .filter((name) => policies?.every((policy) => policy.network !== name));
+
+/** @param {Application} application */
+export function recordingNotice(application) {
+  const used = new Set(application.tasks.map((task) => task.network));
+  const names = unrecorded(application).filter((name) => used.has(name));
+  if (!names.length) return "";
+  const rest = names.length - COMMANDS_MAX;
+  return html(
+    "p",
+    { class: "notice" },
+    "To see connections, start recording flows. This blocks nothing.",
+    ...names.slice(0, COMMANDS_MAX).map(auditCommand),
+    rest > 0 ? link(urlOf("networks"), count(rest, "more network")) : "",
+  );
 }
 
-/** @type {(from: {x: number, y: number}, to: {x: number, y: number}, flows: Flow[]) => SVGElement} */
-function arrow(from, to, flows) {
-  const length = Math.hypot(to.x - from.x, to.y - from.y) - RADIUS - 3;
-  const degrees = Math.atan2(to.y - from.y, to.x - from.x) * 180 / Math.PI;
-  const ports = [...new Set(flows.map((one) => one.port))];
-  // Each verdict has its own lane beside the axis, and the opposite direction uses the other side.
-  const lane = VERDICTS.length - rank(flows[0]);
-  const line = `M${RADIUS + 3} ${4 * lane}H${length}m-9 -5l9 5l-9 5`;
-  const along = 0.2 + 0.15 * lane;
-  const [x, y] = [from.x + along * (to.x - from.x), from.y + along * (to.y - from.y)];
-  return svg("g", { class: `flow ${TONES[rank(flows[0])]}` },
-    svg("title", {}, flows.map((one) => `${one.port}: ${one.verdict.replace("_", " ")}`).join("\n")),
-    svg("path", { d: line, transform: `translate(${from.x} ${from.y}) rotate(${degrees})` }),
-    svg("text", { x, y }, ports.length > 1 ? count(ports.length, "port") : ports[0]));
+/**
+ * Sorts the newest first, by the minute so that active rows keep their places.
+ * @param {Connection[]} connections
+ */
+function newestFirst(connections) {
+  const now = Date.now();
+  const minutes = (/** @type {Connection} */ one) =>
+    Math.max(Math.floor((now - one.last_ms) / 60_000), 0);
+  return connections.toSorted(
+    (one, other) =>
+      minutes(one) - minutes(other) ||
+      VERDICTS.indexOf(one.verdict) - VERDICTS.indexOf(other.verdict),
+  );
 }
 
-/** @param {Flows} flows */
-export function renderFlows({ items, missing }) {
-  const flows = items.toSorted((one, other) => rank(one) - rank(other) || other.count - one.count);
-  const { positions, omitted } = place(flows);
-  const edges = Map.groupBy(flows, (one) =>
-    [endKey(one.network, one.source), endKey(one.network, one.destination), one.verdict].join());
-  const arrows = [...edges.values()].reverse().flatMap((group) => {
-    const [{ network, source, destination }] = group;
-    const [from, to] = [source, destination].map((end) => positions.get(endKey(network, end)));
-    return from && to && from !== to ? [arrow(from, to, group)] : [];
-  });
-  const nodes = [...positions].map(([key, { x, y }]) => {
-    const [network, name] = JSON.parse(key);
-    const label = name.length > LABEL_LENGTH_MAX ? `${name.slice(0, LABEL_LENGTH_MAX - 1)}…` : name;
-    return svg("g", {}, svg("title", {}, `${name} in ${network}`),
-      svg("circle", { cx: x, cy: y, r: RADIUS }),
-      svg("text", { x, y: y + (y < HEIGHT / 2 - 1 ? -24 : 24) }, label));
-  });
-  const map = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", "aria-label": "Service map" }, ...arrows, ...nodes);
-  redraw("service-map", [
-    flows.length ? map : faint("p", "Flows are recorded in networks that have a policy; see `weft policy --help`."),
-    ...(flows.length ? [faint("p", "Solid arrows are allowed. Dashed ones are denied (red), or would be denied (amber).")] : []),
-    ...(omitted ? [faint("p", `${omitted} more clients and servers are not drawn.`)] : []),
-    ...(missing.length ? [faint("p", `No data from ${few(missing.map((one) => one.node))}`)] : []),
+/** @param {Connection[]} connections */
+function matching(connections) {
+  const [service, verdict, within] = ["of", "verdict", "within"].map(parameter);
+  const since = Number(within) > 0 ? Date.now() - Number(within) * 1000 : 0;
+  return connections
+    .filter((one) => !service || one.from.id === service || one.to.id === service)
+    .filter((one) => !verdict || one.verdict === verdict)
+    .flatMap((one) => {
+      const recent = one.flows.filter((flow) => flow.last_ms >= since);
+      const flows = filtered(recent, (flow) => [one.id, flow.source, flow.destination]);
+      return flows.length ? [sumFlows(one, flows)] : [];
+    });
+}
+
+/** @param {Connection} connection */
+function client({ from, flows, source }) {
+  if (from.id !== OUTSIDE) return serviceLink(from);
+  const detail = flows.length === 1 && source !== "outside" ? source : countClients(flows);
+  return [serviceLink(from), " ", faint("span", detail)];
+}
+
+/** @param {Application} application */
+export function renderFlows(application) {
+  const { workloads, connections } = application;
+  const ids = new Set(["", ...workloads.map((one) => one.id), parameter("of")]);
+  redraw(
+    "flow-service",
+    [...ids].map((id) => html("option", { value: id }, id || "All")),
+  );
+  input("flow-service").value = parameter("of");
+  const empty = connections.length ? "No flow matches the filters." : "No flow was recorded.";
+  redraw("flows", [
+    recordingNotice(application),
+    table(newestFirst(matching(connections)), empty, {
+      Verdict: flowLink,
+      From: client,
+      To: (one) => serviceLink(one.to),
+      Port: (one) => one.port,
+      Network: (one) => one.network,
+      Total: (one) => number(one.count),
+      Latest: (one) => age(one.last_ms),
+    }),
   ]);
-  redraw("flows", rows(flows, FLOWS_MAX, (flow) => html("li", {},
-    badge(flow.verdict, flow.verdict.replace("_", " ")), ` ${flow.source} → ${flow.destination} ${flow.port} `,
-    faint("span", `${flow.network}, ${count(flow.count, flow.verdict === "denied" ? "attempt" : "connection")}`)), "None was recorded."));
 }

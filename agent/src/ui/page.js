@@ -1,138 +1,153 @@
-// @ts-check
-// Starts the page, and keeps its data current.
+// Starts the page, and renders the view that the URL selects.
 
-import { Unauthorized, get, getCluster, messageOf } from "./api.js";
-import { renderCluster, renderContainers, renderProblems } from "./cluster.js";
-import { byId, faint, input, prose, redraw } from "./dom.js";
-import { followEvents, renderEvents } from "./events.js";
+import { buildApplication } from "./application.js";
+import { connect, data, errors, measureTraffic, updates } from "./cluster.js";
+import { renderContainers } from "./containers.js";
+import { renderDetails } from "./details.js";
+import { byId, input, prose, redraw, saveFocus } from "./dom.js";
+import { renderEvents } from "./events.js";
 import { renderFlows } from "./flows.js";
-import { renderTopology, renderTraffic } from "./topology.js";
-import { runTrace, setTraceField } from "./trace.js";
+import { renderHosts } from "./hosts.js";
+import { renderMap } from "./map.js";
+import { renderNetworks } from "./networks.js";
+import { renderPolicies } from "./policies.js";
+import { renderProblems } from "./problems.js";
+import { currentView, parameter, selection, urlOf, urlSelecting, urlWith } from "./route.js";
+import { renderServices } from "./services.js";
+import { count } from "./text.js";
+import { openTrace, renderTrace } from "./trace.js";
+import { countContainers } from "./workloads.js";
 
-/** @import { Cluster, Finding } from "./api.js" */
+/** @import { Cluster } from "./api.js" */
+/** @import { Application } from "./application.js" */
 
-const REFRESH_INTERVAL_MS = 10_000;
-/** The checks run on every node, so they are repeated less often, and after relevant events. */
-const CHECK_INTERVAL_MS = 30_000;
+/** @type {Record<string, (application: Application) => void>} */
+const VIEWS = {
+  map: renderMap,
+  services: renderServices,
+  flows: renderFlows,
+  policies: renderPolicies,
+  networks: renderNetworks,
+  hosts: renderHosts,
+  containers: renderContainers,
+  events: renderEvents,
+  trace: renderTrace,
+};
 
-/** @type {Cluster | null} */
-let cluster = null;
-/** @type {Finding[] | null} */
-let problems = null;
+/** @type {Application | undefined} */
+let application;
+let previous = { view: "", selection: "" };
+/** Returns the focus to the link that opened the details. */
+let restoreFocus = () => {};
 
-/**
- * Returns a function that runs `task`. Calls during a run, or the pause after it, cause one more run.
- * @type {(pauseMs: number, task: () => Promise<void>) => () => Promise<void>}
- */
-function coalesced(pauseMs, task) {
-  let [isRunning, isRequested] = [false, false];
-  return async () => {
-    isRequested = true;
-    if (isRunning) return;
-    isRunning = true;
-    while (isRequested) {
-      isRequested = false;
-      await task();
-      await new Promise((resolve) => setTimeout(resolve, pauseMs));
-    }
-    isRunning = false;
-  };
+const section = () => byId(`${currentView()}-view`);
+
+/** @param {Cluster} cluster */
+function summary({ node, members, networks, containers, unknown }) {
+  if (!members.length) return `${node} is not in a cluster`;
+  const failed = members.filter((one) => one.state === "failed").length;
+  return [
+    count(members.length, "host") + (failed ? ` (${failed} unreachable)` : ""),
+    count(networks.length, "network"),
+    (unknown.length ? "at least " : "") + count(countContainers(containers), "container"),
+    `seen from ${node}`,
+  ].join(", ");
 }
 
-/** @param {Finding[]} found */
-function setProblems(found) {
-  problems = found;
-  renderProblems(problems);
-  if (cluster) renderTopology(cluster, problems);
+function render() {
+  if (application || errors.has("cluster")) renderProblems();
+  if (!application) return;
+  redraw("summary", [summary(application.cluster)]);
+  // The panel comes first, because the map fills the space that remains.
+  renderDetails(application);
+  VIEWS[currentView()](application);
 }
-
-/** @type {(detail: string, error: unknown) => Finding} */
-const agentProblem = (detail, error) =>
-  ({ check: "agent", status: "fail", detail, hint: messageOf(error), nodes: [] });
-
-const refresh = coalesced(1000, async () => {
-  try {
-    cluster = await getCluster();
-  } catch (error) {
-    if (error instanceof Unauthorized) return showLogin("This is not the token of the running `weft ui`.");
-    byId("summary").replaceChildren(...prose(`No connection: ${messageOf(error)}`));
-    return setProblems([agentProblem("it is unreachable, so the data below is out of date", error)]);
-  }
-  [byId("login").hidden, byId("main").hidden] = [true, false];
-  renderCluster(cluster);
-  renderTopology(cluster, problems ?? []);
-  if (problems?.some((one) => one.nodes.length === 0)) check();
-});
-
-const check = coalesced(3000, async () => {
-  try {
-    /** @type {{checks: Finding[]}} */
-    const { checks } = await get("cluster/doctor");
-    setProblems(checks.filter((one) => one.status !== "ok"));
-  } catch (error) {
-    setProblems([agentProblem("it is unreachable or could not run the checks", error)]);
-  }
-});
-
-const measureTraffic = coalesced(1000, () => get("traffic").then(renderTraffic, (error) =>
-  redraw("traffic", [faint("li", `Not measured: ${messageOf(error)}`)])));
-
-const loadFlows = coalesced(1000, () => get("flows").then(renderFlows, (error) =>
-  redraw("service-map", [faint("p", `Not available: ${messageOf(error)}`)])));
 
 function showLogin(error = "") {
-  [byId("login").hidden, byId("main").hidden] = [false, true];
-  byId("summary").textContent = "";
-  byId("login-error").replaceChildren(...prose(error));
+  [byId("login").hidden, byId("workspace").hidden] = [false, true];
+  redraw("summary", []);
+  redraw("login-error", prose(error));
   byId("token").focus();
 }
 
-function start() {
-  renderProblems(null);
-  for (const load of [refresh, check, measureTraffic, loadFlows]) load();
-  followEvents((mayChangeChecks) => {
-    if (document.hidden) return;
-    refresh();
-    if (mayChangeChecks) check();
-  });
-}
-
-/** @type {(id: string, action: () => void) => void} */
-const onSubmit = (id, action) => byId(id).addEventListener("submit", (event) => {
-  event.preventDefault();
-  action();
-});
-
-/** @type {(intervalMs: number, task: () => void) => void} */
-function poll(intervalMs, task) {
-  const run = () => !document.hidden && byId("login").hidden && task();
-  setInterval(run, intervalMs);
-  document.addEventListener("visibilitychange", run);
-}
-
-onSubmit("login", () => {
-  sessionStorage.setItem("token", input("token").value.trim());
-  start();
-});
-onSubmit("trace", runTrace);
-byId("filter").addEventListener("input", () => cluster && renderContainers(cluster));
-for (const id of ["event-filter", "severity"]) byId(id).addEventListener("input", renderEvents);
-poll(REFRESH_INTERVAL_MS, refresh);
-poll(REFRESH_INTERVAL_MS, measureTraffic);
-poll(REFRESH_INTERVAL_MS, loadFlows);
-poll(CHECK_INTERVAL_MS, check);
-
-// The token is in the fragment, which no server and no log sees.
-const given = new URLSearchParams(location.hash.slice(1));
-const [token, from, to] = ["token", "from", "to"].map((name) => given.get(name));
-if (token) {
+/** @param {string} token */
+function logIn(token) {
   sessionStorage.setItem("token", token);
-  history.replaceState(null, "", location.pathname);
+  [byId("login").hidden, byId("workspace").hidden] = [true, false];
+  connect();
 }
-if (sessionStorage.getItem("token")) start();
-else showLogin();
-if (from && to) {
-  setTraceField("from", from);
-  setTraceField("to", to);
-  runTrace();
+
+/** Takes the token from the URL's fragment, which no server and no log sees. */
+function normaliseUrl() {
+  const [token, from, to] = ["token", "from", "to"].map(parameter);
+  const url = Object.hasOwn(VIEWS, currentView()) ? urlWith({ token: "" }) : urlOf("map");
+  // Release 0.3.0 linked to a trace without naming a view.
+  history.replaceState(null, "", from && to ? urlOf("trace", { from, to }) : url);
+  if (token) logIn(token);
 }
+
+function showView() {
+  for (const view of Object.keys(VIEWS)) byId(`${view}-view`).hidden = view !== currentView();
+  for (const tab of byId("tabs").querySelectorAll("a")) {
+    tab.ariaCurrent = tab.hash === urlOf(currentView()) ? "page" : null;
+    if (tab.ariaCurrent) document.title = `${tab.text} · Weft`;
+  }
+  for (const control of section().querySelectorAll("search [name]")) {
+    const filter = /** @type {HTMLInputElement} */ (control);
+    filter.value = parameter(filter.name);
+  }
+}
+
+function navigate() {
+  normaliseUrl();
+  const next = { view: currentView(), selection: selection() };
+  if (section().contains(document.activeElement)) restoreFocus = saveFocus(section());
+  showView();
+  render();
+  if (next.selection && next.selection !== previous.selection) {
+    byId("panel").scrollTo(0, 0);
+    byId("panel").focus();
+  } else if (next.view !== previous.view) {
+    if (previous.view) section().focus();
+  } else if (previous.selection && !next.selection) {
+    restoreFocus();
+  }
+  previous = next;
+  measureTraffic();
+  if (next.view === "trace" && byId("login").hidden) openTrace();
+}
+
+updates.addEventListener("change", () => {
+  application = data.cluster && buildApplication(data.cluster, data);
+  render();
+});
+updates.addEventListener("unauthorized", () =>
+  showLogin("This is not the token of the running `weft ui`."),
+);
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  logIn(input("token").value.trim());
+  navigate();
+});
+document.addEventListener("input", (event) => {
+  const filter = /** @type {HTMLInputElement} */ (event.target);
+  if (!filter.closest("search")) return;
+  history.replaceState(null, "", urlWith({ [filter.name]: filter.value, rows: "" }));
+  render();
+});
+document.addEventListener("keydown", (event) => {
+  if (event.key === "Escape" && selection()) location.hash = urlSelecting({});
+  if (event.key === "/" && !document.activeElement?.matches("input, select")) {
+    event.preventDefault();
+    section().querySelector("input")?.focus();
+  }
+});
+addEventListener("hashchange", navigate);
+addEventListener("resize", render);
+
+if (!parameter("token")) {
+  const stored = sessionStorage.getItem("token");
+  if (stored) logIn(stored);
+  else showLogin();
+}
+navigate();

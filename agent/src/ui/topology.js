@@ -1,19 +1,17 @@
-// @ts-check
-// The graph of hosts and tunnels, and the traffic between hosts.
+// The graph of hosts and tunnels.
 
-import { count, faint, few, html, redraw, rows, svg } from "./dom.js";
+import { faint, html, redraw, svg } from "./dom.js";
+import { byName, count, few } from "./text.js";
+import { countContainers } from "./workloads.js";
 
-/** @import { Cluster, Finding, Member, Traffic } from "./api.js" */
+/** @import { Cluster, Finding, Member } from "./api.js" */
 
 /** Hosts with a problem are drawn first. */
-const HOSTS_MAX = 24;
+const HOSTS_MAX = 25;
 /** With more hosts, only failing tunnels are drawn. */
 const FULL_MESH_MAX = 12;
-const LABEL_LENGTH_MAX = 14;
-const FLOWS_MAX = 6;
-const [WIDTH, HEIGHT] = [520, 320];
-
-const byName = new Intl.Collator(undefined, { numeric: true }).compare;
+const LABEL_LENGTH_MAX = 9;
+const [WIDTH, HEIGHT] = [520, 440];
 
 /** @type {(one: string, other: string) => string} */
 const pairKey = (one, other) => JSON.stringify([one, other].sort());
@@ -39,54 +37,56 @@ function failingTunnels(problems) {
 export function renderTopology({ members, containers, unknown }, problems) {
   const failing = failingTunnels(problems);
   const affected = new Set([...failing.values()].flatMap((one) => one.ends));
-  const isFine = (/** @type {Member} */ one) => Number(one.state === "alive" && !affected.has(one.name));
-  const hosts = members.toSorted((one, other) => isFine(one) - isFine(other)).slice(0, HOSTS_MAX)
+  const isFine = (/** @type {Member} */ one) =>
+    Number(one.state === "alive" && !affected.has(one.name));
+  const hosts = members
+    .toSorted((one, other) => isFine(one) - isFine(other))
+    .slice(0, HOSTS_MAX)
     .sort((one, other) => byName(one.name, other.name))
     .map((member, index, all) => {
-      const angle = 2 * Math.PI * index / all.length + (all.length === 2 ? Math.PI / 2 : 0);
-      const [x, y] = [WIDTH / 2 + 200 * Math.sin(angle), HEIGHT / 2 - 115 * Math.cos(angle)];
+      const angle = (2 * Math.PI * index) / all.length;
+      const [x, y] = [WIDTH / 2 + 185 * Math.sin(angle), HEIGHT / 2 - 170 * Math.cos(angle)];
       return { ...member, x, y };
     });
-  const edges = hosts.flatMap((one, index) => hosts.slice(index + 1).flatMap((other) => {
-    const finding = failing.get(pairKey(one.name, other.name))?.finding;
-    const isUp = [one, other].every((host) => host.state === "alive");
-    if (!finding && (!isUp || hosts.length > FULL_MESH_MAX)) return [];
-    const tone = finding ? (finding.status === "fail" ? "bad" : "warn") : "";
-    const line = { x1: one.x, y1: one.y, x2: other.x, y2: other.y, class: tone };
-    return [svg("line", line, svg("title", {}, `${one.name} – ${other.name} ${finding?.detail ?? ""}`))];
-  }));
+  const edges = hosts.flatMap((one, index) =>
+    hosts.slice(index + 1).flatMap((other) => {
+      const finding = failing.get(pairKey(one.name, other.name))?.finding;
+      const isUp = [one, other].every((host) => host.state === "alive");
+      if (!finding && (!isUp || hosts.length > FULL_MESH_MAX)) return [];
+      const tone = finding ? (finding.status === "fail" ? "bad" : "warn") : "";
+      const line = { x1: one.x, y1: one.y, x2: other.x, y2: other.y, class: tone };
+      return [
+        svg("line", line, svg("title", {}, `${one.name} – ${other.name} ${finding?.detail ?? ""}`)),
+      ];
+    }),
+  );
   const nodes = hosts.map(({ id, name, state, x, y }) => {
-    const own = containers.filter((one) => one.node === id).length;
+    const own = countContainers(containers.filter((one) => one.node === id));
     const label = name.length > LABEL_LENGTH_MAX ? `${name.slice(0, LABEL_LENGTH_MAX - 1)}…` : name;
     const tone = state === "alive" ? "good" : state === "failed" ? "bad" : "warn";
-    return svg("g", { class: tone },
+    return svg(
+      "g",
+      { class: tone },
       svg("title", {}, `${name}: ${state}, ${count(own, "known container")}`),
       svg("circle", { cx: x, cy: y, r: 17 }),
       svg("text", { x, y }, state === "failed" ? "✗" : unknown.length ? "?" : String(own)),
-      svg("text", { x, y: y + (y < HEIGHT / 2 - 1 ? -30 : 30) }, label));
+      svg("text", { x: x + (x - WIDTH / 2) * 0.24, y: y + (y - HEIGHT / 2) * 0.18 }, label),
+    );
   });
   const pairs = [...failing.values()].map((one) => one.ends.join(" – "));
-  const omitted = members.length > hosts.length ? ` ${members.length - hosts.length} more hosts are not drawn.` : "";
+  const omitted =
+    members.length > hosts.length
+      ? ` ${members.length - hosts.length} more hosts are not drawn.`
+      : "";
+  const lines = hosts.length > FULL_MESH_MAX ? " Only failing tunnels are drawn." : "";
   redraw("topology", [
-    svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", "aria-label": "Hosts and tunnels" }, ...edges, ...nodes),
+    svg(
+      "svg",
+      { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", "aria-label": "Hosts and tunnels" },
+      ...edges,
+      ...nodes,
+    ),
     ...(pairs.length ? [html("p", { class: "bad" }, `Failing tunnels: ${few(pairs)}`)] : []),
-    faint("p", `Each host shows its number of containers.${omitted}`),
+    faint("p", `Each host shows its number of containers.${lines}${omitted}`),
   ]);
-}
-
-/** @param {number} bytes per second */
-function rate(bytes) {
-  const units = ["bit/s", "kbit/s", "Mbit/s", "Gbit/s"];
-  const power = Math.min(Math.floor(Math.log10(Math.max(bytes * 8, 1)) / 3), units.length - 1);
-  return `${(bytes * 8 / 1000 ** power).toFixed(power ? 1 : 0)} ${units[power]}`;
-}
-
-/** @param {Traffic} traffic */
-export function renderTraffic({ flows, untold: missing }) {
-  const listed = rows(flows, FLOWS_MAX, (flow) => {
-    const bar = html("div", { class: "bar" });
-    bar.style.setProperty("--share", String(flow.bytes_per_second / flows[0].bytes_per_second));
-    return html("li", {}, `${flow.from} → ${flow.to} ${rate(flow.bytes_per_second)}`, bar);
-  }, "None was measured.");
-  redraw("traffic", [...listed, ...(missing.length ? [faint("li", `No data from ${few(missing)}`)] : [])]);
 }

@@ -1,43 +1,84 @@
-// @ts-check
 // The trace form and its result.
 
 import { messageOf, request } from "./api.js";
-import { badge, byId, faint, html, prose, redraw } from "./dom.js";
+import { badge, byId, faint, html, input, prose, redraw, table } from "./dom.js";
+import { parameter, urlOf } from "./route.js";
+import { unique, withoutTaskIds } from "./text.js";
 
 /** @import { Trace } from "./api.js" */
+/** @import { Application } from "./application.js" */
+
+const SUGGESTIONS_MAX = 1000;
 
 /** The number of the latest trace. The results of earlier ones are dropped. */
 let latest = 0;
 
-/** @param {"from" | "to"} name */
-const field = (name) => /** @type {HTMLInputElement} */ (byId("trace").querySelector(`[name=${name}]`));
+const entered = () => ({ from: input("from").value.trim(), to: input("to").value.trim() });
 
-/** @type {(name: "from" | "to", value: string) => void} */
-export function setTraceField(name, value) {
-  field(name).value = value;
-  field("to").focus();
+/**
+ * Returns the URL of a trace with one new end. The other end stays if the form was incomplete.
+ * @param {{from: string} | {to: string}} end
+ */
+export function traceUrl(end) {
+  const { from, to } = entered();
+  return urlOf("trace", from && to ? end : { from, to, ...end });
 }
 
 /** @param {Trace} trace */
 function result({ status, verdict, fault, hops, backends }) {
-  const targets = backends.map(({ name, address, state, detail }) =>
-    html("li", {}, badge(state), " ", html("strong", {}, name), ` ${address}: `, ...prose(detail)));
-  const path = hops.map(({ host, hop, state, detail }) =>
-    html("li", {}, badge(state), ` ${host} `, html("strong", {}, hop), " ", ...prose(detail)));
+  const targets = table(backends, "", {
+    State: (one) => badge(one.state),
+    Backend: (one) => withoutTaskIds(one.name),
+    Address: (one) => one.address,
+    Result: (one) => prose(withoutTaskIds(one.detail)),
+  });
   return [
-    html("p", {}, badge(status), " ", ...prose(verdict)),
-    ...(fault?.hint ? [faint("p", fault.hint)] : []),
-    html("ul", { class: "rows" }, ...(targets.length > 1 ? targets : [])),
-    html("details", {}, html("summary", {}, `All ${hops.length} hops`), html("ol", { class: "rows" }, ...path)),
+    html(
+      "p",
+      { class: "reason", role: "status" },
+      badge(status),
+      " ",
+      ...prose(withoutTaskIds(verdict)),
+    ),
+    fault?.hint ? faint("p", fault.hint) : "",
+    backends.length > 1 ? targets : "",
+    table(hops, "No hop was inspected.", {
+      State: (one) => badge(one.state),
+      Host: (one) => one.host,
+      Hop: (one) => one.hop,
+      Observation: (one) => prose(withoutTaskIds(one.detail)),
+    }),
   ];
 }
 
-/** Traces between the form's source and destination. */
-export async function runTrace() {
-  const [number, from, to] = [++latest, field("from").value.trim(), field("to").value.trim()];
+/** Fills the form from the URL, and runs the trace if the URL has both ends. */
+export async function openTrace() {
+  const [number, from, to] = [++latest, parameter("from"), parameter("to")];
+  [input("from").value, input("to").value] = [from, to];
+  if (!from || !to) {
+    input(from ? "to" : "from").focus();
+    return redraw("result", [
+      faint("p", "A trace opens a test connection, and reports where it fails."),
+    ]);
+  }
   redraw("result", [faint("p", "Tracing…")]);
   const shown = await request("cluster/trace", { from, to })
     .then(async (response) => result(await response.json()))
-    .catch((error) => [html("p", { class: "bad" }, ...prose(messageOf(error)))]);
+    .catch((error) => [html("p", { class: "bad", role: "alert" }, ...prose(messageOf(error)))]);
   if (number === latest) redraw("result", shown);
 }
+
+/** @param {Application} application */
+export function renderTrace({ cluster: { services, members, containers } }) {
+  const names = unique([...services, ...members, ...containers].map((one) => one.name));
+  redraw(
+    "names",
+    names.slice(0, SUGGESTIONS_MAX).map((value) => html("option", { value })),
+  );
+}
+
+byId("trace").addEventListener("submit", (event) => {
+  event.preventDefault();
+  history.replaceState(null, "", urlOf("trace", entered()));
+  openTrace();
+});

@@ -110,17 +110,13 @@ impl Browser {
         self.until(&format!("document.body.innerText.includes({})", json!(words)));
     }
 
-    /// Saves the whole page as a PNG file, at a desktop's width.
+    /// Saves the viewport as a PNG file.
     ///
     /// # Panics
     /// The file cannot be written.
     pub fn screenshot(&mut self, path: &std::path::Path) {
         use base64::prelude::{BASE64_STANDARD, Engine};
-        let screen =
-            json!({ "width": 1200, "height": 800, "deviceScaleFactor": 1, "mobile": false });
-        self.call("Emulation.setDeviceMetricsOverride", screen);
-        self.call("Emulation.setScrollbarsHidden", json!({ "hidden": true }));
-        let image = self.call("Page.captureScreenshot", json!({ "captureBeyondViewport": true }));
+        let image = self.call("Page.captureScreenshot", json!({}));
         let bytes = BASE64_STANDARD.decode(image["data"].as_str().expect("an image"));
         std::fs::write(path, bytes.expect("Base64")).expect("a file");
     }

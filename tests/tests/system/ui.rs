@@ -1,5 +1,8 @@
 //! The web UI (`weft ui`) in a real browser.
 
+mod compose;
+mod map;
+
 use std::collections::BTreeSet;
 
 use serde_json::json;
@@ -10,7 +13,11 @@ use weft_tests::testbed::{Browser, Page, Sandbox, Server, Testbed, addresses};
 
 /// Attaches a container to `blue` under a name that other containers may share.
 async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
-    let container_id = format!("pod-{host}");
+    named_pod(testbed, host, &[name]).await
+}
+
+async fn named_pod(testbed: &Testbed, host: usize, names: &[&str]) -> Sandbox {
+    let container_id = format!("{}-{host}", names[0]);
     let sandbox = testbed.sandbox(&container_id);
     let attachment = AttachmentAdd {
         network: NetworkCreate::named("blue"),
@@ -21,9 +28,39 @@ async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
         mac: None,
         bandwidth: None,
     };
-    let request = NamedAttachmentAdd { attachment, names: vec![name.to_owned()] };
+    let names = names.iter().map(ToString::to_string).collect();
+    let request = NamedAttachmentAdd { attachment, names };
     testbed.hosts[host].client.add_named_attachment(&request).await.expect("a pod");
     sandbox
+}
+
+/// Opens a view, such as `flows?verdict=denied`, without reloading the page.
+fn visit(browser: &mut Browser, view: &str) {
+    let fragment = json!(format!("/{view}"));
+    browser.value(&format!(
+        "new Promise((done) => {{ onhashchange = () => done(); location.hash = {fragment} }})"
+    ));
+}
+
+fn click(browser: &mut Browser, selector: &str) {
+    browser.until(&format!("document.querySelector({}).click(), true", json!(selector)));
+}
+
+fn tab_to(browser: &mut Browser, selector: &str) {
+    let selector = json!(selector);
+    browser.until(&format!("document.querySelector({selector}).checkVisibility()"));
+    let is_reached = (0..60).any(|_| {
+        browser.types("\t");
+        browser.value(&format!("document.activeElement.matches({selector})")) == true
+    });
+    assert!(is_reached, "the Tab key does not reach {selector}");
+}
+
+/// Waits until the matching elements have exactly these texts, in any order and with any spacing.
+fn lists(browser: &mut Browser, selector: &str, texts: &[&str]) {
+    let all = format!("[...document.querySelectorAll({})]", json!(selector));
+    let text = r"(one.innerText ?? one.textContent).replace(/\s+/g, ' ').trim()";
+    browser.until(&format!("{all}.map((one) => {text}).sort().join() == {}.sort()", json!(texts)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,13 +93,17 @@ async fn web_ui_shows_the_cluster_and_escapes_names() {
     std::fs::write(kept, marked.to_string()).expect("a file");
     let mut browser = Browser::start();
     browser.open(&format!("{}&from=web&to=%3Cu%3Edb", page.address()));
-    for words in [
-        "2 hosts, 1 network, 2 containers",
-        "h1 → h2",
-        "db joined at 10.",
-        "no container named <u>db was found on any host",
-        "<u>job</u> left",
+    browser.shows("2 hosts, 1 network, 2 containers");
+    browser.shows("no container named <u>db was found on any host");
+    for (view, words) in [
+        ("hosts", "h1 → h2"),
+        ("events", "db joined at 10."),
+        ("events?q=job", "<u>job</u> left"),
+        ("networks", "2 on 2 hosts"),
+        ("no-such-view", "weft policy audit blue"),
+        ("flows?of=<u>a&service=<u>b", "does not report <u>b"),
     ] {
+        visit(&mut browser, view);
         browser.shows(words);
     }
     drop(talk);
@@ -84,30 +125,21 @@ async fn trace_between_replicas_works_by_keyboard_on_a_small_dark_screen() {
     browser.until("document.activeElement.id == 'token'");
     browser.types(&format!("{}\r", page.token));
     browser.shows("2 containers");
-    let tab_to = |browser: &mut Browser, selector: &str| {
-        let is_there = format!("document.activeElement.matches({})", json!(selector));
-        let is_reached = (0..30).any(|_| {
-            browser.types("\t");
-            browser.value(&is_there) == true
-        });
-        assert!(is_reached, "the Tab key does not reach {selector}");
-    };
-    tab_to(&mut browser, "#filter");
-    browser.types("web");
-    tab_to(&mut browser, "#containers li:first-child button");
-    // Keyboard focus must survive a redraw.
-    let _third = testbed.attach(1, "blue", "third").await;
-    browser.shows("3 containers");
-    browser.types("\r");
-    tab_to(&mut browser, "#detail button[data-key=from]");
-    browser.types("\r");
-    tab_to(&mut browser, "#containers li:last-child button");
-    browser.types("\r");
-    tab_to(&mut browser, "#detail button[data-key=to]");
-    browser.types("\r\r");
+    for (row, end) in [("first", "from"), ("last", "to")] {
+        tab_to(&mut browser, "nav a[href$=containers]");
+        browser.types("\r");
+        browser.until("document.activeElement.id == 'containers-view'");
+        tab_to(&mut browser, "#containers-view input");
+        browser.types("web");
+        tab_to(&mut browser, &format!("#containers tr:{row}-child a"));
+        browser.types("\r");
+        tab_to(&mut browser, &format!("#details a[href*='{end}=']"));
+        browser.types("\r");
+        browser.until("trace.checkVisibility()");
+    }
     browser.shows("packets pass from web to web and back");
     assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
-    assert_eq!(browser.value("getComputedStyle(document.body).backgroundColor"), "rgb(20, 24, 26)");
+    assert_eq!(browser.value("getComputedStyle(document.body).backgroundColor"), "rgb(15, 19, 24)");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,11 +149,14 @@ async fn web_ui_shows_events_and_failures_including_its_own_agents() {
     let page = Page::of(&testbed.hosts[0]);
     let mut browser = Browser::start();
     browser.open(&page.address());
+    browser.shows("2 hosts");
+    visit(&mut browser, "events");
     browser.shows("h2 is reachable");
     let _db = testbed.attach(1, "blue", "db").await;
     browser.shows("db joined at 10.");
     testbed.hosts[1].kill();
     browser.shows("h2 is unreachable");
+    click(&mut browser, "#problems summary");
     browser.shows("peer h2");
     testbed.hosts[0].kill();
     browser.shows("agent: it is unreachable");
@@ -136,13 +171,13 @@ async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
         pod(&testbed, 2, "web").await,
         pod(&testbed, 3, "web").await,
     ];
-    let _app = testbed.attach(3, "blue", "app").await;
     let mut servers =
         Vec::from(pods.each_ref().map(|one| Server::tcp(one.namespace(), "0.0.0.0:80")));
     testbed.hosts[1].weft(&["service", "create", "web", "--network=blue", "--port=80"]).line();
     let page = Page::of(&testbed.hosts[0]);
     let mut browser = Browser::start();
     browser.open(&page.address());
+    click(&mut browser, ".card");
     browser.shows("3/3 healthy");
     browser.until("!/Checking|service/.test(problems.innerText)");
 
@@ -151,38 +186,14 @@ async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
     let wall =
         format!("table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
     testbed.hosts[1].run("nft", &[&wall]);
-    for words in
-        ["1/3 healthy", "web on h3 unhealthy", "tunnel h3 on h2", "Failing tunnels: h2 – h3"]
-    {
-        browser.shows(words);
-    }
+    browser.shows("1/3 healthy");
+    browser.shows("web\th3\tunhealthy");
+    visit(&mut browser, "hosts");
+    browser.shows("Failing tunnels: h2 – h3");
     assert_eq!(browser.value("document.querySelectorAll('svg line.bad').length"), 1);
-    browser.value("document.querySelector('#services button').click()");
-    browser.shows("web (unhealthy)");
-    browser.value("severity.value = 'error'; severity.dispatchEvent(new Event('input'))");
-    let events = browser.value("events.innerText").to_string();
-    assert!(events.contains("is down") && !events.contains("joined"), "{events}");
-    if let Some(path) = std::env::var_os("WEFT_SCREENSHOT") {
-        browser.value("severity.value = 'info'; severity.dispatchEvent(new Event('input'))");
-        browser.value("trace.from.value = 'app'; trace.to.value = 'web:80'; trace.requestSubmit()");
-        browser.shows("1 of 3 backends respond");
-        browser.screenshot(path.as_ref());
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn web_ui_draws_flows_as_a_service_map() {
-    let testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
-    let [proxy, web, db] = [(0, "proxy"), (1, "web"), (0, "db")]
-        .map(|(host, name)| testbed.container(host, name, "blue"));
-    testbed.hosts[0].enforce("network: blue\ndeny: [{from: name:proxy, to: name:db}]");
-    proxy.sandbox.reaches(&web.addresses).await;
-    web.sandbox.reaches(&db.addresses).await;
-    proxy.sandbox.reaches_none_of(&db.addresses).await;
-    let (page, mut browser) = (Page::of(&testbed.hosts[1]), Browser::start());
-    browser.open(&page.address());
-    browser.shows("denied name:proxy → name:db icmp");
-    let count = |tone| format!("document.querySelectorAll('#service-map .flow.{tone}').length");
-    assert_eq!([browser.value(&count("good")), browser.value(&count("bad"))], [2, 1]);
+    assert_eq!(browser.value("problems.offsetHeight < 40"), true, "problems take one line");
+    click(&mut browser, "#problems summary");
+    browser.shows("tunnel h3 on h2");
+    visit(&mut browser, "events?severity=error");
+    browser.until("/is down/.test(events.innerText) && !/joined/.test(events.innerText)");
 }

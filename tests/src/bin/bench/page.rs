@@ -47,7 +47,7 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
     let (mut painted, mut event_delays) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
         settle(Duration::from_secs(2)).await;
-        browser.open(&page.address());
+        browser.open(&page.address().replace('#', "#/events?"));
         browser.shows("first joined");
         browser.until(&format!("{PAINT}.length > 0"));
         painted.push(time(&browser.value(&format!("{PAINT}[0].startTime")))?);
@@ -83,7 +83,7 @@ async fn dead_tunnel() -> anyhow::Result<Row> {
     testbed.hosts[0].client.create_network(&NetworkCreate::named("bench")).await?;
     let page = Page::of(&testbed.hosts[0]);
     let mut browser = Browser::start();
-    browser.open(&page.address());
+    browser.open(&page.address().replace('#', "#/hosts?"));
     let mut delays = Vec::new();
     for peer in 2..7 {
         browser.until("topology.innerText && !/Checking|tunnel/.test(problems.innerText)");

@@ -1,0 +1,119 @@
+// The details of a flow: the rule that decides it, and a link to its trace.
+
+import { isAddress, withPort } from "./addresses.js";
+import { checkFlow, messageOf } from "./api.js";
+import { OUTSIDE, nameIn } from "./application.js";
+import { updates } from "./cluster.js";
+import { action, age, badge, faint, fields, html, prose, table } from "./dom.js";
+import { serviceLink } from "./links.js";
+import { urlOf } from "./route.js";
+import { number, shortPort } from "./text.js";
+import { isDown } from "./workloads.js";
+
+/** @import { Prediction } from "./api.js" */
+/** @import { Application, Connection } from "./application.js" */
+/** @import { Details } from "./details.js" */
+
+/** @typedef {{key: string, subject: string, predictions?: Prediction[], error?: string}} Check */
+
+const RETRY_DELAY_MS = 5000;
+
+/** @type {Check | undefined} */
+let latest;
+
+/**
+ * Asks the agent for the deciding rule, because a flow records only the verdict. The request is
+ * repeated when the policies change.
+ * @type {(application: Application, connection: Connection) => HTMLElement[]}
+ */
+function decidingRules({ policies }, connection) {
+  const key = JSON.stringify([connection.id, policies]);
+  if (latest?.key !== key) {
+    latest = { key, subject: `${connection.source} → ${connection.destination}` };
+    const check = latest;
+    checkFlow(connection)
+      .then((predictions) => (check.predictions = predictions))
+      .catch((error) => {
+        check.error = `Cannot check the policies: ${messageOf(error)}`;
+        setTimeout(() => (check.key = ""), RETRY_DELAY_MS);
+      })
+      .finally(() => updates.dispatchEvent(new Event("change")));
+  }
+  const { predictions, error, subject } = latest;
+  if (!predictions) return [faint("p", error ?? "Checking the policies…")];
+  const distinct = [...new Map(predictions.map((one) => [one.reason, one])).values()];
+  const differs = distinct.every((one) => one.verdict !== connection.verdict);
+  return [
+    ...distinct.map(({ verdict, reason }) =>
+      html(
+        "p",
+        { class: "reason" },
+        badge(verdict),
+        " ",
+        ...prose(reason.replace(/\{.*\}/, "`$&`")),
+      ),
+    ),
+    faint(
+      "p",
+      `The current policies give ${differs ? "a different" : "this"} verdict for ${subject}.`,
+    ),
+  ];
+}
+
+/**
+ * Returns the arguments of a trace that repeats a connection. An end is empty if the flow does not
+ * identify it, and the user then completes the form.
+ * @type {(application: Application, connection: Connection) => {from: string, to: string}}
+ */
+function traceOf({ cluster }, { from, to, source, destination, network, port }) {
+  const [client, server] = [from, to].map(({ tasks }) => {
+    const own = tasks.filter((task) => task.network === network);
+    return own.find((task) => !isDown(task)) ?? own.at(0);
+  });
+  const reference = (/** @type {string} */ selector) => {
+    if (isAddress(selector)) return selector;
+    if (selector === "host") return cluster.node;
+    return selector.includes(":") ? `${nameIn(selector)}.${network}` : "";
+  };
+  const published = to.published.find((one) => one.target === port);
+  let [host, hostPort] = [reference(destination), port];
+  if (!from.group && published) {
+    [host, hostPort] = [published.address || published.hosts[0] || cluster.node, published.port];
+  } else if (!client && server) {
+    host = server.addresses[0];
+  }
+  const hasPort = host && /^\d+\/(tcp|udp)$/.test(hostPort);
+  return { from: reference(source), to: hasPort ? withPort(host, shortPort(hostPort)) : host };
+}
+
+/** @type {(application: Application, connection: Connection) => Details} */
+export function flowDetails(application, connection) {
+  const { from, to, port, verdict, network, flows } = connection;
+  const end = from.id === OUTSIDE || isAddress(connection.source) ? "source" : "destination";
+  const addresses = table(flows, "", {
+    Address: (one) => one[end],
+    Total: (one) => number(one.count),
+    Latest: (one) => age(one.last_ms),
+  });
+  const body = [
+    fields({
+      Verdict: badge(verdict),
+      From: serviceLink(from),
+      To: serviceLink(to),
+      Port: port,
+      Network: network,
+      [verdict === "denied" ? "Attempts" : "Connections"]: number(connection.count),
+      Latest: age(connection.last_ms),
+    }),
+    html("h3", {}, "Rule"),
+    html("div", {}, ...decidingRules(application, connection)),
+    html(
+      "p",
+      { class: "actions" },
+      action(urlOf("trace", traceOf(application, connection)), "Trace this connection"),
+      action(urlOf("policies", { q: network }), "Show the policies"),
+    ),
+    flows.some((one) => isAddress(one[end])) ? addresses : "",
+  ];
+  return { title: `${from.name} → ${to.name}`, body };
+}
