@@ -56,12 +56,22 @@ async fn settings_survive_a_prune(docker: &Docker, flags: &str) {
     let (host, manager) = (&docker.testbed.hosts[0], &docker.engines[0]);
     let create = format!("network create blog --docker --json {flags}");
     let before: Value = weft(host, &create).json();
+    let policy = docker.testbed.path("policy.yml");
+    let text = "name: closed\nnetwork: blog\nmode: enforce\nisolate: {ingress: all}\n";
+    std::fs::write(&policy, text).expect("a file");
+    weft(host, &format!("policy apply {}", policy.display())).done();
     assert!(cli(manager, "network prune --force").stdout.contains("blog"));
     let driver = async || inspect(manager, "blog", "{{.Driver}}").filter(|it| !it.is_empty());
     eventually("the Swarm has the network again", driver).await;
     // The command would fail if a setting had changed.
     let after: Value = weft(host, &create).json();
     assert_eq!(before["subnets"][0]["pool"], after["subnets"][0]["pool"]);
+    let [client, server] = [(); 2].map(|()| manager.run(&["--network", "blog"]));
+    let ping = format!("exec {} ping -c1 -W1 {}", client.id, server.addresses("blog")[0]);
+    assert!(cli(manager, &ping).stdout.contains("100% packet loss"), "the policy still applies");
+    weft(host, "policy rm closed").done();
+    eventually("the ping passes", async || (cli(manager, &ping).code == 0).then_some(())).await;
+    cli(manager, &format!("rm --force {} {}", client.id, server.id)).done();
     weft(host, "network rm blog").done();
     assert_eq!(id(manager, "blog"), None);
 }
