@@ -4,7 +4,7 @@ import { data } from "./cluster.js";
 import { badge, faint, html, redraw, table } from "./dom.js";
 import { findings } from "./problems.js";
 import { filtered } from "./route.js";
-import { byName, few, number, unique } from "./text.js";
+import { byName, few, number, term, unique } from "./text.js";
 import { renderTopology } from "./topology.js";
 import { countContainers } from "./workloads.js";
 
@@ -48,7 +48,10 @@ export function renderHosts({ cluster }) {
       Address: (one) => one.address,
       Containers: (one) => number(countContainers(containers.get(one.id) ?? [])),
       Problems: ({ name }) =>
-        few(unique(problems.filter((one) => one.nodes.includes(name)).map((one) => one.check)), 3),
+        few(
+          unique(problems.filter((one) => one.nodes.includes(name)).map((one) => term(one.check))),
+          3,
+        ),
     }),
   ]);
   renderTopology(cluster, problems);

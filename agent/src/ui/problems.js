@@ -2,7 +2,7 @@
 
 import { data, errors } from "./cluster.js";
 import { badge, faint, html, paged, prose, redraw } from "./dom.js";
-import { count, few, unique, withoutTaskIds } from "./text.js";
+import { count, few, term, unique, withoutTaskIds } from "./text.js";
 
 /** @import { Finding } from "./api.js" */
 
@@ -37,7 +37,7 @@ function allProblems() {
 
 /** @param {Finding} finding */
 const sentence = ({ check, nodes, detail }) => [
-  html("strong", {}, check),
+  html("strong", {}, term(check)),
   nodes.length ? ` on ${few(nodes)}: ` : ": ",
   ...prose(withoutTaskIds(detail)),
 ];
@@ -49,7 +49,7 @@ function headline(problems) {
       ? [badge("ok", "No problems"), " Every node passed its checks."]
       : [badge("", "Checking all nodes…")];
   }
-  const checks = unique(problems.map((one) => one.check));
+  const checks = unique(problems.map((one) => term(one.check)));
   const text = problems.length === 1 ? sentence(problems[0]) : [few(checks)];
   return [badge(problems[0].status, count(problems.length, "problem")), " ", ...text];
 }

@@ -47,3 +47,16 @@ export const shellWord = (word) =>
  */
 export const withoutTaskIds = (text) =>
   text.replace(/(\.\d+|\.[a-z\d]{25})\.[a-z\d]{25}\b/g, (_, slot) => slot.slice(0, 7));
+
+const TERMS = new Map([
+  ["shortcut", "fast path"],
+  ["lookups", "dns"],
+  ["way in", "ingress"],
+  ["way out", "egress"],
+]);
+
+/**
+ * Returns the manual's term for the released ID of a check or a hop.
+ * @param {string} id
+ */
+export const term = (id) => TERMS.get(id) ?? id;

@@ -3,7 +3,7 @@
 import { messageOf, request } from "./api.js";
 import { badge, byId, faint, html, input, prose, redraw, table } from "./dom.js";
 import { parameter, urlOf } from "./route.js";
-import { unique, withoutTaskIds } from "./text.js";
+import { term, unique, withoutTaskIds } from "./text.js";
 
 /** @import { Trace } from "./api.js" */
 /** @import { Application } from "./application.js" */
@@ -45,7 +45,7 @@ function result({ status, verdict, fault, hops, backends }) {
     table(hops, "No hop was inspected.", {
       State: (one) => badge(one.state),
       Host: (one) => one.host,
-      Hop: (one) => one.hop,
+      Hop: (one) => term(one.hop),
       Observation: (one) => prose(withoutTaskIds(one.detail)),
     }),
   ];
