@@ -321,14 +321,10 @@ impl Plugin {
         }
         let Some(network) = self.holds.release(id).await? else { return Ok(()) };
         let definition = self.definitions.get(network).await?;
-        if definition.as_ref().is_some_and(|it| is_provisioned(&it.options))
-            && !is_swarm_network(id)
-        {
+        let Some(definition) = definition.filter(|_| !is_swarm_network(id)) else { return Ok(()) };
+        if is_provisioned(&definition.options) {
             self.state.provisioner.request_round();
-        }
-        if definition.is_some_and(|definition| is_created_by_docker(&definition))
-            && !is_swarm_network(id)
-        {
+        } else if is_created_by_docker(&definition) {
             self.retire(network, RetryPolicy::Briefly).await?;
         }
         Ok(())

@@ -133,7 +133,7 @@ impl Plugin {
         let engine = match timeout(ENGINE_TIMEOUT, read).await {
             Ok(Ok(engine)) => engine,
             failure => {
-                connection.close();
+                connection.close_if_broken().await;
                 let reason = failure.ok().and_then(Result::err).map(describe);
                 let reason = reason.unwrap_or_else(|| "Docker does not respond".to_owned());
                 return Err(EngineState::Unavailable(reason));

@@ -1,6 +1,7 @@
 //! Pool requests: finds the subnet of an existing network, or reserves a pool for a new one.
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_networks::is_provisioned;
 use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
@@ -91,6 +92,7 @@ impl Plugin {
             Origin::Named(name) => {
                 if let Some(definition) = self.definitions.named(&name).await?
                     && is_created_by_docker(&definition)
+                    && !is_provisioned(&definition.options)
                     // Never delete a Swarm network just because its creation failed on one node.
                     && swarm_network_id(&definition).is_none()
                     && !self.holds.is_held(definition.id).await?
@@ -264,6 +266,7 @@ impl Plugin {
         let is_anothers = swarm_network_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
         if !is_created_by_docker(definition)
             || is_anothers
+            || (swarm.is_none() && is_provisioned(&definition.options))
             || self.holds.is_held(definition.id).await?
         {
             return Ok(false);

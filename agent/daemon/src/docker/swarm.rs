@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::docker_networks::SWARM_OPTION;
+use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::Definition;
 use weft_api::control::ControlError;
@@ -73,6 +73,16 @@ impl Plugin {
         let spec = NetworkSpec { data, settings: Settings::of_driver(&request.options)? };
         if spec.settings.cluster_network.is_none() {
             spec.settings.check()?;
+        }
+        if let Some(known) = spec.settings.cluster_network
+            && is_provisioned(&request.options)
+        {
+            // A new leader must not undo `weft network rm`, which also deleted the policies.
+            self.definitions.wait_for_sync().await?;
+            if self.core.with_node(move |node, _| node.db().is_deleted(known)).await? {
+                return Err(ControlError::forbidden("`weft network rm` has deleted the network")
+                    .with_hint("remove the Swarm services that still use the network"));
+            }
         }
         let definition = self.swarm_network(id, &spec).await?;
         // A newly elected Swarm leader allocates every existing network again. Its request includes

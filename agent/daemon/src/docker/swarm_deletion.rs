@@ -66,6 +66,8 @@ impl Plugin {
     ) -> Answer<()> {
         for definition in self.definitions.all().await? {
             let Some(id) = swarm_network_id(&definition) else { continue };
+            // A network with `--docker` keeps its subnet until it is restored under its name.
+            let pool = pool.filter(|_| !is_provisioned(&definition.options));
             if !has_name_or_subnet(&definition, name, pool) {
                 continue;
             }

@@ -7,6 +7,7 @@ use weft_agent_client::network_options::VXLAN_IDS;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate};
 use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_node::release::older_members;
 
 use super::ENGINE_TIMEOUT;
 use super::observation::SwarmRole;
@@ -35,6 +36,12 @@ pub(crate) async fn admit(
         check_same_kind(existing, swarm.as_ref())?;
     }
     let (Some(plugin), Some(swarm)) = (plugin, swarm) else { return Ok(()) };
+    // An older leader would delete the network for good in a prune.
+    let older = plugin.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
+    if let Some(older) = older.await?.filter(|_| existing.is_none()) {
+        let error = format!("in a Swarm, --docker needs this release on node `{older}` too");
+        return Err(ControlError::forbidden(error).with_hint("upgrade all nodes first"));
+    }
     // The leader replaces the network with what the Swarm sends, and the following would be lost.
     if request.options.contains_key(VXLAN_IDS)
         || request.subnets.iter().any(|it| it.range.is_some())

@@ -6,12 +6,15 @@
 use std::io;
 use std::time::{Duration, Instant, SystemTime};
 
+use serde_json::Value;
+use tokio::time::timeout;
 use weft_agent_client::engine::{Engine, EngineError};
 
 use crate::docker::Plugin;
 
 /// Longer than systemd's default timeout for stopping a service.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Connection {
@@ -40,7 +43,13 @@ impl Connection {
         Ok(engine)
     }
 
-    pub(super) fn close(&mut self) {
+    /// Keeps the connection after an error response, such as that of a Swarm without a leader.
+    pub(super) async fn close_if_broken(&mut self) {
+        if let Some(engine) = &self.engine
+            && let Ok(Ok(_)) = timeout(CHECK_TIMEOUT, engine.read::<Value>("/plugins")).await
+        {
+            return;
+        }
         if self.engine.take().is_some() {
             self.lost_at = Some(Instant::now());
         }

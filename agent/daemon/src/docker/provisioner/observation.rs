@@ -11,7 +11,7 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId};
 use weft_node::endpoints::AttachedFor;
-use weft_node::{Node, access, conflicts};
+use weft_node::{Node, access, conflicts, policies, release};
 
 use crate::core::CoreHandle;
 use crate::docker::Plugin;
@@ -24,8 +24,10 @@ pub(super) struct ClusterView {
     pub(super) wanted: Vec<Definition>,
     /// Those of them whose deletion is proposed.
     pub(super) ending: BTreeSet<NetworkId>,
-    /// Those of them in which a live node has a container or a published port.
+    /// Those of them in which a live node may have a container or a published port.
     pub(super) used: BTreeSet<NetworkId>,
+    /// Those of them whose policies a node of an earlier release would lose in a replacement.
+    pub(super) irreplaceable: BTreeSet<NetworkId>,
     /// The cluster's network behind each of the engine's network ids.
     pub(super) holds: BTreeMap<String, NetworkId>,
     /// The engine's ids of the local networks that this agent created, and that have no endpoint.
@@ -85,10 +87,17 @@ impl ClusterView {
                 && conflicts::named(node, &one.name).is_some_and(|named| named.id == one.id)
         });
         let exposures = access::exposures(node);
+        let is_mixed = release::older_members(node).next().is_some();
         for network @ &Definition { id, .. } in wanted {
+            // Only an attached node knows the containers of a host that exposes the network.
+            let is_empty = db.attached(id).contains(&node.id())
+                && node.catalog().network(id).containers().next().is_none();
+            if is_mixed && policies::versions(node).contains_key(&id) {
+                view.irreplaceable.insert(id);
+            }
             let is_used = db.attached(id).into_iter().any(|host| {
                 db.member(host).is_some_and(|member| member.state.is_live())
-                    && !exposures.contains_key(&(id, host))
+                    && !(is_empty && exposures.contains_key(&(id, host)))
             });
             view.used.extend(is_used.then_some(id));
             view.ending.extend(db.is_barred(id).then_some(id));

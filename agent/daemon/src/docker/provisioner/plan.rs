@@ -85,7 +85,12 @@ fn step_towards<'a>(
         None => Step::CreateLocal(wanted),
         // The Swarm's new network replaces the cluster's, which would cut its users off.
         Some(_) if cluster.used.contains(&wanted.id) => Step::Report(Failed(
-            "the Swarm lacks the network, and gets it once no container or published port uses it"
+            "the Swarm lacks the network, and gets it once no container, published port or \
+             `weft expose` uses it"
+                .to_owned(),
+        )),
+        Some(_) if cluster.irreplaceable.contains(&wanted.id) => Step::Report(Failed(
+            "the Swarm lacks the network, and gets it with its policies once all nodes are upgraded"
                 .to_owned(),
         )),
         // One manager restores a removed network, so that one that lags cannot undo a deletion.
