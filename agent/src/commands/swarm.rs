@@ -9,8 +9,8 @@ use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup
 use crate::cli::{SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 use crate::commands::{join, output};
 
-const READY: &str = "ready: use `driver: weft:latest` for the networks of your stacks; the Swarm \
-                     takes up to 20 s to notice the plugin";
+const READY: &str = "ready: use `weft network create NAME --docker` on a manager; the Swarm takes \
+                     up to 20 s to notice the plugin";
 
 /// Runs a `weft swarm` subcommand, and prints each step as it starts.
 pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {

@@ -107,7 +107,10 @@ pub(crate) async fn check_unused(node: &LocalNode) -> Result<(), Failure> {
         "these networks use the plugin `{SWARM_PLUGIN}`: {}",
         names.join(", ")
     ))
-    .with_hint("move their services to other networks, and run `docker network rm` first"))
+    .with_hint(
+        "move their services to other networks, and run `docker network rm` first; for a network \
+         with --docker, run `weft network rm` instead",
+    ))
 }
 
 fn config() -> Value {

@@ -94,7 +94,8 @@ impl Settings {
             if let Some(right) = meant.or_else(|| network_options::misspelt(key)) {
                 return Err(network_options::no_such(key, right));
             }
-            if !network_options::is_read(key) && !key.starts_with(FAMILY_LABELS) {
+            let is_known = network_options::is_read(key) || wish == EncryptionRequest::Unwanted;
+            if !is_known && !key.starts_with(FAMILY_LABELS) {
                 tracing::warn!(key, "ignoring unknown option");
             }
         }
