@@ -28,7 +28,8 @@ async fn networks_stay_closed_with_the_ruleset_flushed_and_the_agent_dead() {
             never_arrives(&udp(outsider, "::", 0), &target.addresses, &receiver).await;
         }
         arrives(&udp(&fixture.host().namespace, "::", 0), &target.addresses, &receiver).await;
-        assert_eq!(forwarded(&fixture.testbed.hosts), before, "the fast path is in use");
+        let is_off = std::env::var("WEFT_FAST_PATH").is_ok_and(|value| value == "false");
+        assert_eq!(forwarded(&fixture.testbed.hosts) > before, is_off, "use of the bridge path");
     }
 }
 
