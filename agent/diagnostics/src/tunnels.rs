@@ -30,7 +30,7 @@ pub use path::{Fault, Path, Peer};
 /// Interval between checks that the probe device is up.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Retry interval for creating the VXLAN device that receives probes. Creation can fail at first,
-/// because the device of a killed agent remains for some milliseconds.
+/// because the kernel deletes the previous agent's device asynchronously.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the members' addresses are cached.
 const MEMBERS_TTL: Duration = Duration::from_secs(1);

@@ -54,6 +54,26 @@ async fn a_blocked_vxlan_port_is_reported_even_without_a_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_peer_that_cannot_receive_probes_yet_is_not_reported_as_blocked() {
+    let mut testbed = Testbed::cluster(2).await;
+    all_tunnels_carry(&testbed.hosts[0], 1).await;
+    testbed.hosts[1].stop();
+    // This device has the same effect as the stopped agent's, which the kernel can delete late.
+    let create = "for try in $(seq 300); do
+        ip link add old up type vxlan id 0 dstport 4789 nolearning && exit; sleep 0.1
+    done; exit 1";
+    testbed.hosts[1].run("sh", &["-c", create]);
+    testbed.hosts[1].start(&[]);
+    testbed.settled().await;
+    let checks = testbed.hosts[0].doctor().checks;
+    let tunnel = checks.iter().find(|check| check.check == "tunnel h2").expect("a check");
+    assert_eq!(tunnel.status, CheckStatus::Warn, "{tunnel:?}");
+    testbed.hosts[1].finds("tunnels", "not probed").await;
+    testbed.hosts[1].run("ip", &["link", "delete", "old"]);
+    all_tunnels_carry(&testbed.hosts[0], 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_small_path_mtu_is_reported_with_its_size() {
     for (underlay, around) in [(Underlay::V4, 50), (Underlay::V6, 70)] {
         let testbed = Testbed::cluster_on(underlay, 2).await;

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
-use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{
     Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
@@ -22,6 +22,7 @@ use weft_overlay::netlink::{Connection, Namespace};
 
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::diagnostics::Diagnostics;
+use crate::diagnostics::peer_client::Timeouts;
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
 pub(super) const CONCURRENT_PROBES_MAX: usize = 64;
@@ -32,6 +33,10 @@ pub(super) const QUICK_PROBES_MAX: usize = 12;
 const SIZE_MAX: u32 = 65_000;
 /// Time limit for the doctor's probes. Peers that were not probed by then are reported.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
+/// How long after its start an agent delays probes until it can receive the replies.
+const START_GRACE: Duration = Duration::from_secs(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Diagnostics {
     /// Responds to peers' probes until `stop`.
@@ -72,7 +77,7 @@ impl Diagnostics {
     ) -> Answer<Vec<Check>> {
         let settings =
             self.probe_settings(self.full_size(networks.iter().map(|network| network.mtu))).await;
-        if let Some(why) = self.tunnels.broken() {
+        if let Some(why) = self.receiver_error().await {
             return Ok(vec![tunnels::broken(&why)]);
         }
         let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
@@ -93,7 +98,7 @@ impl Diagnostics {
             let port = ports.get(&member.id).copied();
             let peer = Peer { asker, address: member.address.ip() };
             async move {
-                let outcome = self.try_path(peer, port, size, deadline).await;
+                let outcome = self.try_path(member.id, peer, port, size, deadline).await;
                 PeerProbe { id: member.id, name: member.name, outcome }
             }
         });
@@ -133,8 +138,27 @@ impl Diagnostics {
         Ok(checks)
     }
 
+    /// Returns the reason if this node cannot receive probes.
+    pub(super) async fn receiver_error(&self) -> Option<String> {
+        let uptime = SystemTime::now().duration_since(UNIX_EPOCH + self.started_at);
+        let deadline = Instant::now() + START_GRACE.saturating_sub(uptime.unwrap_or(START_GRACE));
+        while self.tunnels.broken().is_some() && Instant::now() < deadline {
+            sleep(START_POLL_INTERVAL).await;
+        }
+        self.tunnels.broken()
+    }
+
+    /// Returns the start time of a peer's agent, or `None` while that agent cannot receive probes.
+    pub(super) async fn probe_status(&self, peer: NodeId) -> Answer<Option<u64>> {
+        self.call(peer, STATUS_TIMEOUTS, Call::ProbeStatus).await
+    }
+
+    /// Probes the tunnel to a peer, and discards failures while the peer cannot receive probes.
+    /// A restarted agent cannot until the kernel has deleted the previous agent's probe device,
+    /// which takes seconds on a busy host.
     pub(super) async fn try_path(
         &self,
+        id: NodeId,
         peer: Peer,
         port: Option<u16>,
         size: u32,
@@ -145,8 +169,22 @@ impl Diagnostics {
             Some(port) if port != self.tunnels.port() => return Outcome::OtherPort(port),
             Some(_) => {}
         }
-        let explored = self.tunnels.explore(peer, size as usize);
-        timeout_at(deadline, explored).await.map_or(Outcome::Late, Outcome::Path)
+        let explored = async {
+            loop {
+                // A working tunnel ends the join early, without the peer's status.
+                let failure = async {
+                    match self.tunnels.explore(peer, size as usize).await {
+                        whole @ Path::Whole(_) => Err(whole),
+                        failure => Ok(failure),
+                    }
+                };
+                match tokio::try_join!(failure, async { Ok(self.probe_status(id).await) }) {
+                    Ok((_, Ok(None))) => {}
+                    Ok((path, _)) | Err(path) => return path,
+                }
+            }
+        };
+        timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
     }
 
     /// Finds a member that has not left, by name, id or id prefix.
@@ -185,7 +223,7 @@ impl Diagnostics {
             let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
             return Err(ControlError::invalid(error).with_hint("`weft members` lists the peers"));
         }
-        if let Some(why) = self.tunnels.broken() {
+        if let Some(why) = self.receiver_error().await {
             let error = format!("this node cannot receive probes: {why}");
             return Err(ControlError::unavailable(error).with_hint("run `weft doctor` for details"));
         }
@@ -216,7 +254,7 @@ impl Diagnostics {
         let time = if request.explain {
             let deadline = Instant::now() + PROBE_TIMEOUT;
             let port = ports.get(&member.id).copied();
-            let outcome = self.try_path(peer, port, size, deadline).await;
+            let outcome = self.try_path(member.id, peer, port, size, deadline).await;
             let tried = PeerProbe { id: member.id, name: member.name, outcome };
             (ping.problem, ping.hint) = tunnels::explain(&self.probe_settings(size).await, &tried);
             if let Outcome::Path(Path::Whole(time)) = tried.outcome { Some(time) } else { None }

@@ -124,8 +124,9 @@ pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Check> 
         }
         Outcome::Late => (
             CheckStatus::Warn,
-            "not probed: the time limit was reached while probing other tunnels".to_owned(),
-            format!("run `weft ping {}`", tried.name),
+            "not probed in time: too many tunnels fail, or the peer cannot receive probes"
+                .to_owned(),
+            format!("run `weft doctor` on the peer, and then `weft ping {}` here", tried.name),
         ),
         Outcome::OtherPort(theirs) => (
             CheckStatus::Fail,

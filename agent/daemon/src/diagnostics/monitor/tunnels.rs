@@ -6,14 +6,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
-use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
 use weft_networkdb::MemberState;
 
 use crate::control::Answer;
-use crate::diagnostics::peer_client::Timeouts;
 use crate::diagnostics::{Diagnostics, locked};
 
 /// The minimum time between two probes, to any peers.
@@ -25,7 +23,6 @@ const ROUND_MIN: Duration = Duration::from_secs(5);
 pub(super) const SMALL_BYTES: u32 = 128;
 /// Time limit for finding out why a probe failed.
 const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
-const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 /// The interval between checks of the WireGuard sessions. It is longer than the interval at which
 /// the agent starts a handshake with each peer.
 const SESSION_INTERVAL: Duration = Duration::from_secs(25);
@@ -135,10 +132,7 @@ impl Diagnostics {
     /// its restart. A live peer that ignores status requests for two rounds is probed anyway: it is
     /// unreachable from this node only, or runs release 0.2.0.
     async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
-        let answers_since = async || {
-            self.call::<Option<u64>>(target.id, STATUS_TIMEOUTS, Call::ProbeStatus).await.ok()
-        };
-        let before = answers_since().await;
+        let before = self.probe_status(target.id).await.ok();
         let was_silent = {
             let mut all = locked(&self.monitor.tunnels);
             let status = all.entry((target.id, Kind::Vxlan)).or_default();
@@ -148,8 +142,9 @@ impl Diagnostics {
             return None;
         }
         let (queue, deadline) = (self.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
-        let outcome = self.try_path(target.peer, Some(target.port), size, deadline).await;
-        if outcome == Outcome::Late || answers_since().await != before {
+        let outcome =
+            self.try_path(target.id, target.peer, Some(target.port), size, deadline).await;
+        if outcome == Outcome::Late || self.probe_status(target.id).await.ok() != before {
             return None;
         }
         let (settings, queue) =

@@ -264,13 +264,13 @@ impl Diagnostics {
 
     /// Probes the unencrypted tunnel with packets of `size` bytes.
     pub(super) async fn probe_tunnel(&self, far: &RemoteEndpoint, size: u32) -> Underlay {
-        if let Some(why) = self.tunnels.broken() {
+        if let Some(why) = self.receiver_error().await {
             return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
         let settings = self.probe_settings(size).await;
         let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let outcome = self.try_path(peer, far.port, settings.size, deadline).await;
+        let outcome = self.try_path(far.node, peer, far.port, settings.size, deadline).await;
         Underlay::Plain(settings, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
 }
