@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{io, thread};
 
 use nix::errno::Errno;
@@ -13,6 +14,7 @@ use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
 use nix::unistd::{getpid, gettid};
 
 use super::error::NetlinkError;
+use super::sysctl::Directories;
 
 /// The calling thread's namespace. `/proc/self` would give the main thread's.
 const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
@@ -23,6 +25,7 @@ pub struct Namespace {
     file: OwnedFd,
     path: PathBuf,
     inode: u64,
+    pub(super) sysctls: Arc<Directories>,
 }
 
 impl Namespace {
@@ -49,7 +52,7 @@ impl Namespace {
             return Err(NetlinkError::NotNamespace(path.to_owned()));
         }
         let inode = file.metadata().map_err(|e| NetlinkError::io(described(), e))?.ino();
-        Ok(Self { file: file.into(), path: path.to_owned(), inode })
+        Ok(Self { file: file.into(), path: path.to_owned(), inode, sysctls: Arc::default() })
     }
 
     /// Opens the namespace this thread is in.
@@ -75,7 +78,7 @@ impl Namespace {
     pub fn try_clone(&self) -> Result<Self, NetlinkError> {
         let file =
             self.file.try_clone().map_err(|e| NetlinkError::io("duplicate a descriptor", e))?;
-        Ok(Self { file, path: self.path.clone(), inode: self.inode })
+        Ok(Self { file, path: self.path.clone(), inode: self.inode, sysctls: self.sysctls.clone() })
     }
 
     /// The path that the namespace was opened from.

@@ -1,16 +1,57 @@
 //! A namespace's sysctls in /proc/sys/net. The files belong to the namespace of the thread that
 //! opens them, so they are accessed from a thread inside it.
 
-use std::{fs, io};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::sync::OnceLock;
 
+use nix::fcntl::{OFlag, open, openat};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::stat::Mode;
 
 use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in, visit};
 
-/// Writes a value to a path.
-type Write = fn(&str, &str) -> io::Result<()>;
+const ROOT: &str = "/proc/sys/net";
+
+/// Writes a value to a key.
+type Write = fn(&Directories, &str, &str) -> io::Result<()>;
+
+/// A namespace's open sysctl directories. To find one by its path, the kernel searches a list with
+/// an entry for every namespace, which would make the cost of a scan quadratic.
+#[derive(Debug, Default)]
+pub(super) struct Directories {
+    ipv4: OnceLock<File>,
+    ipv6: OnceLock<File>,
+}
+
+impl Directories {
+    /// The calling thread must be inside the namespace.
+    fn open(&self, key: &str, access: OFlag) -> io::Result<File> {
+        let flags = access | OFlag::O_CLOEXEC;
+        let (cached, family, rest) = match key.split_once('/') {
+            Some((family @ "ipv4", rest)) => (&self.ipv4, family, rest),
+            Some((family @ "ipv6", rest)) => (&self.ipv6, family, rest),
+            _ => return Ok(open(format!("{ROOT}/{key}").as_str(), flags, Mode::empty())?.into()),
+        };
+        let directory = if let Some(directory) = cached.get() {
+            directory
+        } else {
+            let directory = File::open(format!("{ROOT}/{family}"))?;
+            cached.get_or_init(|| directory)
+        };
+        Ok(openat(directory, rest.trim_start_matches('/'), flags, Mode::empty())?.into())
+    }
+
+    fn read(&self, key: &str) -> io::Result<String> {
+        io::read_to_string(self.open(key, OFlag::O_RDONLY)?)
+    }
+
+    fn write(&self, key: &str, value: &str) -> io::Result<()> {
+        self.open(key, OFlag::O_WRONLY)?.write_all(value.as_bytes())
+    }
+}
 
 /// Writes settings in order: `sysctl -w KEY=VALUE`. Keys are paths below /proc/sys/net, so
 /// interface names may contain dots. Keys that this kernel lacks are ignored. This also works in a
@@ -19,10 +60,12 @@ type Write = fn(&str, &str) -> io::Result<()>;
 /// # Errors
 /// The first setting that could not be written.
 pub fn write_all(namespace: &Namespace, settings: &[(String, &str)]) -> Result<(), NetlinkError> {
-    let write = |write: Write| settings.iter().try_for_each(|(key, to)| write_here(key, to, write));
-    match visit(namespace, || write(|path, value| fs::write(path, value)))? {
+    let write = |write: Write| {
+        settings.iter().try_for_each(|(key, to)| write_here(&namespace.sysctls, key, to, write))
+    };
+    match visit(namespace, || write(Directories::write))? {
         Err(NetlinkError::Io { source, .. }) if is_read_only(&source) => {
-            run_in(namespace, || write(write_through_own_proc))?
+            run_in(namespace, || write(|_, key, to| write_through_own_proc(key, to)))?
         }
         written => written,
     }
@@ -33,7 +76,7 @@ pub fn write_all(namespace: &Namespace, settings: &[(String, &str)]) -> Result<(
 /// # Errors
 /// When it could not be read.
 pub fn read(namespace: &Namespace, key: &str) -> Result<Option<String>, NetlinkError> {
-    visit(namespace, || match fs::read_to_string(format!("/proc/sys/net/{key}")) {
+    visit(namespace, || match namespace.sysctls.read(key) {
         Ok(value) => Ok(Some(value.trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(NetlinkError::io(format!("read `net/{key}`"), error)),
@@ -49,18 +92,22 @@ pub(crate) fn hold(
     settings: &[(String, &str)],
 ) -> Result<bool, NetlinkError> {
     let holds = |(key, value): &(String, &str)| {
-        let present = fs::read_to_string(format!("/proc/sys/net/{key}"));
+        let present = namespace.sysctls.read(key);
         present.map_or(true, |present| present.trim() == *value)
     };
     visit(namespace, || settings.iter().all(holds))
 }
 
-fn write_here(key: &str, value: &str, write: Write) -> Result<(), NetlinkError> {
-    let path = format!("/proc/sys/net/{key}");
+fn write_here(
+    sysctls: &Directories,
+    key: &str,
+    value: &str,
+    write: Write,
+) -> Result<(), NetlinkError> {
     let failed = |error| NetlinkError::io(format!("set `net/{key}` to {value}"), error);
-    match fs::read_to_string(&path) {
+    match sysctls.read(key) {
         Ok(present) if present.trim() == value => Ok(()),
-        Ok(_) => write(&path, value).map_err(failed),
+        Ok(_) => write(sysctls, key, value).map_err(failed),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(error)),
     }
@@ -70,7 +117,8 @@ fn is_read_only(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ReadOnlyFilesystem
 }
 
-fn write_through_own_proc(path: &str, value: &str) -> io::Result<()> {
+fn write_through_own_proc(key: &str, value: &str) -> io::Result<()> {
+    let path = &format!("{ROOT}/{key}");
     match fs::write(path, value) {
         Err(error) if is_read_only(&error) => {
             mount_own_proc().and_then(|()| fs::write(path, value))
