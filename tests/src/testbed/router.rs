@@ -25,3 +25,9 @@ pub fn forwarded(hosts: &[Host]) -> u64 {
     let pins = hosts.iter().flat_map(|it| fs::read_dir(it.run_dir().join("netns"))).flatten();
     pins.flatten().flat_map(|pin| Namespace::open(pin.path())).map(|it| forwarded_in(&it)).sum()
 }
+
+/// Whether the fast path can send to other hosts, which needs Linux 6.1.
+pub fn can_encapsulate() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("a file");
+    release.split(['.', '-']).take(2).map(|it| it.parse::<u32>().expect("a number")).ge([6, 1])
+}

@@ -15,6 +15,7 @@ use weft_overlay::netlink::{Connection, veth};
 use super::bed::{Endpoint, Testbed, Underlay, mac, sh, v4};
 use super::wire::{pings, tcp_round_trip, udp_seen};
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
+use weft_tests::testbed::router::can_encapsulate;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How long receivers keep listening for packets that must not arrive.
@@ -213,7 +214,8 @@ async fn compare(uplink: &str, change: &str, expect: Expect) {
             let before = packets();
             counts.push(fixture.exchange(expect != Expect::Blocked));
             let after = packets();
-            let used = after.to_hosts > before.to_hosts && after.from_hosts > before.from_hosts;
+            let sent = after.to_hosts > before.to_hosts || !can_encapsulate();
+            let used = sent && after.from_hosts > before.from_hosts;
             assert!(used || !fast || expect != Expect::Accelerated, "not used: {scenario}");
             if expect == Expect::ReceivedByBridge {
                 assert_eq!(after.from_hosts, before.from_hosts, "{scenario}");

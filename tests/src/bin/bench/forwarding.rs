@@ -30,8 +30,9 @@ async fn to_engine() -> anyhow::Result<Row> {
     engine.create_network("blue", &["--subnet", "10.97.0.0/24"]);
     engine.docker(&["network", "create", "bridged"]).done();
     let other = engine.run(&["--name=other", "--network=bridged"]);
-    let web = engine.run(&["--name=web", "--network=blue"]);
-    engine.docker(&["network", "connect", "bridged", "web"]).done();
+    // The engine would answer for the container's name, which is also in the bridge network.
+    let web = engine.run(&["--name=client", "--network=blue", "--network-alias=web"]);
+    engine.docker(&["network", "connect", "bridged", "client"]).done();
     let client = Client::inside(web.sandbox().namespace(), SERVER, None)?;
     let row = compare(&docker.testbed.hosts[0], &client, "Docker's DNS server");
     web.remove();

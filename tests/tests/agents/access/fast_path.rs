@@ -60,6 +60,10 @@ async fn is_accelerated(fixture: &Fixture) {
         || (forwarded(fixture.nodes()), in_network(&fixture.nodes()[1], "grep wx /proc/net/dev"));
     for (from, to) in paths(fixture) {
         reporter::reaches(from, to).await;
+        let direct = [fixture.outside(), &fixture.nodes()[1]].map(Host::addresses).concat();
+        if !weft_tests::testbed::router::can_encapsulate() && !direct.contains(&to.ip()) {
+            continue;
+        }
         let (stream, socket) = (connect((from, to)), reporter::udp_socket(from, to));
         eventually(&format!("packets for {to} take the fast path"), async || {
             let before = counters();
