@@ -175,7 +175,7 @@ impl Diagnostics {
                 let failure = async {
                     match self.tunnels.explore(peer, size as usize).await {
                         whole @ Path::Whole(_) => Err(whole),
-                        failure => Ok(failure),
+                        failure @ (Path::Narrow { .. } | Path::Blocked(_)) => Ok(failure),
                     }
                 };
                 match tokio::try_join!(failure, async { Ok(self.probe_status(id).await) }) {
