@@ -5,6 +5,7 @@
 //! driver. All randomness comes from one seed.
 
 mod action;
+mod allocations;
 mod calls;
 mod check;
 mod claim;

@@ -47,7 +47,8 @@ impl Nodes {
         let victims = self.hosts.iter().filter(|host| host.id() == Some(node));
         let bound: Vec<Bound> = victims.flat_map(|host| host.bound()).collect();
         self.ledger.forget(&bound);
-        if self.ledger.allowance.partitioned {
+        let is_creator = self.ledger.acknowledged.values().any(|made| made.stamp.node == node);
+        if is_creator && self.ledger.allowance.partitioned {
             // If the removed node created a network while a partition isolated it, no other node
             // knows that network. Stop expecting such networks to exist.
             let known: BTreeSet<NetworkId> =

@@ -7,11 +7,10 @@ use std::time::Duration;
 use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome, SetupMode};
+use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome};
 use weft_planner::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;
-use super::ledger::AllocationReason;
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
@@ -95,12 +94,9 @@ impl Nodes {
             }
             // Ignore the result of releasing the network's devices, because no caller waits for it.
             Operation::LetGo(network) => drop(planner.release_network(network)),
-            Operation::MakeEndpoint { endpoint, taken, .. } => {
+            Operation::MakeEndpoint { endpoint, .. } => {
                 let addresses = addresses(&endpoint);
                 let made = planner.create_endpoint(endpoint.network, endpoint.id, addresses);
-                if taken == SetupMode::First {
-                    self.note_given(host, &endpoint);
-                }
                 return made.map(|()| Done::Made(endpoint.mac)).map_err(refused);
             }
             Operation::EndEndpoint { network, endpoint } => {
@@ -172,26 +168,6 @@ impl Nodes {
             // Ignore the error, because the planner itself counts the events that it rejects.
             drop(process.planner.event_notify(event, network, table, &entry.key, &entry.value));
         }
-    }
-
-    /// Records whether an automatically chosen address was the host's last free address. The last
-    /// free address may be reused before its reuse delay ends.
-    fn note_given(&mut self, host: usize, endpoint: &Endpoint) {
-        let given = if self.has_free(host, endpoint.network) {
-            AllocationReason::Automatic
-        } else {
-            AllocationReason::LastFree
-        };
-        self.ledger.given.entry(endpoint.id).or_insert(given);
-    }
-
-    /// Whether a host has free addresses of a network.
-    pub(super) fn has_free(&self, host: usize, network: NetworkId) -> bool {
-        let of =
-            |space| matches!(space, weft_ipam::Space::Subnet { network: of, .. } if of == network);
-        let holdings = self.node(host).ipam().holdings();
-        let mut local = holdings.iter().filter(|holding| of(holding.space)).filter_map(|h| h.local);
-        local.any(|local| local.free > 0)
     }
 
     /// Removes an endpoint's sandbox and interface, as if its container had been killed.

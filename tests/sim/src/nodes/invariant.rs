@@ -135,7 +135,10 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, violation, history, diagram } = self;
         writeln!(f, "seed {seed}: {violation}")?;
-        writeln!(f, "replay: cargo run -p weft-sim --bin sim -- --seed {seed}")?;
+        writeln!(
+            f,
+            "replay: cargo run -p weft-sim --bin sim -- --seed {seed}  # add the same knobs"
+        )?;
         writeln!(f, "\npreceding actions:\n{}", history.join("\n"))?;
         write!(f, "\nthe last events:\n{diagram}")
     }

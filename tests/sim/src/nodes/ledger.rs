@@ -63,6 +63,10 @@ pub(super) struct Ledger {
     /// Why each endpoint received its address, if the reason is known before the endpoint is
     /// stored.
     pub(super) given: BTreeMap<EndpointId, AllocationReason>,
+    /// The addresses that each host's allocator has assigned to endpoints.
+    pub(super) allocated: BTreeMap<usize, BTreeMap<(NetworkId, IpAddr), EndpointId>>,
+    /// When an allocator last released each address.
+    pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,
     /// Endpoints that an agent restored after a restart. Their table entries may be deleted and
     /// then reappear on a peer, because a deletion sent before the restart can arrive late.
     pub(super) restored: BTreeSet<String>,
@@ -387,7 +391,8 @@ impl Ledger {
         asked: Duration,
     ) -> Check {
         let freed = self.freed.get(&(network, address)).map(|(_, at)| *at);
-        let excused = self.allowance.forced || self.allowance.disks_lost;
+        let was_allocated = self.released.get(&(network, address)).is_some_and(|at| *at > asked);
+        let excused = was_allocated || self.allowance.forced || self.allowance.disks_lost;
         ensure(excused || freed.is_none_or(|at| at > asked), Invariant::NamedIsGiven, || {
             format!("{address} of {} was free since {freed:?}, and is refused", network.short())
         })

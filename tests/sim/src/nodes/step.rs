@@ -184,8 +184,12 @@ impl Nodes {
             };
             // As in the agent, handle the outputs that end this node's cluster membership last.
             let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
+            let mut has_tunnels = false;
             for effect in rest.into_iter().chain(ends).take(crash_after.unwrap_or(usize::MAX)) {
-                if self.hosts[host].process.is_some() {
+                // A joining node emits this effect for every former node. One update covers them.
+                let is_repeated =
+                    effect == Effect::TunnelEnds && std::mem::replace(&mut has_tunnels, true);
+                if !is_repeated && self.hosts[host].process.is_some() {
                     self.handle_effect(host, effect);
                 }
             }
@@ -221,6 +225,9 @@ impl Nodes {
             Some(CrashPoint::AfterCommit) => tally.commits_untold += 1,
             Some(CrashPoint::AfterSome(_)) => tally.commits_half_told += 1,
             None => {}
+        }
+        if writes.iter().any(|write| write.space == weft_api::Space::Ipam) {
+            self.observe_allocations(host);
         }
         for write in writes {
             self.write(host, write, WriteCause::Written);

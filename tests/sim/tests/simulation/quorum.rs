@@ -39,6 +39,17 @@ fn random_replacements_lose_no_capacity() {
     assert!(sum.tally.removals > 150 && sum.tally.duplicates > 0, "{:?}", sum.tally);
 }
 
+/// With the first seed, a range arrives during an attach that had to reuse an address. With the
+/// second, a client requests the address of an attach that then fails.
+#[test]
+fn addresses_are_checked_as_of_their_allocation() {
+    for seed in [21013, 21491] {
+        let sum =
+            sweep(seed..seed + 1, &Knobs { replacements: 2, ..Knobs::default() }, 1, |_, _| ());
+        assert_eq!(sum.failures, []);
+    }
+}
+
 #[test]
 fn one_forget_recovers_nine_hosts_whose_replacements_joined_before_they_were_missed() {
     let (mut nodes, network) = cluster(3, None);
