@@ -31,3 +31,16 @@ pub fn can_encapsulate() -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("a file");
     release.split(['.', '-']).take(2).map(|it| it.parse::<u32>().expect("a number")).ge([6, 1])
 }
+
+/// Whether this run's agents use the fast path. `WEFT_FAST_PATH=false` disables it.
+pub fn has_fast_path() -> bool {
+    std::env::var("WEFT_FAST_PATH").as_deref() != Ok("false")
+}
+
+/// Checks that a host has exchanged packets with its peers on the fast path, unless it is disabled.
+pub async fn assert_fast_path_use(host: &Host) {
+    let counters = host.client.status().await.expect("a status").counters;
+    for name in ["shortcut_to_hosts", "shortcut_from_hosts"] {
+        assert_eq!(counters.get(name) > Some(&0), has_fast_path(), "{name}");
+    }
+}

@@ -14,6 +14,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
+use weft_tests::testbed::router::has_fast_path;
 use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, eventually, knows, weft_binary};
 
 const PORT: u16 = 5432;
@@ -23,14 +24,22 @@ isolate: {ingress: name:db}
 allow: [{from: name:web, to: name:db, ports: [5432/udp]}]
 ";
 
-/// Each program's priorities, and its number of filters in a network with three ports.
-const PROGRAMS: [(&str, &[&str], usize); 5] = [
-    ("port_filter", &["7900"], 3),
-    ("policy", &["7905", "7930"], 9),
-    ("return_path", &["7910"], 7),
-    ("balancer", &["7920"], 5),
-    ("fast_path", &["7950"], 5),
+/// Each program's priorities, and its number of filters in a network with three ports: with the
+/// fast path, and without it.
+const PROGRAMS: [(&str, &[&str], [usize; 2]); 5] = [
+    ("port_filter", &["7900"], [3, 3]),
+    ("policy", &["7905", "7930"], [9, 8]),
+    ("return_path", &["7910"], [7, 6]),
+    ("balancer", &["7920"], [5, 4]),
+    ("fast_path", &["7950"], [5, 0]),
 ];
+
+/// The programs that this run's agents load.
+fn programs() -> impl Iterator<Item = (&'static str, &'static [&'static str], usize)> {
+    let column = usize::from(!has_fast_path());
+    let all = PROGRAMS.map(|(name, priorities, counts)| (name, priorities, counts[column]));
+    all.into_iter().filter(|(.., count)| *count > 0)
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -97,7 +106,8 @@ impl Fixture {
     fn filters(&self) -> BTreeMap<Filter, u32> {
         let listing = self.in_network(
             "for link in $(ip -o link | cut -d' ' -f2 | sed 's/[@:].*//'); do
-               for side in ingress egress; do
+               # An `ingress` qdisc lists the same filters for both sides.
+               for side in ingress $(tc qdisc show dev $link | sed -n 's/.*clsact.*/egress/p'); do
                  tc filter show dev $link $side | sed \"s/^/dev $link $side,/\"
                done
              done",
@@ -115,7 +125,7 @@ impl Fixture {
 
     /// Waits until every program has all its filters, and none with an `outdated` id.
     async fn has_filters(&self, outdated: &BTreeSet<u32>) {
-        for (program, priorities, count) in PROGRAMS {
+        for (program, priorities, count) in programs() {
             eventually(&format!("`{program}` has {count} current filters"), async || {
                 let mut filters = self.filters();
                 filters
@@ -174,7 +184,7 @@ impl Fixture {
         self.assert_protected().await;
         eventually("packets take the fast path", async || {
             open.iter().for_each(|stream| reporter::assert_echoes(stream, 100));
-            (count(&self.testbed.hosts[0]).await > before).then_some(())
+            (count(&self.testbed.hosts[0]).await > before || !has_fast_path()).then_some(())
         })
         .await;
     }
@@ -219,7 +229,7 @@ impl Fixture {
                 let switch = install_failing_loads(&mut self.testbed);
                 fs::write(&switch, "").expect("the file");
                 self.restart(&script).await;
-                for (program, ..) in PROGRAMS {
+                for (program, ..) in programs() {
                     self.host().finds("ebpf", &format!("`{program}`")).await;
                 }
                 if script.is_empty() {
@@ -301,7 +311,7 @@ async fn connections_verdicts_and_filters_stay_in_an_upgrade() {
     testbed.upgrade_to(&Release::Last.binary()).await;
     let mut fixture = Fixture::on(testbed).await;
     // Release 0.3.0 lacks the two filters of the gateway's fast path.
-    let count = PROGRAMS.iter().map(|(.., count)| count).sum::<usize>() - 2;
+    let count = programs().map(|(.., count)| count).sum::<usize>() - 2;
     let is_complete = async || (fixture.filters().len() >= count).then_some(());
     eventually("the last release has its filters", is_complete).await;
     let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());

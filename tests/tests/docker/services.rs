@@ -6,6 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use weft_api::control::MemberState;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::caller::{Caller, SERVER};
+use weft_tests::testbed::router::assert_fast_path_use;
 use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually};
 
 const NETWORK: &str = "blue";
@@ -73,8 +74,7 @@ async fn vip_reaches_all_tasks_and_scaling_loses_no_connection() {
     for calls in calls {
         calls.all_succeeded();
     }
-    let counters = docker.testbed.hosts[0].client.status().await.expect("a status").counters;
-    assert!(counters["shortcut_to_hosts"] > 0 && counters["shortcut_from_hosts"] > 0);
+    assert_fast_path_use(&docker.testbed.hosts[0]).await;
     for guest in guests {
         guest.remove();
     }

@@ -136,11 +136,11 @@ impl Host {
         Self { number, namespace, executor, vtep, floods: Flooded::Nothing, run_dir }
     }
 
-    /// Starts the eBPF fast path unless `WEFT_SHORTCUT` is `false`. All tests must pass both with
+    /// Starts the eBPF fast path unless `WEFT_FAST_PATH` is `false`. All tests must pass both with
     /// and without it.
     async fn start_shortcut(&mut self) {
         let own = LocalVtep { address: self.vtep, port: 4789 };
-        let own = (std::env::var("WEFT_SHORTCUT").as_deref() != Ok("false")).then_some(own);
+        let own = weft_tests::testbed::router::has_fast_path().then_some(own);
         self.executor.start_shortcut(own).await.unwrap();
     }
 

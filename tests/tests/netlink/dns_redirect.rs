@@ -44,13 +44,14 @@ async fn queries_are_redirected_while_the_resolver_runs() {
     let redirect = DnsRedirect::lead(&sandbox, to).await.unwrap();
     asked(&resolver);
     connects(&tcp_resolver);
-    assert!(listed(&sandbox, "list ruleset").contains("flags owner"));
+    let expires = redirect.expires();
+    assert_eq!(listed(&sandbox, "list ruleset").contains("flags owner"), !expires);
     drop(redirect);
-    // Wait for the kernel to delete the table, which happens after the table's owning netlink
-    // socket is released.
-    while listed(&sandbox, "list ruleset").contains("weft-names") {
-        tokio::task::yield_now().await;
-    }
+    // The kernel deletes the table after its owning netlink socket is released. Before Linux 5.12,
+    // the table stays, and an element in it expires.
+    let active = if expires { "expires" } else { "weft-names" };
+    let has_ended = async || (!listed(&sandbox, "list ruleset").contains(active)).then_some(());
+    weft_tests::testbed::eventually("the redirection ends", has_ended).await;
     asked(&behind);
     connects(&tcp_behind);
 }

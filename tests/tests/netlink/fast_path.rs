@@ -3,6 +3,7 @@
 
 use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
+use weft_tests::testbed::router::can_encapsulate;
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, remove_ops, sh, v4};
 use crate::wire::{TIMEOUT, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
@@ -11,7 +12,7 @@ fn own(host: &Host) -> LocalVtep {
     LocalVtep { address: host.vtep, port: 4789 }
 }
 
-/// Two hosts with the fast path enabled, regardless of `WEFT_SHORTCUT`.
+/// Two hosts with the fast path enabled, regardless of `WEFT_FAST_PATH`.
 async fn two_hosts(underlay: Underlay) -> (Testbed, Vec<Endpoint>) {
     two_hosts_and_others(0, underlay).await
 }
@@ -33,6 +34,11 @@ async fn two_hosts_and_others(others: u8, underlay: Underlay) -> (Testbed, Vec<E
 
 fn status(host: &Host) -> Status {
     host.executor.shortcut().expect("the fast path was started")
+}
+
+/// How many of these packets for other hosts take the fast path on this kernel.
+fn encapsulated(packets: u64) -> u64 {
+    if can_encapsulate() { packets } else { 0 }
 }
 
 /// Runs a closure, and returns the increase of the host's fast path counters with its result.
@@ -66,7 +72,10 @@ async fn both_families_use_the_fast_path_in_both_directions() {
                 assert!(pings(&a.sandbox, to));
             });
             let to_hosts = packets.to_hosts;
-            assert!(to_hosts > 18 && packets.from_hosts > 18, "{to} {underlay:?}: {packets:?}");
+            assert!(
+                to_hosts >= encapsulated(19) && packets.from_hosts > 18,
+                "{to} {underlay:?}: {packets:?}"
+            );
             assert_eq!(packets.within_host, 0);
             let after = traffic();
             for (before, after, packets) in [
@@ -74,7 +83,7 @@ async fn both_families_use_the_fast_path_in_both_directions() {
                 (before.sent, after.sent, to_hosts),
             ] {
                 assert_eq!((after.packets - before.packets, after.dropped), (packets, 0));
-                assert!(after.bytes - before.bytes > 8_000, "{after:?}");
+                assert!(after.bytes - before.bytes > 8_000 || packets == 0, "{after:?}");
             }
         }
     }
@@ -95,7 +104,7 @@ async fn low_mtu_route(underlay: Underlay) {
     let there = bed.hosts[1].vtep;
     assert!(pings(&a.sandbox, b.v4));
     let host = &mut bed.hosts[0];
-    for (change, to_hosts) in [("replace", 0), ("del", 1)] {
+    for (change, to_hosts) in [("replace", 0), ("del", encapsulated(1))] {
         sh(&host.namespace, &format!("ip route {change} {there} dev uplink mtu 1400"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
@@ -127,7 +136,7 @@ async fn checksums_on_an_ipv6_underlay_are_valid() {
             }
             tcp_round_trip(&a.sandbox, &b.sandbox, to).unwrap();
         });
-        assert!(packets.to_hosts > 28, "{to}: {packets:?}");
+        assert!(packets.to_hosts >= encapsulated(29), "{to}: {packets:?}");
         // Fragments have no transport checksum of their own, so they take the bridge path.
         let (packets, answer) = counted(&bed.hosts[0], || ping(&a.sandbox, to, 4_000, TIMEOUT));
         answer.unwrap();
@@ -167,7 +176,7 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
     let (packets, ()) = counted(&bed.hosts[1], || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
-    assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1));
+    assert_eq!((packets.from_hosts, packets.to_hosts), (1, encapsulated(1)));
     // An agent that stops moves all traffic to the bridge path. The fast path's transit veth can
     // then be deleted without packet loss.
     let host = &mut bed.hosts[0];
@@ -195,7 +204,11 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
     let (packets, _) = counted(&bed.hosts[1], || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
-    assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1), "the other host still uses it");
+    assert_eq!(
+        (packets.from_hosts, packets.to_hosts),
+        (1, encapsulated(1)),
+        "the other host still uses it"
+    );
 }
 
 #[tokio::test]
@@ -239,7 +252,11 @@ async fn external_damage_is_repaired() {
         let (packets, _) = counted(host, || {
             udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
         });
-        assert_eq!((packets.to_hosts, packets.from_hosts), (1, 1), "after `{command}`");
+        assert_eq!(
+            (packets.to_hosts, packets.from_hosts),
+            (encapsulated(1), 1),
+            "after `{command}`"
+        );
     }
     assert!(status(host).repairs > 0);
 }
@@ -263,7 +280,7 @@ async fn fast_path_works_across_routers_and_without_ip_forwarding() {
         let (packets, _) = counted(&bed.hosts[0], || {
             udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
         });
-        assert_eq!(packets.to_hosts, 1);
+        assert_eq!(packets.to_hosts, encapsulated(1));
     }
 }
 
@@ -271,12 +288,13 @@ async fn fast_path_works_across_routers_and_without_ip_forwarding() {
 async fn vpn_routes_firewalls_and_ipsec_force_the_bridge_path() {
     let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
-    assert_eq!(status(&bed.hosts[0]).obstacle, None);
+    let kernel = (!can_encapsulate()).then_some(Obstacle::Kernel);
+    assert_eq!(status(&bed.hosts[0]).obstacle, kernel);
     // A route through another link, such as a VPN, is left to the bridge path.
     let there = bed.hosts[1].vtep;
     let host = &mut bed.hosts[0];
     sh(&host.namespace, "ip link add vpn type bridge; ip link set vpn up");
-    for (change, to_hosts) in [("replace", 0), ("del", 1)] {
+    for (change, to_hosts) in [("replace", 0), ("del", encapsulated(1))] {
         sh(&host.namespace, &format!("ip route {change} {there}/32 dev vpn"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
@@ -289,7 +307,7 @@ async fn vpn_routes_firewalls_and_ipsec_force_the_bridge_path() {
                  udp dport 4789 oifname != \"uplink\" drop; }; }'";
     sh(&host.namespace, guard);
     host.executor.observe().await.unwrap();
-    assert_eq!(status(host).obstacle, Some(Obstacle::Firewall));
+    assert_eq!(status(host).obstacle, kernel.or(Some(Obstacle::Firewall)));
     sh(&host.namespace, "nft delete table inet keep");
     sh(
         &bed.hosts[0].namespace,
@@ -321,7 +339,7 @@ async fn dockers_rules_for_encrypted_overlays_keep_the_fast_path() {
     let (packets, _) = counted(host, || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
-    assert_eq!((packets.to_hosts, packets.from_hosts), (1, 1));
+    assert_eq!((packets.to_hosts, packets.from_hosts), (encapsulated(1), 1));
     sh(&host.namespace, "nft list table inet weft-tunnels >/dev/null");
 }
 
@@ -350,7 +368,7 @@ async fn oversized_packets_skip_the_fast_path() {
     sh(&a.sandbox, "ip link set eth0 mtu 1500");
     ping(&a.sandbox, b.v4, 1400, TIMEOUT).unwrap();
     let (packets, _) = counted(&bed.hosts[0], || is_silent(&a.sandbox, b.v4));
-    assert!(packets.to_hosts > 0);
+    assert!(packets.to_hosts >= encapsulated(1));
     let (packets, _) = counted(&bed.hosts[0], || {
         ping(&a.sandbox, b.v4, 1460, std::time::Duration::from_millis(200))
     });
@@ -374,7 +392,7 @@ async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
     let newer = host.join(11).await;
     bed.hosts[1].learn(&newer).await;
     let far = &endpoints[1];
-    for (from, packets) in [(&endpoints[0], 0), (&newer, 1)] {
+    for (from, packets) in [(&endpoints[0], 0), (&newer, encapsulated(1))] {
         assert!(pings(&from.sandbox, far.v4));
         let (taken, _) = counted(&bed.hosts[0], || {
             udp_round_trip(&from.sandbox, &far.sandbox, far.v4, 64).unwrap();

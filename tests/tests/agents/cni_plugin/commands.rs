@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use weft_agent::cni_plugin::VERSIONS;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::lookup::{Client, SERVER};
+use weft_tests::testbed::router::assert_fast_path_use;
 use weft_tests::testbed::{PATIENCE, Ran, Runtime, Sandbox, Testbed, eventually, of, pod};
 
 const NEWEST: &str = "1.1.0";
@@ -53,8 +54,7 @@ async fn containers_on_three_hosts_reach_each_other_by_both_families() {
         runtime.check(list, pod).expect("it is as it was made");
         runtime.status(list).expect("more can be attached");
     }
-    let counters = testbed.hosts[0].client.status().await.expect("a status").counters;
-    assert!(counters["shortcut_to_hosts"] > 0 && counters["shortcut_from_hosts"] > 0);
+    assert_fast_path_use(&testbed.hosts[0]).await;
     for (host, (runtime, list, sandbox, pod, _)) in pods.iter().enumerate() {
         runtime.del(list, pod);
         runtime.del(list, pod);

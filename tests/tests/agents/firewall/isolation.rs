@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_overlay::netlink::Namespace;
-use weft_tests::testbed::router::forwarded;
+use weft_tests::testbed::router::{forwarded, has_fast_path};
 use weft_tests::testbed::{Sandbox, eventually};
 
 use super::fixture::{Fixture, PORT, arrives, exchange, never_arrives, route_by_default, sh, udp};
@@ -28,8 +28,7 @@ async fn networks_stay_closed_with_the_ruleset_flushed_and_the_agent_dead() {
             never_arrives(&udp(outsider, "::", 0), &target.addresses, &receiver).await;
         }
         arrives(&udp(&fixture.host().namespace, "::", 0), &target.addresses, &receiver).await;
-        let is_off = std::env::var("WEFT_FAST_PATH").is_ok_and(|value| value == "false");
-        assert_eq!(forwarded(&fixture.testbed.hosts) > before, is_off, "use of the bridge path");
+        assert_eq!(forwarded(&fixture.testbed.hosts) == before, has_fast_path(), "the path taken");
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use weft_agent_client::policy::{ApplyRequest, Policies, file};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
+use weft_tests::testbed::router::has_fast_path;
 use weft_tests::testbed::{Testbed, eventually};
 
 use super::fixture::{Fixture, PAUSE, POLICY, PORT, sh, weft};
@@ -151,9 +152,10 @@ async fn removed_filters_are_restored_and_a_removed_policy_leaves_none() {
         std::fs::read_to_string(output).expect("the output")
     };
     let filters = || each_link("tc filter show dev $link ingress").matches("weft_policy").count();
-    assert_eq!(filters(), 7, "two on each port, and one on each other link");
+    let count = if has_fast_path() { 7 } else { 6 };
+    assert_eq!(filters(), count, "two on each port, and one on each other link");
     each_link("tc filter del dev $link ingress prio 7905 2>/dev/null || true");
-    eventually("the filters are restored", async || (filters() == 7).then_some(())).await;
+    eventually("the filters are restored", async || (filters() == count).then_some(())).await;
     weft(fixture.host(), "policy rm test").done();
     assert_eq!(filters(), 0);
     fixture.intruder.sandbox.reaches(&fixture.db.addresses).await;
