@@ -42,6 +42,7 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(600);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
+       bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
        networks page strangers docker names forwarding maps services cni repair";
 
@@ -101,6 +102,7 @@ struct Arguments {
     weft: PathBuf,
     markdown: Option<PathBuf>,
     parts: Vec<(&'static str, Part)>,
+    paths: Vec<race::prepared::Path>,
 }
 
 fn main() -> ExitCode {
@@ -121,12 +123,13 @@ fn main() -> ExitCode {
 }
 
 fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Arguments> {
-    let (mut weft, mut markdown, mut parts) = (None, None, Vec::new());
+    let (mut weft, mut markdown, mut parts, mut paths) = (None, None, Vec::new(), Vec::new());
     while let Some(flag) = given.next() {
         let value = given.next().with_context(|| format!("`{flag}` needs a value"))?;
         match flag.as_str() {
             "--weft" => weft = Some(PathBuf::from(value)),
             "--markdown" => markdown = Some(PathBuf::from(value)),
+            "--path" => paths.push(race::prepared::Path::parse(&value)?),
             "--only" => {
                 let known = PARTS.iter().find(|(name, _)| *name == value);
                 parts.push(*known.with_context(|| format!("no part is named `{value}`"))?);
@@ -134,12 +137,12 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
             _ => anyhow::bail!("`{flag}` is unknown"),
         }
     }
-    if parts.is_empty() {
+    if parts.is_empty() && paths.is_empty() {
         parts.extend(PARTS);
     }
     let weft = weft.context("`--weft` is missing")?;
     let weft = weft.canonicalize().with_context(|| format!("program `{}`", weft.display()))?;
-    Ok(Arguments { weft, markdown, parts })
+    Ok(Arguments { weft, markdown, parts, paths })
 }
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
@@ -149,7 +152,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
     );
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let table = runtime.block_on(async {
+    let mut table = runtime.block_on(async {
         let beds = Fixtures::new(arguments.weft.clone());
         tokio::select! {
             table = measure(&beds, &arguments.parts) => {
@@ -162,6 +165,9 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             }
         }
     })?;
+    if !arguments.paths.is_empty() {
+        table.add(runtime.block_on(race::prepared::measure(&arguments.paths))?);
+    }
     std::io::stdout().write_all(table.text().as_bytes()).context("cannot print the table")?;
     if let Some(path) = arguments.markdown {
         std::fs::write(&path, table.markdown())

@@ -10,6 +10,7 @@ mod cpu_time;
 pub(crate) mod paths;
 mod picture;
 pub(crate) mod policy;
+pub(crate) mod prepared;
 mod propagation;
 mod ratios;
 mod sites;
