@@ -28,8 +28,17 @@ pub fn forwarded(hosts: &[Host]) -> u64 {
 
 /// Whether the fast path can send to other hosts, which needs Linux 6.1.
 pub fn can_encapsulate() -> bool {
+    has_kernel([6, 1])
+}
+
+/// Whether the fast path carries IPv6 over IPv4 and IPv4 over IPv6, which needs Linux 6.3.
+pub fn can_change_family() -> bool {
+    has_kernel([6, 3])
+}
+
+fn has_kernel(oldest: [u32; 2]) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("a file");
-    release.split(['.', '-']).take(2).map(|it| it.parse::<u32>().expect("a number")).ge([6, 1])
+    release.split(['.', '-']).take(2).map(|it| it.parse::<u32>().expect("a number")).ge(oldest)
 }
 
 /// Whether this run's agents use the fast path. `WEFT_FAST_PATH=false` disables it.

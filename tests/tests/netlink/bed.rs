@@ -33,6 +33,18 @@ pub(crate) struct Testbed {
     _switch: Namespace,
 }
 
+impl Drop for Testbed {
+    /// Linux 5.10 can stop deleting namespaces for good if a namespace is deleted while a VXLAN
+    /// device in another one has cached one of its IPv6 routes.
+    fn drop(&mut self) {
+        for host in self.hosts.iter().filter(|host| host.vtep.is_ipv6()) {
+            if let Ok(network) = Namespace::open(host.executor.pin_path(NETWORK)) {
+                sh(&network, "ip link del vx0 2>/dev/null || true");
+            }
+        }
+    }
+}
+
 /// One host: a namespace with an uplink and an executor.
 pub(crate) struct Host {
     pub(crate) number: u8,

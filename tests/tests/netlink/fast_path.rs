@@ -3,7 +3,7 @@
 
 use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
-use weft_tests::testbed::router::can_encapsulate;
+use weft_tests::testbed::router::{can_change_family, can_encapsulate};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, remove_ops, sh, v4};
 use crate::wire::{TIMEOUT, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
@@ -71,6 +71,10 @@ async fn both_families_use_the_fast_path_in_both_directions() {
                 tcp_round_trip(&a.sandbox, &b.sandbox, to).unwrap();
                 assert!(pings(&a.sandbox, to));
             });
+            if to.is_ipv4() != a.vtep.is_ipv4() && !can_change_family() {
+                assert_eq!(packets, Packets::default());
+                continue;
+            }
             let to_hosts = packets.to_hosts;
             assert!(
                 to_hosts >= encapsulated(19) && packets.from_hosts > 18,

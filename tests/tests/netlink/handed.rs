@@ -59,6 +59,14 @@ async fn port_of(host: &Host) -> link::Link {
     link::get(&mut inside, "p20").await.unwrap()
 }
 
+/// Ignores the operational state, which the kernel updates up to a second after a change.
+#[track_caller]
+fn assert_unchanged(now: &link::Link, before: &link::Link) {
+    let attributes =
+        |it: &link::Link| (it.index, it.mac, it.mtu, it.up, it.carrier, it.master, it.peer);
+    assert_eq!(attributes(now), attributes(before));
+}
+
 #[tokio::test]
 async fn waiting_link_has_mac_and_mtu_and_is_down() {
     let (bed, _) = waiting().await;
@@ -90,11 +98,11 @@ async fn ensure_is_idempotent_before_and_after_the_move() {
     let before = port_of(host).await;
     let ops = vec![ensure(host, 20, HandOver::First), ensure(host, 20, HandOver::Adopted)];
     host.apply(ops.clone()).await;
-    assert_eq!(port_of(host).await, before);
+    assert_unchanged(&port_of(host).await, &before);
     let container = take(host, 20).await;
     let taken = port_of(host).await;
     host.apply(ops).await;
-    assert_eq!(port_of(host).await, taken);
+    assert_unchanged(&port_of(host).await, &taken);
     assert!(pings(&neighbour.sandbox, v4(1, 20)));
     drop(container);
 }
@@ -137,8 +145,8 @@ async fn restarted_executor_adopts_the_links_unchanged() {
     let mut ops = host.network_ops();
     ops.push(ensure(host, 20, HandOver::Adopted));
     host.apply(ops).await;
-    assert_eq!(link::get(&mut inside, "eth0").await.unwrap(), far);
-    assert_eq!(port_of(host).await, port);
+    assert_unchanged(&link::get(&mut inside, "eth0").await.unwrap(), &far);
+    assert_unchanged(&port_of(host).await, &port);
     assert!(pings(&neighbour.sandbox, v4(1, 20)));
 }
 
