@@ -29,7 +29,7 @@ impl Nodes {
             }
         }
         let now = self.elapsed();
-        self.ledger.released.extend(previous.into_keys().map(|address| (address, now)));
+        self.ledger.released.extend(previous.into_iter().map(|(address, id)| (address, (id, now))));
         self.ledger.allocated.insert(host, current);
     }
 

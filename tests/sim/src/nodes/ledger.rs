@@ -65,8 +65,8 @@ pub(super) struct Ledger {
     pub(super) given: BTreeMap<EndpointId, AllocationReason>,
     /// The addresses that each host's allocator has assigned to endpoints.
     pub(super) allocated: BTreeMap<usize, BTreeMap<(NetworkId, IpAddr), EndpointId>>,
-    /// When an allocator last released each address.
-    pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,
+    /// When an allocator last released each address, and from which endpoint.
+    pub(super) released: BTreeMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
     /// Endpoints that an agent restored after a restart. Their table entries may be deleted and
     /// then reappear on a peer, because a deletion sent before the restart can arrive late.
     pub(super) restored: BTreeSet<String>,
@@ -349,6 +349,7 @@ impl Ledger {
         for owners in self.owned.values_mut() {
             owners.remove(&host);
         }
+        self.allocated.remove(&host);
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }
 
@@ -390,8 +391,10 @@ impl Ledger {
         address: IpAddr,
         asked: Duration,
     ) -> Check {
-        let freed = self.freed.get(&(network, address)).map(|(_, at)| *at);
-        let was_allocated = self.released.get(&(network, address)).is_some_and(|at| *at > asked);
+        let (holder, freed) = self.freed.get(&(network, address)).copied().unzip();
+        // An attach that failed has held the address without storing an endpoint.
+        let released = self.released.get(&(network, address));
+        let was_allocated = released.is_some_and(|(by, at)| Some(*by) != holder && *at > asked);
         let excused = was_allocated || self.allowance.forced || self.allowance.disks_lost;
         ensure(excused || freed.is_none_or(|at| at > asked), Invariant::NamedIsGiven, || {
             format!("{address} of {} was free since {freed:?}, and is refused", network.short())
