@@ -57,7 +57,11 @@ impl Docker {
         let engine = &self.engines[host];
         let address = format!("WEFT_ADVERTISE={}", self.testbed.hosts[host].address());
         let name = format!("WEFT_NAME={}", engine.name);
-        let set = ["plugin", "set", PLUGIN, &address, &name];
+        let mut set = vec!["plugin", "set", PLUGIN, &address, &name];
+        // Plugins do not inherit the environment. Earlier releases lack `WEFT_FAST_PATH`.
+        if !crate::testbed::router::has_fast_path() {
+            set.push("WEFT_SHORTCUT=false");
+        }
         engine.docker(&[&set, settings].concat()).done();
         engine.docker(&["plugin", "enable", PLUGIN]).done();
     }

@@ -34,8 +34,8 @@ pub(crate) struct Testbed {
 }
 
 impl Drop for Testbed {
-    /// Linux 5.10 can stop deleting namespaces for good if a namespace is deleted while a VXLAN
-    /// device in another one has cached one of its IPv6 routes.
+    /// On Linux 5.10, namespace cleanup can hang permanently if a host's namespace is deleted
+    /// before a VXLAN device that has cached one of the host's IPv6 routes.
     fn drop(&mut self) {
         for host in self.hosts.iter().filter(|host| host.vtep.is_ipv6()) {
             if let Ok(network) = Namespace::open(host.executor.pin_path(NETWORK)) {

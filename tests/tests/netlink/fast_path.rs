@@ -108,7 +108,8 @@ async fn low_mtu_route(underlay: Underlay) {
     let there = bed.hosts[1].vtep;
     assert!(pings(&a.sandbox, b.v4));
     let host = &mut bed.hosts[0];
-    for (change, to_hosts) in [("replace", 0), ("del", encapsulated(1))] {
+    let expected = encapsulated(u64::from(there.is_ipv4() || can_change_family()));
+    for (change, to_hosts) in [("replace", 0), ("del", expected)] {
         sh(&host.namespace, &format!("ip route {change} {there} dev uplink mtu 1400"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
@@ -140,7 +141,11 @@ async fn checksums_on_an_ipv6_underlay_are_valid() {
             }
             tcp_round_trip(&a.sandbox, &b.sandbox, to).unwrap();
         });
-        assert!(packets.to_hosts >= encapsulated(29), "{to}: {packets:?}");
+        if can_encapsulate() && (to.is_ipv6() || can_change_family()) {
+            assert!(packets.to_hosts >= 29, "{to}: {packets:?}");
+        } else {
+            assert_eq!(packets.to_hosts, 0, "{to}");
+        }
         // Fragments have no transport checksum of their own, so they take the bridge path.
         let (packets, answer) = counted(&bed.hosts[0], || ping(&a.sandbox, to, 4_000, TIMEOUT));
         answer.unwrap();
@@ -372,7 +377,7 @@ async fn oversized_packets_skip_the_fast_path() {
     sh(&a.sandbox, "ip link set eth0 mtu 1500");
     ping(&a.sandbox, b.v4, 1400, TIMEOUT).unwrap();
     let (packets, _) = counted(&bed.hosts[0], || is_silent(&a.sandbox, b.v4));
-    assert!(packets.to_hosts >= encapsulated(1));
+    assert_eq!(packets.to_hosts > 0, can_change_family());
     let (packets, _) = counted(&bed.hosts[0], || {
         ping(&a.sandbox, b.v4, 1460, std::time::Duration::from_millis(200))
     });

@@ -59,12 +59,15 @@ async fn port_of(host: &Host) -> link::Link {
     link::get(&mut inside, "p20").await.unwrap()
 }
 
-/// Ignores the operational state, which the kernel updates up to a second after a change.
+/// Compares the public attributes. The private ones include the operational state, which the kernel
+/// updates up to a second after a change.
 #[track_caller]
 fn assert_unchanged(now: &link::Link, before: &link::Link) {
-    let attributes =
-        |it: &link::Link| (it.index, it.mac, it.mtu, it.up, it.carrier, it.master, it.peer);
-    assert_eq!(attributes(now), attributes(before));
+    let [now, before] = [now, before].map(|it| {
+        let identity = (it.index, &it.name, &it.kind, it.peer, it.peer_namespace);
+        (identity, it.mac, it.mtu, it.up, it.carrier, it.master, it.group)
+    });
+    assert_eq!(now, before);
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ impl Path {
         let [name, client, server, to] = text.split(',').collect::<Vec<_>>()[..] else {
             anyhow::bail!("the path `{text}` must have four parts");
         };
-        let to: SocketAddr = to.parse().with_context(|| format!("the address `{to}`"))?;
+        let to: SocketAddr = to.parse().with_context(|| format!("invalid address `{to}`"))?;
         let (near, far) = (Namespace::open(client)?, Namespace::open(server)?);
         Ok(Self(name.to_owned(), NamespacePair { near, far, to: to.ip(), port: to.port() }))
     }
@@ -33,7 +33,7 @@ pub(crate) async fn measure(paths: &[Path]) -> anyhow::Result<Vec<Row>> {
         for (Path(name, _), own) in paths.iter().zip(&times).skip(1) {
             let ratio = Quartiles::of_ratios(&own.0[column], &times[0].0[column]);
             let metric = format!("CPU time per {workload}: {name}");
-            rows.push(Row::informational(&metric, ratio.context("there are rounds")?.text()));
+            rows.push(Row::informational(&metric, ratio.context("no round was measured")?.text()));
         }
     }
     Ok(rows)
