@@ -8,7 +8,7 @@ use weft_sim::nodes::schedule::Knobs;
 use weft_sim::nodes::sweep::sweep;
 use weft_sim::nodes::{Crash, Nodes};
 
-/// Number of random schedules in every test run. `scripts/ci` also runs the seeds 300..1200.
+/// Number of random schedules in every test run. `scripts/ci` also runs the seeds 300..600.
 const SEEDS: u64 = 300;
 
 fn seconds(n: u64) -> Duration {
