@@ -275,7 +275,13 @@ async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
         let config = format!("data_dir = {:?}\n", docker.testbed.hosts[host].data_dir());
         std::fs::write(docker.testbed.path(&format!("h{}/weft.toml", host + 1)), config)
             .expect("a file");
-        let calls = client.keep_calling().await;
+        // Without the fast path, the ports of 0.2.0 have no qdisc. The load balancer adds one,
+        // which can drop a packet.
+        let calls = if weft_tests::testbed::router::has_fast_path() {
+            client.keep_calling().await
+        } else {
+            client.keep_calling_with_retransmission().await
+        };
         with_restart(&mut docker, host, &["migrate"]);
         docker.agents_know(2).await;
         calls.all_succeeded();
