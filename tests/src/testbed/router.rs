@@ -31,7 +31,7 @@ pub fn can_encapsulate() -> bool {
     has_kernel([6, 1])
 }
 
-/// Whether the fast path carries IPv6 over IPv4 and IPv4 over IPv6, which needs Linux 6.3.
+/// Whether the fast path receives IPv6 over IPv4 and IPv4 over IPv6, which needs Linux 6.3.
 pub fn can_change_family() -> bool {
     has_kernel([6, 3])
 }

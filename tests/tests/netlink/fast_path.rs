@@ -72,7 +72,7 @@ async fn both_families_use_the_fast_path_in_both_directions() {
                 assert!(pings(&a.sandbox, to));
             });
             if to.is_ipv4() != a.vtep.is_ipv4() && !can_change_family() {
-                assert_eq!(packets, Packets::default());
+                assert_eq!((packets.to_hosts >= 19, packets.from_hosts), (can_encapsulate(), 0));
                 continue;
             }
             let to_hosts = packets.to_hosts;
@@ -108,8 +108,7 @@ async fn low_mtu_route(underlay: Underlay) {
     let there = bed.hosts[1].vtep;
     assert!(pings(&a.sandbox, b.v4));
     let host = &mut bed.hosts[0];
-    let expected = encapsulated(u64::from(there.is_ipv4() || can_change_family()));
-    for (change, to_hosts) in [("replace", 0), ("del", expected)] {
+    for (change, to_hosts) in [("replace", 0), ("del", encapsulated(1))] {
         sh(&host.namespace, &format!("ip route {change} {there} dev uplink mtu 1400"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
@@ -141,11 +140,7 @@ async fn checksums_on_an_ipv6_underlay_are_valid() {
             }
             tcp_round_trip(&a.sandbox, &b.sandbox, to).unwrap();
         });
-        if can_encapsulate() && (to.is_ipv6() || can_change_family()) {
-            assert!(packets.to_hosts >= 29, "{to}: {packets:?}");
-        } else {
-            assert_eq!(packets.to_hosts, 0, "{to}");
-        }
+        assert!(packets.to_hosts >= encapsulated(29), "{to}: {packets:?}");
         // Fragments have no transport checksum of their own, so they take the bridge path.
         let (packets, answer) = counted(&bed.hosts[0], || ping(&a.sandbox, to, 4_000, TIMEOUT));
         answer.unwrap();
@@ -377,7 +372,7 @@ async fn oversized_packets_skip_the_fast_path() {
     sh(&a.sandbox, "ip link set eth0 mtu 1500");
     ping(&a.sandbox, b.v4, 1400, TIMEOUT).unwrap();
     let (packets, _) = counted(&bed.hosts[0], || is_silent(&a.sandbox, b.v4));
-    assert_eq!(packets.to_hosts > 0, can_change_family());
+    assert!(packets.to_hosts >= encapsulated(1));
     let (packets, _) = counted(&bed.hosts[0], || {
         ping(&a.sandbox, b.v4, 1460, std::time::Duration::from_millis(200))
     });
