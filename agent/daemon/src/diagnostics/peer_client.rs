@@ -45,6 +45,20 @@ pub(super) enum RequestError {
     Failed(String),
 }
 
+impl From<RequestError> for ControlError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Silent => Self::new(
+                ErrorKind::Timeout,
+                "the agent does not respond, or runs an older release",
+            ),
+            // The peer knows the request, so callers must not suggest an upgrade.
+            RequestError::Failed(reason) => Self::new(ErrorKind::Timeout, reason)
+                .with_hint("try again, or run `weft doctor` on that node"),
+        }
+    }
+}
+
 /// A message for an outstanding request.
 #[derive(Debug)]
 pub(super) enum Reply {
@@ -88,15 +102,7 @@ impl Diagnostics {
             return response.map_err(|error| ControlError::internal(error.to_string()));
         }
         let message = |request_id| PeerMessage::Call { request_id, call: call.clone() };
-        self.request::<Answer<T>>(node, timeouts, message).await.map_err(|error| {
-            let reason = match error {
-                RequestError::Silent => {
-                    "the agent does not respond, or runs an older release".to_owned()
-                }
-                RequestError::Failed(reason) => reason,
-            };
-            ControlError::new(ErrorKind::Timeout, reason)
-        })?
+        self.request::<Answer<T>>(node, timeouts, message).await?
     }
 
     /// Sends a request to a peer, and returns the response.

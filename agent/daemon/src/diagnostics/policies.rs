@@ -226,3 +226,20 @@ impl Diagnostics {
         Ok(Flows { items: items.collect(), missing })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnostics::peer_client::RequestError;
+
+    #[test]
+    fn an_upgrade_is_suggested_only_for_a_silent_node() {
+        let hint = |error: RequestError| {
+            let errors = vec![("h2".to_owned(), error.into())];
+            let survey = ClusterSurvey { errors, ..ClusterSurvey::default() };
+            survey.check_complete().expect_err("a node is missing").hint.expect("a hint")
+        };
+        assert!(hint(RequestError::Silent).contains("upgrade"));
+        assert!(!hint(RequestError::Failed("timed out".to_owned())).contains("upgrade"));
+    }
+}
