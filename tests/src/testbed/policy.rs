@@ -80,11 +80,7 @@ impl Host {
     /// The policy is refused, or is pending on a node.
     #[track_caller]
     pub fn enforce(&self, text: &str) {
-        let mut ran = self.apply_policy(text, &[]);
-        // Under emulation, several agents load their eBPF programs more slowly than the call waits.
-        if std::env::var_os("WEFT_EMULATED").is_some() && ran.stderr.contains("timed out") {
-            ran = self.apply_policy(text, &[]);
-        }
+        let ran = self.apply_policy(text, &[]);
         assert!(ran.code == 0 && !ran.stderr.contains("does not have the change"), "{ran:?}");
     }
 }
