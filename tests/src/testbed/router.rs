@@ -49,7 +49,7 @@ pub fn has_fast_path() -> bool {
 /// Checks that a host has exchanged packets with its peers on the fast path, unless it is disabled.
 pub async fn assert_fast_path_use(host: &Host) {
     let counters = host.client.status().await.expect("a status").counters;
-    for name in ["shortcut_to_hosts", "shortcut_from_hosts"] {
-        assert_eq!(counters.get(name) > Some(&0), has_fast_path(), "{name}");
+    for (name, works) in [("shortcut_to_hosts", can_encapsulate()), ("shortcut_from_hosts", true)] {
+        assert_eq!(counters.get(name) > Some(&0), works && has_fast_path(), "{name}");
     }
 }

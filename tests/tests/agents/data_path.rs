@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weft_api::control::{AddedAddress, NetworkCreate, Reach};
 use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::router::{assert_fast_path_use, can_encapsulate};
 use weft_tests::testbed::{Sandbox, Testbed, Underlay, addresses, knows, with_subnets};
 
 struct Attached {
@@ -203,16 +204,19 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     let places = attach_everywhere(&testbed, &["blue"]).await;
-    let taken = async |host: usize| {
-        let counters = testbed.hosts[host].client.status().await.expect("a status").counters;
-        counters.get("shortcut_to_hosts").copied()
-    };
     expect_pairs(&places, 1450).await;
-    assert!(taken(0).await > Some(0) && taken(1).await > Some(0));
+    for host in &testbed.hosts {
+        assert_fast_path_use(host).await;
+    }
     let report = testbed.hosts[0].doctor();
     let found = report.checks.iter().find(|check| check.check == "shortcut").expect("the check");
-    assert_eq!(found.detail, "eBPF fast path: on (1 local, 1 remote containers)");
-    for (command, name) in [("doctor", "  fast path  "), ("status", "fast_path_to_hosts")] {
+    let state = if can_encapsulate() {
+        "on (1 local, 1 remote containers)"
+    } else {
+        "on for 1 local containers, but not to other hosts: that needs Linux 6.1"
+    };
+    assert_eq!(found.detail, format!("eBPF fast path: {state}"));
+    for (command, name) in [("doctor", "  fast path  "), ("status", "fast_path_from_hosts")] {
         let text = testbed.hosts[0].weft(&[command]).stdout;
         assert!(text.contains(name) && !text.contains("shortcut"), "{text}");
     }

@@ -14,7 +14,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::router::has_fast_path;
+use weft_tests::testbed::router::{can_encapsulate, has_fast_path};
 use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, eventually, knows, weft_binary};
 
 const PORT: u16 = 5432;
@@ -176,9 +176,9 @@ impl Fixture {
     }
 
     async fn assert_working(&mut self, open: &[TcpStream]) {
-        let count = async |host: &Host| {
-            host.client.status().await.ok()?.counters.get("shortcut_to_hosts").copied()
-        };
+        let counter = if can_encapsulate() { "shortcut_to_hosts" } else { "shortcut_from_hosts" };
+        let count =
+            async |host: &Host| host.client.status().await.ok()?.counters.get(counter).copied();
         let before = count(self.host()).await;
         self.connect().await;
         self.assert_protected().await;

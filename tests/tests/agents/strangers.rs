@@ -155,12 +155,19 @@ async fn a_flood_changes_no_state_and_blocks_no_api_call() {
     let cluster = victim.client.status().await.expect("status").cluster.expect("a cluster");
     for kind in [Kind::Noise, Kind::Forged(cluster)] {
         let (socket, to) = (socket(&testbed.hosts[outsider]), gossip(victim));
-        let flood = tokio::task::spawn_blocking(move || Junk::new(kind).flood(&socket, to, FLOOD));
+        let flood = tokio::task::spawn_blocking(move || {
+            let (mut junk, mut sent) = (Junk::new(kind), 0);
+            // A slow host needs several rounds.
+            (0..30).any(|_| {
+                sent += junk.flood(&socket, to, FLOOD).expect("a working socket");
+                sent > 1000
+            })
+        });
         while !flood.is_finished() {
             victim.client.status().await.expect("it answers");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        assert!(flood.await.expect("the flood").expect("it leaves") > 1000);
+        assert!(flood.await.expect("the flood"), "too few datagrams were sent");
     }
     // Whether the agent reaches its rate limit depends on its speed, so a unit test covers that.
     for name in ["gossip_other_version", "gossip_bad_auth"] {

@@ -86,7 +86,9 @@ async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_t
         let mut header = TcpHeader::new(source, port, 1, 1000);
         header.ack = true;
         header.checksum = header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).unwrap();
-        raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).unwrap();
+        // A raw socket does not block when its buffer is full. It fails with ENOBUFS.
+        let send = async || raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).ok();
+        eventually("the segment is sent", send).await;
     }
     assert_server_can_speak_first(&mut idle);
     fixture.nodes()[1].finds_well("host-access").await;
