@@ -55,3 +55,41 @@ async fn queries_are_redirected_while_the_resolver_runs() {
     asked(&behind);
     connects(&tcp_behind);
 }
+
+#[tokio::test]
+async fn a_replaced_resolver_can_respond_until_it_exits() {
+    let sandbox = make_anonymous().unwrap();
+    link::set_up(&mut Connection::open(&sandbox).await.unwrap(), "lo").await.unwrap();
+    let [old, new, client] = [5301, 5302, 5303].map(|port| {
+        let socket = run_in(&sandbox, || UdpSocket::bind((SERVER, port))).unwrap().unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket
+    });
+    let start = async |port| {
+        let to = Resolver { server: SERVER, udp: port, tcp: port };
+        DnsRedirect::lead(&sandbox, to).await.unwrap()
+    };
+    let query = |resolver: &UdpSocket| {
+        client.send_to(b"query", (SERVER, 53)).unwrap();
+        resolver.recv_from(&mut [0; 8]).unwrap().1
+    };
+    let respond = |resolver: &UdpSocket, to| {
+        resolver.send_to(b"response", to).unwrap();
+        assert_eq!(client.recv_from(&mut [0; 8]).unwrap().1, SocketAddr::from((SERVER, 53)));
+    };
+    let mut first = start(5301).await;
+    let outstanding = query(&old);
+    let mut second = start(5302).await;
+    second.renew().await.unwrap();
+    respond(&old, outstanding);
+    first.end_queries().await.unwrap();
+    respond(&new, query(&new));
+
+    drop(first);
+    weft_tests::testbed::eventually("the old table is deleted", async || {
+        second.renew().await.unwrap();
+        (!listed(&sandbox, "list tables").contains("5301")).then_some(())
+    })
+    .await;
+    respond(&new, query(&new));
+}

@@ -20,7 +20,8 @@
 //!
 //! Kernels before 5.12 cannot tie a table to a socket. On those kernels, queries are redirected
 //! only while SERVER is in a set. The set element expires after a few seconds, and the resolver
-//! keeps renewing it.
+//! keeps renewing it. A replaced resolver still needs its table for outstanding responses, so the
+//! next resolver deletes that table only once the element has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -44,6 +45,9 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The prefix of the table's name. The resolver's UDP port is appended, because an earlier
 /// resolver's table may still exist.
 const TABLE: &str = "weft-names-";
+/// The prefix on kernels that cannot tie a table to a socket. It differs because releases up to
+/// 0.3.0 delete all tables with the other prefix at once, which would lose responses in a rollback.
+const EXPIRING_TABLE: &str = "weft-dns-";
 /// The name of the set that contains the DNS server's address while the resolver is running. It is
 /// used on kernels that cannot tie a table to a socket.
 const ALIVE: &str = "alive";
@@ -96,6 +100,8 @@ pub struct DnsRedirect {
     firewall: Firewall,
     to: Resolver,
     expiry: Expiry,
+    /// The tables of earlier resolvers that the kernel will not delete.
+    earlier_tables: BTreeSet<String>,
 }
 
 impl DnsRedirect {
@@ -105,7 +111,8 @@ impl DnsRedirect {
     /// The kernel refuses.
     pub async fn lead(namespace: &Namespace, to: Resolver) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(namespace).await?;
-        let mut lookups = Self { firewall, to, expiry: Expiry::OnSocketClose };
+        let mut lookups =
+            Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: BTreeSet::new() };
         let made = lookups.make(Vec::new()).await;
         let is_unknown =
             |error: &NetlinkError| error.is(Errno::EINVAL) || error.is(Errno::EOPNOTSUPP);
@@ -124,13 +131,28 @@ impl DnsRedirect {
     async fn redirect_with_timeout(&mut self) -> Result<(), NetlinkError> {
         self.expiry = Expiry::OnTimeout;
         let chains = self.firewall.chains().await?.into_iter().map(|chain| chain.id);
-        let mut left: Vec<String> = chains
-            .filter(|chain| chain.family == Family::Ip && chain.table.starts_with(TABLE))
+        self.earlier_tables = chains
+            .filter(|chain| chain.family == Family::Ip)
             .map(|chain| chain.table)
+            .filter(|table| table.starts_with(TABLE) || table.starts_with(EXPIRING_TABLE))
             .collect();
-        left.dedup();
-        let left = left.iter().map(|table| rule::delete_table(Family::Ip, table));
-        self.make(left.collect()).await
+        // An earlier resolver with the same port has exited.
+        let same = self.earlier_tables.take(&self.chain("").table);
+        self.make(same.iter().map(|table| rule::delete_table(Family::Ip, table)).collect()).await
+    }
+
+    /// Returns the changes that delete the tables of earlier resolvers that have exited.
+    async fn take_expired_tables(&mut self) -> Result<Vec<Change>, NetlinkError> {
+        let mut changes = Vec::new();
+        for table in self.earlier_tables.clone() {
+            if self.firewall.count_elements(Family::Ip, &table, ALIVE).await? == 0 {
+                self.earlier_tables.remove(&table);
+                // Adding the table first avoids an error if another resolver has deleted it.
+                changes.push(rule::add_table(Family::Ip, &table));
+                changes.push(rule::delete_table(Family::Ip, &table));
+            }
+        }
+        Ok(changes)
     }
 
     async fn make(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
@@ -203,7 +225,8 @@ impl DnsRedirect {
     }
 
     fn chain(&self, chain: &str) -> ChainId {
-        let table = format!("{TABLE}{}", self.to.udp);
+        let prefix = if self.expires() { EXPIRING_TABLE } else { TABLE };
+        let table = format!("{prefix}{}", self.to.udp);
         ChainId { family: Family::Ip, table, chain: chain.to_owned() }
     }
 
@@ -226,10 +249,11 @@ impl DnsRedirect {
     /// # Errors
     /// The kernel refuses: the table is gone.
     pub async fn renew(&mut self) -> Result<(), NetlinkError> {
-        let changes = match self.expiry {
-            Expiry::OnSocketClose => Vec::new(),
-            Expiry::OnTimeout => self.renewal().into(),
-        };
+        if !self.expires() {
+            return Ok(());
+        }
+        let mut changes = self.take_expired_tables().await?;
+        changes.extend(self.renewal());
         self.firewall.transact(|| "renew a resolver's table".to_owned(), changes).await
     }
 
