@@ -94,8 +94,6 @@ pub(super) async fn run(
         let served = serve(&place, Arc::new(namespace), shared.clone(), &events, ends.clone());
         if let Err(error) = served.await {
             report(&events, &place, Some(format!("{error:#}")), None).await;
-            // The error may mean that a new resolver has taken over the nftables table. In that
-            // case this task is cancelled during the delay.
             sleep(RETRY_DELAY).await;
         }
     }

@@ -216,7 +216,8 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
         "on for 1 local containers, but not to other hosts: that needs Linux 6.1"
     };
     assert_eq!(found.detail, format!("eBPF fast path: {state}"));
-    for (command, name) in [("doctor", "  fast path  "), ("status", "fast_path_from_hosts")] {
+    let counter = if can_encapsulate() { "fast_path_to_hosts" } else { "fast_path_from_hosts" };
+    for (command, name) in [("doctor", "  fast path  "), ("status", counter)] {
         let text = testbed.hosts[0].weft(&[command]).stdout;
         assert!(text.contains(name) && !text.contains("shortcut"), "{text}");
     }

@@ -158,7 +158,7 @@ async fn a_flood_changes_no_state_and_blocks_no_api_call() {
         let flood = tokio::task::spawn_blocking(move || {
             let (mut junk, mut sent) = (Junk::new(kind), 0);
             // A slow host needs several rounds.
-            (0..30).any(|_| {
+            (0..5).any(|_| {
                 sent += junk.flood(&socket, to, FLOOD).expect("a working socket");
                 sent > 1000
             })

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::link;
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, Resolver};
+use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
 
 use crate::egress::listed;
 use crate::wire::TIMEOUT;
@@ -79,14 +79,24 @@ async fn a_replaced_resolver_can_respond_until_it_exits() {
     };
     let mut first = start(5301).await;
     let outstanding = query(&old);
+    if first.expires() {
+        // Releases up to 0.3.0 delete the tables with this prefix, and leave their own behind.
+        assert!(!listed(&sandbox, "list tables").contains("weft-names-"));
+        listed(&sandbox, "add table ip weft-names-5301; add chain ip weft-names-5301 queries");
+    }
     let mut second = start(5302).await;
-    second.renew().await.unwrap();
+    // A replaced resolver runs for ten more seconds.
+    for _ in 0..if first.expires() { 10 } else { 0 } {
+        tokio::time::sleep(RENEW_EVERY).await;
+        first.renew().await.unwrap();
+        second.renew().await.unwrap();
+    }
     respond(&old, outstanding);
     first.end_queries().await.unwrap();
     respond(&new, query(&new));
 
     drop(first);
-    weft_tests::testbed::eventually("the old table is deleted", async || {
+    weft_tests::testbed::eventually("the old tables are deleted", async || {
         second.renew().await.unwrap();
         (!listed(&sandbox, "list tables").contains("5301")).then_some(())
     })

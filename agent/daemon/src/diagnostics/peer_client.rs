@@ -52,7 +52,7 @@ impl From<RequestError> for ControlError {
                 ErrorKind::Timeout,
                 "the agent does not respond, or runs an older release",
             ),
-            // The peer knows the request, so callers must not suggest an upgrade.
+            // The peer acknowledged the request, so callers must not suggest an upgrade.
             RequestError::Failed(reason) => Self::new(ErrorKind::Timeout, reason)
                 .with_hint("try again, or run `weft doctor` on that node"),
         }

@@ -46,7 +46,8 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// resolver's table may still exist.
 const TABLE: &str = "weft-names-";
 /// The prefix on kernels that cannot tie a table to a socket. It differs because releases up to
-/// 0.3.0 delete all tables with the other prefix at once, which would lose responses in a rollback.
+/// 0.3.0 delete all tables with the other prefix when they start, so a rollback would lose
+/// responses.
 const EXPIRING_TABLE: &str = "weft-dns-";
 /// The name of the set that contains the DNS server's address while the resolver is running. It is
 /// used on kernels that cannot tie a table to a socket.
@@ -54,6 +55,9 @@ const ALIVE: &str = "alive";
 /// How long the DNS redirect stays active unless it is renewed: the timeout of the DNS server's
 /// address in the `ALIVE` set.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
+/// The number of consecutive empty listings of the `ALIVE` set that show that its resolver has
+/// exited. A single listing can miss the element during a renewal.
+const EMPTY_LISTINGS: u32 = 3;
 /// The hook that rewrites queries. It runs before conntrack and before the container engine's own
 /// rules.
 const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
@@ -100,8 +104,9 @@ pub struct DnsRedirect {
     firewall: Firewall,
     to: Resolver,
     expiry: Expiry,
-    /// The tables of earlier resolvers that the kernel will not delete.
-    earlier_tables: BTreeSet<String>,
+    /// The tables of earlier resolvers that the kernel will not delete, each with its number of
+    /// consecutive empty listings.
+    earlier_tables: BTreeMap<String, u32>,
 }
 
 impl DnsRedirect {
@@ -112,7 +117,7 @@ impl DnsRedirect {
     pub async fn lead(namespace: &Namespace, to: Resolver) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(namespace).await?;
         let mut lookups =
-            Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: BTreeSet::new() };
+            Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: BTreeMap::new() };
         let made = lookups.make(Vec::new()).await;
         let is_unknown =
             |error: &NetlinkError| error.is(Errno::EINVAL) || error.is(Errno::EOPNOTSUPP);
@@ -135,23 +140,27 @@ impl DnsRedirect {
             .filter(|chain| chain.family == Family::Ip)
             .map(|chain| chain.table)
             .filter(|table| table.starts_with(TABLE) || table.starts_with(EXPIRING_TABLE))
+            .map(|table| (table, 0))
             .collect();
         // An earlier resolver with the same port has exited.
-        let same = self.earlier_tables.take(&self.chain("").table);
-        self.make(same.iter().map(|table| rule::delete_table(Family::Ip, table)).collect()).await
+        let same = self.earlier_tables.remove_entry(&self.chain("").table);
+        let deletion = same.map(|(table, _)| rule::delete_table(Family::Ip, &table));
+        self.make(Vec::from_iter(deletion)).await
     }
 
     /// Returns the changes that delete the tables of earlier resolvers that have exited.
     async fn take_expired_tables(&mut self) -> Result<Vec<Change>, NetlinkError> {
         let mut changes = Vec::new();
-        for table in self.earlier_tables.clone() {
-            if self.firewall.count_elements(Family::Ip, &table, ALIVE).await? == 0 {
-                self.earlier_tables.remove(&table);
+        for (table, listings) in &mut self.earlier_tables {
+            let is_empty = self.firewall.count_elements(Family::Ip, table, ALIVE).await? == 0;
+            *listings = if is_empty { *listings + 1 } else { 0 };
+            if *listings >= EMPTY_LISTINGS {
                 // Adding the table first avoids an error if another resolver has deleted it.
-                changes.push(rule::add_table(Family::Ip, &table));
-                changes.push(rule::delete_table(Family::Ip, &table));
+                changes.push(rule::add_table(Family::Ip, table));
+                changes.push(rule::delete_table(Family::Ip, table));
             }
         }
+        self.earlier_tables.retain(|_, listings| *listings < EMPTY_LISTINGS);
         Ok(changes)
     }
 

@@ -87,7 +87,11 @@ async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_t
         header.ack = true;
         header.checksum = header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).unwrap();
         // A raw socket does not block when its buffer is full. It fails with ENOBUFS.
-        let send = async || raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).ok();
+        let send = async || match raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into())
+        {
+            Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => None,
+            sent => Some(sent.unwrap()),
+        };
         eventually("the segment is sent", send).await;
     }
     assert_server_can_speak_first(&mut idle);
