@@ -35,7 +35,8 @@ pub fn hold(client: &Namespace, client_ports: Range<u16>, to: IpAddr, server: &N
                     continue;
                 }
                 socket.set_write_timeout(Some(PATIENCE))?;
-                socket.connect(&address(to, port))?;
+                let connected = socket.connect(&address(to, port));
+                connected.unwrap_or_else(|error| panic!("port {client_port} to {port}: {error}"));
                 for end in [listener.accept()?.0, socket] {
                     setsockopt(&end, sockopt::TcpRepair, &1)?;
                 }

@@ -17,6 +17,9 @@ const LOCAL: &str = "WEFT_DOCKER_SCOPE=local";
 const CREATE: &str = r#"set -euo pipefail
 mkdir "$3/plugin"
 tar -C "$1" --exclude=./rootfs/bin/weft -c . | tar -C "$3/plugin" -x
+# The manual's step for this kernel.
+[[ $(uname -r) != 5.10.* ]] ||
+  sed -i 's/"CAP_SYS_ADMIN"/&, "CAP_SYS_RESOURCE"/' "$3/plugin/config.json"
 "$0" plugin create "$2" "$3/plugin"
 bin=$3/var-lib/docker/plugins/$("$0" plugin inspect --format '{{.ID}}' "$2")/rootfs/bin
 ln "$1/rootfs/bin/weft" "$bin" || cp "$1/rootfs/bin/weft" "$bin"
