@@ -58,6 +58,7 @@ mod guard;
 mod maps;
 mod matches;
 mod message;
+mod nat_table;
 mod peers;
 mod pool_index;
 mod published;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 
 use weft_overlay::netlink::namespace::run_in;
@@ -113,6 +114,33 @@ async fn virtual_ip_reaches_all_backends_and_preserves_the_client_address() {
     assert_eq!(answer, format!("1 {}", client.v4));
     services.remove().await.unwrap();
     assert!(!listed(&client.sandbox, "list ruleset").contains("weft-services"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_connection_misses_the_rules_while_other_services_change() {
+    let (_bed, endpoints) = three_hosts(Underlay::V4).await;
+    let client = &endpoints[0];
+    let all = [(v4(9, 9), &[client.v4][..]), (v4(9, 10), &[client.v4][..])];
+    let mut services = Services::open(&client.sandbox).await.unwrap();
+    services.serve(&backends(&all)).await.unwrap();
+    let (running, stop) = mpsc::channel::<()>();
+    let connect = move || {
+        let listener = TcpListener::bind(("0.0.0.0", PORT))?;
+        while stop.try_recv() == Err(TryRecvError::Empty) {
+            let stream = TcpStream::connect_timeout(&(v4(9, 9), PORT).into(), TIMEOUT)?;
+            // A reset frees the client's port at once.
+            socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO))?;
+            drop((stream, listener.accept()?));
+        }
+        std::io::Result::Ok(())
+    };
+    let sandbox = client.sandbox.try_clone().unwrap();
+    let connections = thread::spawn(move || run_in(&sandbox, connect).unwrap());
+    for round in 0..2000 {
+        services.serve(&backends(&all[..=round % 2])).await.unwrap();
+    }
+    drop(running);
+    connections.join().unwrap().expect("every connection opens");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,8 +17,8 @@
 //! }
 //! ```
 //! An outside client keeps its source address. Sources that are not unique in the cluster, and
-//! containers that connect to a published port, get the host's address. [`retries`] shows the
-//! remaining chains.
+//! containers that connect to a published port, get the host's address. [`nat_table`] shows how
+//! the NAT chains attach to their hooks, and [`retries`] shows the remaining chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -33,7 +33,9 @@ use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
-use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
+use super::{
+    Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, nat_table, retries,
+};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
@@ -141,13 +143,15 @@ pub(super) enum Destination {
 }
 
 impl Firewall {
-    /// Atomically replaces the IPv4 and IPv6 tables, and returns [`Self::access_rule_count`]. Open
-    /// connections keep their backends.
+    /// Replaces the IPv4 and IPv6 rules, and returns [`Self::access_rule_count`]. Open connections
+    /// keep their backends.
     pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
-        let tables = FAMILIES.map(|family| Table::of(family, rules));
-        let count: usize = tables.iter().map(|table| table.rules).sum();
-        let changes = tables.into_iter().flat_map(|table| table.changes).collect();
-        self.transact(|| format!("set the rules of table `{TABLE}`"), changes).await?;
+        let mut count = 0;
+        for family in FAMILIES {
+            let table = Table::of(family, rules);
+            count += table.rules;
+            self.replace_nat_table(family, TABLE, table.changes).await?;
+        }
         Ok(count + self.set_fragmentation(rules).await?)
     }
 
@@ -189,7 +193,7 @@ fn ipv4_loopback() -> IpNetwork {
     IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length")
 }
 
-/// The changes that recreate the table of one address family.
+/// The changes that fill the empty table of one address family.
 struct Table {
     family: Family,
     host: IpAddr,
@@ -203,12 +207,7 @@ struct Table {
 
 impl Table {
     fn of(family: Family, rules: &AccessRules) -> Self {
-        // Add the table first, so that the deletion cannot fail.
-        let changes = vec![rule::add_table(family, TABLE), rule::delete_table(family, TABLE)];
-        // Map ids must be unique in the transaction, which covers both families. So the IPv6 ids
-        // start far above the IPv4 ids.
-        let last_map = if family == Family::Ip { maps::TO_CHAINS } else { 1 << 24 };
-        let maps = BTreeMap::new();
+        let (changes, maps, last_map) = (Vec::new(), BTreeMap::new(), maps::TO_CHAINS);
         let mut table = Self { family, host: rules.host, changes, rules: 0, maps, last_map };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
             pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
@@ -284,13 +283,13 @@ impl Table {
     }
 
     fn add_base_chains(&mut self) {
-        self.changes.push(rule::add_table(self.family, TABLE));
-        for (name, kind, number, priority) in [
-            ("prerouting", "nat", PREROUTING_HOOK, DNAT_PRIORITY),
-            ("output", "nat", OUTPUT_HOOK, DNAT_PRIORITY),
-            ("postrouting", "nat", POSTROUTING_HOOK, SNAT_PRIORITY),
+        for (name, number, priority) in [
+            ("prerouting", PREROUTING_HOOK, DNAT_PRIORITY),
+            ("output", OUTPUT_HOOK, DNAT_PRIORITY),
+            ("postrouting", POSTROUTING_HOOK, SNAT_PRIORITY),
         ] {
-            self.changes.push(rule::add_chain(&self.chain(name), Hook { kind, number, priority }));
+            self.changes.extend(nat_table::add_chain(&self.chain(name), number, priority));
+            self.rules += nat_table::PASSES.len();
         }
         self.changes.push(rule::add_called_chain(&self.chain(PUBLISHED)));
         self.changes.push(maps::add_map_to_chains(self.family, TABLE, SERVICES));

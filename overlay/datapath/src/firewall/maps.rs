@@ -8,7 +8,7 @@ use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::Change;
 
 /// `NFT_SET_MAP`: the set maps keys to values.
-const MAP: u32 = 8;
+pub(super) const MAP: u32 = 8;
 /// `NFT_SET_ANONYMOUS`: the set belongs to one rule and is deleted with that rule.
 pub(super) const ANONYMOUS: u32 = 1;
 /// `NFT_SET_CONSTANT`: the elements cannot change while a rule uses the set.

@@ -28,6 +28,7 @@ pub(crate) enum Verb {
     GetRule = 7,
     DelRule = 8,
     NewSet = 9,
+    GetSet = 10,
     DelSet = 11,
     NewElement = 12,
     GetElement = 13,

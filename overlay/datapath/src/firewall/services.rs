@@ -5,10 +5,7 @@
 //! table ip weft-services {
 //!   map services { type ipv4_addr : verdict; elements = { VIRTUAL : goto to-VIRTUAL }; }
 //!   chain to-VIRTUAL { dnat to numgen random mod 2 map { 0 : A, 1 : B } }
-//!   chain output {
-//!     type nat hook output priority -110; policy accept;
-//!     ip daddr vmap @services
-//!   }
+//!   chain output { ip daddr vmap @services }    # at the hook output, see `nat_table`
 //!   chain forwarded { the same, at the hook prerouting }
 //!   chain conntrack { ct status dnat }     # never evaluated
 //! }                                        # the same in a table ip6
@@ -25,8 +22,8 @@ use std::time::Duration;
 use super::connections::Connections;
 use super::expression::{Expressions, Side};
 use super::message::Family;
-use super::rule::{self, ChainId, Change, Hook, Place};
-use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
+use super::rule::{self, ChainId, Change, Place};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps, nat_table};
 pub use crate::compat::services::*;
 
 /// The table's name in each family.
@@ -130,11 +127,14 @@ impl Services {
             if of.is_empty() && !existed {
                 continue;
             }
-            let changes = changes(family, before.as_ref(), &of);
             let doing = || "set virtual addresses".to_owned();
-            if self.firewall.transact(doing, changes).await.is_err() {
-                // Recreate the whole table, because a process in the container may have deleted it.
-                self.firewall.transact(doing, replace(family, &of)).await?;
+            let is_updated = match backend_changes(family, before.as_ref(), &of) {
+                // This fails if a process in the container has deleted the table.
+                Some(changes) => self.firewall.transact(doing, changes).await.is_ok(),
+                None => false,
+            };
+            if !is_updated {
+                self.firewall.replace_nat_table(family, TABLE, contents(family, &of)).await?;
             }
             // If the rules were written before the agent restarted, their backends are unknown, so
             // every virtual address counts as changed.
@@ -200,38 +200,34 @@ fn chain(family: Family, chain: &str) -> ChainId {
     ChainId { family, table: TABLE.to_owned(), chain: chain.to_owned() }
 }
 
-/// The changes that install the current backends. If the virtual addresses are unchanged, only the
-/// chains with different backends are rewritten.
-fn changes(family: Family, before: Option<&ServiceBackends>, now: &ServiceBackends) -> Vec<Change> {
-    let Some(before) = before.filter(|before| !now.is_empty() && before.keys().eq(now.keys()))
-    else {
-        return replace(family, now);
-    };
+/// The changes that rewrite the chains with different backends, if the virtual addresses are
+/// unchanged.
+fn backend_changes(
+    family: Family,
+    before: Option<&ServiceBackends>,
+    now: &ServiceBackends,
+) -> Option<Vec<Change>> {
+    let before = before.filter(|before| !now.is_empty() && before.keys().eq(now.keys()))?;
     let others = now.iter().filter(|(address, all)| before.get(address) != Some(all));
     let changes = (maps::TO_CHAINS + 1..).zip(others).flat_map(|(number, (address, all))| {
         let emptied = rule::flush_chain(&chain(family, &name(*address)));
         [emptied].into_iter().chain(dnat_rule(family, number, *address, all))
     });
-    changes.collect()
+    Some(changes.collect())
 }
 
-/// The changes that recreate the table. The table stays even without backends, because open
+/// The changes that fill the empty table. The table stays even without backends, because open
 /// connections need it: the kernel applies NAT only while a NAT chain exists, and tracks
 /// connections only while some rule uses conntrack.
-fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
+fn contents(family: Family, behind: &ServiceBackends) -> Vec<Change> {
     let output = chain(family, OUTPUT);
     let conntrack = chain(family, CONNTRACK);
     let uses_conntrack = Expressions::default().redirected();
-    let hook = |number| Hook { kind: "nat", number, priority: BEFORE_ENGINES };
-    let mut changes = vec![
-        // Add the table first, so that the deletion cannot fail.
-        rule::add_table(family, TABLE),
-        rule::delete_table(family, TABLE),
-        rule::add_table(family, TABLE),
-        rule::add_chain(&output, hook(OUTPUT_HOOK)),
+    let mut changes = nat_table::add_chain(&output, OUTPUT_HOOK, BEFORE_ENGINES);
+    changes.extend([
         rule::add_called_chain(&conntrack),
         rule::add_rule(&conntrack, Place::Tail, "weft keeps conntrack enabled", uses_conntrack),
-    ];
+    ]);
     if behind.is_empty() {
         return changes;
     }
@@ -245,7 +241,7 @@ fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
     let names = names.iter().map(|(address, name)| (*address, name.as_str()));
     changes.extend(maps::add_goto_elements(family, TABLE, SERVICES, names));
     let forwarded = chain(family, FORWARDED);
-    changes.push(rule::add_chain(&forwarded, hook(PREROUTING_HOOK)));
+    changes.extend(nat_table::add_chain(&forwarded, PREROUTING_HOOK, BEFORE_ENGINES));
     for chain in [output, forwarded] {
         let expressions =
             Expressions::default().load_address(Side::Destination, family).vmap(SERVICES);

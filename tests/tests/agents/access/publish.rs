@@ -202,6 +202,21 @@ async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
     reporter::reaches(outside, entrance).await;
 }
 
+/// New connections can miss a base chain that is being replaced (ADR 63).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_backend_replaces_no_nat_base_chain() {
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let list = "for family in ip ip6; do nft --handle list table $family weft-access; done | \
+                grep -B1 -e ^table -e 'type nat'";
+    let before = sh(&fixture.nodes()[0].namespace, list);
+    let _second = fixture.add_backend(2, "second");
+    for entrance in &fixture.entrances()[..2] {
+        has_backends(&fixture.outside().namespace, *entrance, &["second", "web"]).await;
+    }
+    assert_eq!(sh(&fixture.nodes()[0].namespace, list), before);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_agent_keeps_backends_whose_own_agent_is_down() {
     let mut fixture = Fixture::new().await;
