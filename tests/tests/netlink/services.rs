@@ -126,13 +126,15 @@ async fn no_connection_misses_the_rules_while_other_services_change() {
     let (running, stop) = mpsc::channel::<()>();
     let connect = move || {
         let listener = TcpListener::bind(("0.0.0.0", PORT))?;
+        let mut opened = 0;
         while stop.try_recv() == Err(TryRecvError::Empty) {
             let stream = TcpStream::connect_timeout(&(v4(9, 9), PORT).into(), TIMEOUT)?;
             // A reset frees the client's port at once.
             socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO))?;
             drop((stream, listener.accept()?));
+            opened += 1;
         }
-        std::io::Result::Ok(())
+        std::io::Result::Ok(opened)
     };
     let sandbox = client.sandbox.try_clone().unwrap();
     let connections = thread::spawn(move || run_in(&sandbox, connect).unwrap());
@@ -140,7 +142,23 @@ async fn no_connection_misses_the_rules_while_other_services_change() {
         services.serve(&backends(&all[..=round % 2])).await.unwrap();
     }
     drop(running);
-    connections.join().unwrap().expect("every connection opens");
+    assert!(connections.join().unwrap().expect("every connection opens") > 100);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_another_program_changed_is_recreated() {
+    let (_bed, endpoints) = three_hosts(Underlay::V4).await;
+    let client = &endpoints[0];
+    serve(client, 0);
+    for damage in [
+        "add table ip weft-services { chain output-first { type filter hook input priority 0; }; }",
+        "add table ip weft-services { flags dormant; }",
+    ] {
+        listed(&client.sandbox, damage);
+        let mut services = Services::open(&client.sandbox).await.unwrap();
+        services.serve(&backends(&[(v4(9, 9), &[client.v4])])).await.unwrap();
+        assert_eq!(connects(client, v4(9, 9), 1).0, ["0".to_owned()].into(), "{damage}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

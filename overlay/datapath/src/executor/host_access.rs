@@ -139,9 +139,10 @@ impl HostAccess {
             }
             Some(_) | None => {}
         }
+        // After an error, only some of the tables may have the new rules.
+        let before = self.written.take().map(|(written, _)| written).filter(|old| *old != rules);
         let count = firewall.set_access(&rules).await?;
-        let before = before.map(|(written, _)| written).filter(|written| **written != rules);
-        firewall.forget_stale_backends(host, before, &rules).await;
+        firewall.forget_stale_backends(host, before.as_ref(), &rules).await;
         self.written = Some((rules, count));
         Ok(())
     }

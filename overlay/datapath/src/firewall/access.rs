@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! table ip weft-access {                  # the same in a table ip6
-//!   chain prerouting { hook prerouting priority -110; jump published }
-//!   chain output { hook output priority -110; jump published; ip daddr vmap @services }
+//!   chain prerouting { jump published }
+//!   chain output { jump published; ip daddr vmap @services }
 //!   chain published { th dport vmap @published }
 //!   chain published-8080 { tcp dport 8080 ip saddr FROM fib daddr type local jump port-0 }
 //!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
 //!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
-//!   chain postrouting { hook postrouting priority 90; oifname vmap @leaving }
+//!   chain postrouting { oifname vmap @leaving }
 //!   chain leaving-LINK { ip saddr 127.0.0.0/8 snat to HOST; …; ct status dnat jump containers }
 //!   chain containers { iifgroup OURS jump hairpin; …; iifname vmap @bridges }
 //!   chain hairpin { ct original proto-dst vmap @hairpin }

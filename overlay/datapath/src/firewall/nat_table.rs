@@ -1,15 +1,13 @@
 //! Replaces the rules of a NAT table so that no new connection misses them (ADR 63).
 //!
 //! A packet that is in a chain during a commit can see the old rules with emptied maps. So each
-//! hook has two base chains, which are never replaced. The second one sees only the packets that
+//! hook has two base chains, which an update keeps. The second one sees only the packets that
 //! the first one did not translate.
 //!
 //! ```text
 //! chain output-first { type nat hook output priority -110; jump output }
 //! chain output-second { type nat hook output priority -109; jump output }
 //! ```
-
-use nix::errno::Errno;
 
 use super::expression::Expressions;
 use super::message::{Attributes, Family, NftMessage, Verb};
@@ -42,23 +40,32 @@ impl Firewall {
         contents: Vec<Change>,
     ) -> Result<(), NetlinkError> {
         let doing = || format!("set the rules of table `{table}`");
-        let add = || rule::add_table(family, table);
-        // Add the table first, so that the deletion cannot fail.
-        let mut recreation = vec![add(), rule::delete_table(family, table)];
-        if !contents.is_empty() {
-            let mut changes = self.emptying_changes(family, table).await?;
-            changes.extend(contents.iter().cloned());
-            match self.transact(doing, changes).await {
+        if !contents.is_empty() && self.is_active(family, table).await? {
+            let update = async {
+                let mut changes = self.emptying_changes(family, table).await?;
+                changes.extend(contents.iter().cloned());
+                self.transact(doing, changes).await
+            };
+            match update.await {
                 // Another program may have changed the table.
                 Err(error @ NetlinkError::Refused { .. }) => {
-                    tracing::debug!(%error, table, "recreating the table");
+                    tracing::warn!(%error, table, "recreating an nftables table");
                 }
                 result => return result,
             }
-            recreation.push(add());
-            recreation.extend(contents);
         }
-        self.transact(doing, recreation).await
+        // Add the table first, so that the deletion cannot fail.
+        let mut changes = vec![rule::add_table(family, table), rule::delete_table(family, table)];
+        changes.extend((!contents.is_empty()).then(|| rule::add_table(family, table)));
+        changes.extend(contents);
+        self.transact(doing, changes).await
+    }
+
+    /// Whether the table exists, and has no flag such as `dormant`.
+    async fn is_active(&mut self, family: Family, table: &str) -> Result<bool, NetlinkError> {
+        let request = NftMessage::new(Verb::GetTable, family, Attributes::default());
+        let tables = self.0.dump(|| "list nftables tables".to_owned(), request).await?;
+        Ok(tables.iter().any(|one| one.text(1) == Some(table) && flags(one, 2) == 0))
     }
 
     /// The changes that leave a table with only the base chains of [`add_chain`], without rules.
@@ -68,15 +75,9 @@ impl Firewall {
         table: &str,
     ) -> Result<Vec<Change>, NetlinkError> {
         let message = |verb| NftMessage::new(verb, family, Attributes::default().text(1, table));
-        let mut changes = vec![rule::add_table(family, table), (message(Verb::DelRule), 0)];
-        let sets = self.0.dump(|| "list nftables sets".to_owned(), message(Verb::GetSet)).await;
-        let sets = match sets {
-            Err(error) if error.is(Errno::ENOENT) => return Ok(changes),
-            sets => sets?,
-        };
-        for set in &sets {
-            let flags = set.attribute(3).and_then(|flags| flags.try_into().ok());
-            let flags = flags.map_or(0, u32::from_be_bytes);
+        let mut changes = vec![(message(Verb::DelRule), 0)];
+        for set in self.0.dump(|| "list nftables sets".to_owned(), message(Verb::GetSet)).await? {
+            let flags = flags(&set, 3);
             let Some(name) = set.text(2).filter(|_| flags & maps::ANONYMOUS == 0) else { continue };
             // In older kernels, the elements of a deleted map keep their chains in use.
             if flags & maps::MAP != 0 {
@@ -84,15 +85,20 @@ impl Firewall {
             }
             changes.push(rule::delete_set(family, table, name));
         }
-        for chain in self.chains().await? {
+        for chain in self.chains_of(family).await? {
             let id = &chain.id;
             let stays = chain.hook.is_some()
                 && !chain.drops
                 && PASSES.iter().any(|suffix| id.chain.ends_with(suffix));
-            if id.family == family && id.table == table && !stays {
+            if id.table == table && !stays {
                 changes.push(rule::delete_chain(id));
             }
         }
         Ok(changes)
     }
+}
+
+fn flags(message: &NftMessage, attribute: u16) -> u32 {
+    let bytes = message.attribute(attribute).and_then(|bytes| bytes.try_into().ok());
+    bytes.map_or(0, u32::from_be_bytes)
 }

@@ -268,7 +268,12 @@ impl Firewall {
 
     /// Reads the chains of all tables: `nft list chains`.
     pub(crate) async fn chains(&mut self) -> Result<Vec<Chain>, NetlinkError> {
-        let request = NftMessage::new(Verb::GetChain, Family::Any, Attributes::default());
+        self.chains_of(Family::Any).await
+    }
+
+    /// Reads the chains of one family's tables.
+    pub(super) async fn chains_of(&mut self, family: Family) -> Result<Vec<Chain>, NetlinkError> {
+        let request = NftMessage::new(Verb::GetChain, family, Attributes::default());
         let found = self.0.dump(|| "list nftables chains".to_owned(), request).await?;
         Ok(found.iter().filter_map(decode_chain).collect())
     }
