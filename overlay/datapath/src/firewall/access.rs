@@ -32,10 +32,9 @@ use super::dispatch::{Dispatch, Key};
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
 use super::message::Family;
+use super::nat_table::{self, NatTable};
 use super::rule::{self, ChainId, Change, Hook, Place};
-use super::{
-    Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, nat_table, retries,
-};
+use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
@@ -150,7 +149,7 @@ impl Firewall {
         for family in FAMILIES {
             let table = Table::of(family, rules);
             count += table.rules;
-            self.replace_nat_table(family, TABLE, table.changes).await?;
+            NatTable { family, table: TABLE }.replace(self, table.changes).await?;
         }
         Ok(count + self.set_fragmentation(rules).await?)
     }

@@ -30,21 +30,28 @@ pub(super) fn add_chain(id: &ChainId, number: u32, priority: i32) -> Vec<Change>
     [rule::add_called_chain(id)].into_iter().chain(passes).collect()
 }
 
-impl Firewall {
+/// A table whose NAT chains come from [`add_chain`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NatTable {
+    pub(super) family: Family,
+    pub(super) table: &'static str,
+}
+
+impl NatTable {
     /// Replaces everything in a table with what `contents` creates. Without contents, the table is
     /// deleted.
-    pub(super) async fn replace_nat_table(
-        &mut self,
-        family: Family,
-        table: &str,
+    pub(super) async fn replace(
+        self,
+        firewall: &mut Firewall,
         contents: Vec<Change>,
     ) -> Result<(), NetlinkError> {
+        let Self { family, table } = self;
         let doing = || format!("set the rules of table `{table}`");
-        if !contents.is_empty() && self.is_active(family, table).await? {
+        if !contents.is_empty() && self.is_active(firewall).await? {
             let update = async {
-                let mut changes = self.emptying_changes(family, table).await?;
+                let mut changes = self.emptying_changes(firewall).await?;
                 changes.extend(contents.iter().cloned());
-                self.transact(doing, changes).await
+                firewall.transact(doing, changes).await
             };
             match update.await {
                 // Another program may have changed the table.
@@ -58,25 +65,25 @@ impl Firewall {
         let mut changes = vec![rule::add_table(family, table), rule::delete_table(family, table)];
         changes.extend((!contents.is_empty()).then(|| rule::add_table(family, table)));
         changes.extend(contents);
-        self.transact(doing, changes).await
+        firewall.transact(doing, changes).await
     }
 
     /// Whether the table exists, and has no flag such as `dormant`.
-    async fn is_active(&mut self, family: Family, table: &str) -> Result<bool, NetlinkError> {
+    async fn is_active(self, firewall: &mut Firewall) -> Result<bool, NetlinkError> {
+        let Self { family, table } = self;
         let request = NftMessage::new(Verb::GetTable, family, Attributes::default());
-        let tables = self.0.dump(|| "list nftables tables".to_owned(), request).await?;
+        let tables = firewall.0.dump(|| "list nftables tables".to_owned(), request).await?;
         Ok(tables.iter().any(|one| one.text(1) == Some(table) && flags(one, 2) == 0))
     }
 
     /// The changes that leave a table with only the base chains of [`add_chain`], without rules.
-    async fn emptying_changes(
-        &mut self,
-        family: Family,
-        table: &str,
-    ) -> Result<Vec<Change>, NetlinkError> {
+    async fn emptying_changes(self, firewall: &mut Firewall) -> Result<Vec<Change>, NetlinkError> {
+        let Self { family, table } = self;
         let message = |verb| NftMessage::new(verb, family, Attributes::default().text(1, table));
         let mut changes = vec![(message(Verb::DelRule), 0)];
-        for set in self.0.dump(|| "list nftables sets".to_owned(), message(Verb::GetSet)).await? {
+        for set in
+            firewall.0.dump(|| "list nftables sets".to_owned(), message(Verb::GetSet)).await?
+        {
             let flags = flags(&set, 3);
             let Some(name) = set.text(2).filter(|_| flags & maps::ANONYMOUS == 0) else { continue };
             // In older kernels, the elements of a deleted map keep their chains in use.
@@ -85,7 +92,9 @@ impl Firewall {
             }
             changes.push(rule::delete_set(family, table, name));
         }
-        for chain in self.chains_of(family).await? {
+        let doing = || "list nftables chains".to_owned();
+        let chains = firewall.0.dump(doing, message(Verb::GetChain)).await?;
+        for chain in chains.iter().filter_map(rule::decode_chain) {
             let id = &chain.id;
             let stays = chain.hook.is_some()
                 && !chain.drops

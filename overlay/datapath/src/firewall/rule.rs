@@ -268,12 +268,7 @@ impl Firewall {
 
     /// Reads the chains of all tables: `nft list chains`.
     pub(crate) async fn chains(&mut self) -> Result<Vec<Chain>, NetlinkError> {
-        self.chains_of(Family::Any).await
-    }
-
-    /// Reads the chains of one family's tables.
-    pub(super) async fn chains_of(&mut self, family: Family) -> Result<Vec<Chain>, NetlinkError> {
-        let request = NftMessage::new(Verb::GetChain, family, Attributes::default());
+        let request = NftMessage::new(Verb::GetChain, Family::Any, Attributes::default());
         let found = self.0.dump(|| "list nftables chains".to_owned(), request).await?;
         Ok(found.iter().filter_map(decode_chain).collect())
     }
@@ -315,7 +310,7 @@ impl Firewall {
     }
 }
 
-fn decode_chain(message: &NftMessage) -> Option<Chain> {
+pub(super) fn decode_chain(message: &NftMessage) -> Option<Chain> {
     let id = ChainId {
         family: message.family()?,
         table: message.text(1)?.to_owned(),

@@ -22,8 +22,9 @@ use std::time::Duration;
 use super::connections::Connections;
 use super::expression::{Expressions, Side};
 use super::message::Family;
+use super::nat_table::{self, NatTable};
 use super::rule::{self, ChainId, Change, Place};
-use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps, nat_table};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
 pub use crate::compat::services::*;
 
 /// The table's name in each family.
@@ -134,7 +135,8 @@ impl Services {
                 None => false,
             };
             if !is_updated {
-                self.firewall.replace_nat_table(family, TABLE, contents(family, &of)).await?;
+                let table = NatTable { family, table: TABLE };
+                table.replace(&mut self.firewall, contents(family, &of)).await?;
             }
             // If the rules were written before the agent restarted, their backends are unknown, so
             // every virtual address counts as changed.
