@@ -44,6 +44,8 @@ pub struct AccessStatus {
 pub(super) struct HostAccess {
     /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
     written: Option<(AccessRules, usize)>,
+    /// Whether a later update failed, so that some tables may differ from `written`.
+    update_failed: bool,
     reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
     backends: ForwardedBackends,
     pub(super) status: AccessStatus,
@@ -124,6 +126,7 @@ impl HostAccess {
                 };
         }
         match before {
+            _ if self.update_failed => {}
             Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
                 return Ok(());
             }
@@ -139,10 +142,11 @@ impl HostAccess {
             }
             Some(_) | None => {}
         }
-        // After an error, only some of the tables may have the new rules.
-        let before = self.written.take().map(|(written, _)| written).filter(|old| *old != rules);
-        let count = firewall.set_access(&rules).await?;
-        firewall.forget_stale_backends(host, before.as_ref(), &rules).await;
+        let outcome = firewall.set_access(&rules).await;
+        self.update_failed = outcome.is_err();
+        let count = outcome?;
+        let before = before.map(|(written, _)| written).filter(|written| **written != rules);
+        firewall.forget_stale_backends(host, before, &rules).await;
         self.written = Some((rules, count));
         Ok(())
     }
