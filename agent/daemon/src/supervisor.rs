@@ -141,9 +141,11 @@ impl Supervisor {
     /// Stops all tasks. Returns the core task's error.
     pub(crate) async fn shut_down(mut self) -> anyhow::Result<()> {
         drop(timeout(STOP_TIMEOUT, self.servers.stop_and_wait()).await);
-        for stop in [&self.background.stop, &self.data_path.stop, &self.core_stop] {
-            stop.cancel();
-        }
+        // A background task that outlived the core or the data path would report false failures.
+        self.background.stop.cancel();
+        self.background.tasks.shutdown().await;
+        self.data_path.stop.cancel();
+        self.core_stop.cancel();
         let result = match self.core_result {
             Some(result) => result,
             None => self.core.await,
@@ -151,7 +153,6 @@ impl Supervisor {
         if timeout(STOP_TIMEOUT, self.data_path.stop_and_wait()).await.is_err() {
             tracing::warn!("kernel operations timed out; leaving the data path unchanged");
         }
-        self.background.tasks.shutdown().await;
         self.requests.abort_and_wait().await;
         self.journal.stop_and_wait().await;
         result.context("the core task aborted")?.context("cannot store the state")
@@ -160,12 +161,12 @@ impl Supervisor {
     /// Stops the tasks after the agent's start-up has failed. The kernel's state stays as it is, as
     /// after a crash.
     pub(crate) async fn abort(mut self) {
+        self.background.tasks.shutdown().await;
         self.core_stop.cancel();
         drop(self.core.await);
         // Wait for the servers to end, because the agent's exit reason is stored only after the
         // control socket is closed.
         self.servers.tasks.shutdown().await;
-        self.background.tasks.shutdown().await;
         self.requests.abort_and_wait().await;
     }
 }
@@ -175,6 +176,27 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_background_task_never_sees_a_stopped_core() {
+        for has_started in [true, false] {
+            let (responder, response) = oneshot::channel::<()>();
+            let mut tasks = Supervisor::start(RequestTasks::default(), |stop| async move {
+                stop.cancelled().await;
+                drop(responder);
+                tokio::task::yield_now().await;
+                Ok(())
+            });
+            let (report, reported) = oneshot::channel();
+            tasks.background.spawn(|_| async move { report.send(response.await).unwrap() });
+            if has_started {
+                tasks.shut_down().await.unwrap();
+            } else {
+                tasks.abort().await;
+            }
+            assert_eq!(reported.await.ok(), None);
+        }
+    }
 
     #[tokio::test]
     async fn a_request_outlives_its_client_but_not_the_agent() {
