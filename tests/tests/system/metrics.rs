@@ -14,8 +14,8 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, Underlay, addresses, eventually, with_subnets};
 
 const AT: &str = "127.0.0.1:9464";
-/// The size in bytes of a packet that fills an endpoint's MTU.
-const FULL: u32 = 1450;
+/// The size of an IP packet that fits an endpoint's MTU on both underlays.
+const PACKET_BYTES: u32 = 1400;
 
 /// Sends an HTTP request over a stream, and returns the status and body.
 fn ask(mut stream: impl Read + Write, request: &str) -> (u16, String) {
@@ -105,6 +105,57 @@ fn same_pool(pool: &IpamPool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        let mut testbed = Testbed::cluster_on(underlay, 2).await;
+        for (host, mode) in testbed.hosts.iter_mut().zip(["--fast-path=true", "--fast-path=false"])
+        {
+            host.stop();
+            host.start(&["--metrics", AT, mode]);
+            host.answers().await;
+        }
+        testbed.settled().await;
+        let blue = with_subnets("blue", &["10.71.0.0/24"]);
+        testbed.hosts[0].client.create_network(&blue).await.expect("blue");
+        let (web, _) = testbed.attach(0, "blue", "web").await;
+        let (_db, db) = testbed.attach(1, "blue", "db").await;
+        web.reaches(&addresses(&db)).await;
+        for host in &testbed.hosts {
+            let before = scrape(host);
+            for _ in 0..20 {
+                web.reaches_in_full(&addresses(&db), PACKET_BYTES).await;
+            }
+            assert_counted(&before, &scrape(host), 20.0);
+        }
+    }
+}
+
+/// Asserts that the tunnel counters of `blue` grew by `count` packets in each direction.
+fn assert_counted(before: &str, after: &str, count: f64) {
+    // Packets take either the eBPF fast path or the bridge path, so sum both.
+    let by_both = |page: &str, metric: &str| {
+        let of_blue = page.lines().filter(|line| {
+            line.starts_with(&format!("{metric}{{")) && line.contains(r#"network="blue""#)
+        });
+        let values = of_blue.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
+        values.sum::<f64>()
+    };
+    let grown = |metric: &str| by_both(after, metric) - by_both(before, metric);
+    for direction in ["sent", "received"] {
+        let bytes = grown(&format!("weft_tunnel_{direction}_bytes_total"));
+        let packets = grown(&format!("weft_tunnel_{direction}_packets_total"));
+        assert!(packets >= count, "{packets} {direction}");
+        // The counters include the 14-byte Ethernet header. The 20 % margin allows for unrelated
+        // small packets.
+        let frames = count * f64::from(PACKET_BYTES + 14);
+        assert!(
+            (frames..frames * 1.2).contains(&bytes),
+            "{bytes} bytes {direction}, and not {frames}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn scraped_metrics_are_accurate_and_pass_promtool() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..3 {
@@ -138,32 +189,7 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         ask(UnixStream::connect(&engine).expect("the plugin"), "POST /Plugin.Activate");
     assert_eq!(status, 200);
 
-    let before = scrape(one);
-    for _ in 0..20 {
-        web.reaches_in_full(&addresses(&db), FULL).await;
-    }
     let page = scrape(one);
-    // Packets take either the eBPF fast path or the bridge path, so sum both.
-    let by_both = |page: &str, metric: &str| {
-        let of_blue = page.lines().filter(|line| {
-            line.starts_with(&format!("{metric}{{")) && line.contains(r#"network="blue""#)
-        });
-        let values = of_blue.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
-        values.sum::<f64>()
-    };
-    let grown = |metric: &str| by_both(&page, metric) - by_both(&before, metric);
-    for direction in ["sent", "received"] {
-        let bytes = grown(&format!("weft_tunnel_{direction}_bytes_total"));
-        let packets = grown(&format!("weft_tunnel_{direction}_packets_total"));
-        assert!(packets >= 20.0, "{packets} {direction}");
-        // The counters include the 14-byte Ethernet header. The 20 % margin allows for unrelated
-        // small packets.
-        let frames = 20.0 * f64::from(FULL + 14);
-        assert!(
-            (frames..frames * 1.2).contains(&bytes),
-            "{bytes} bytes {direction}, and not {frames}"
-        );
-    }
     assert_eq!(value(&page, r#"weft_members{state="alive"}"#), 3.0);
     assert_eq!(value(&page, r#"weft_node_state{state="ready"}"#), 1.0);
     assert_eq!(value(&page, "weft_networks"), 2.0);

@@ -8,8 +8,10 @@ use weft_planner::names;
 use super::Executor;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace;
-use crate::kernel::traffic::{self, TunnelTraffic};
+use crate::kernel::traffic::{self, Traffic, TunnelTraffic};
 use crate::programs::fast_path::{FastPath, transit};
+
+const ETHERNET_HEADER_BYTES: u64 = 14;
 
 impl Executor {
     /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
@@ -49,11 +51,19 @@ impl Executor {
     ) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let network = &mut both.network.connection;
-        sum.device += traffic::of(network, &names::vxlan(vni)).await?;
+        sum.device += with_ethernet_headers(traffic::of(network, &names::vxlan(vni)).await?);
         if let Some(own) = self.filters.program().map(FastPath::address) {
             let by_fast_path = transit::traffic(both.host, network, (own, vni)).await?;
             *sum.shortcut.get_or_insert_default() += by_fast_path;
         }
         Ok(())
     }
+}
+
+/// A VXLAN device counts packets without their Ethernet headers, unlike a veth.
+fn with_ethernet_headers(mut traffic: Traffic) -> Traffic {
+    for flow in [&mut traffic.received, &mut traffic.sent] {
+        flow.bytes += flow.packets * ETHERNET_HEADER_BYTES;
+    }
+    traffic
 }
