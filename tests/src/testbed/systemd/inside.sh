@@ -8,10 +8,11 @@ tree=$1 units=$2 program=${3:-}
 read -r pid _ </proc/self/stat
 
 mount -t proc proc /proc
-# In this cgroup namespace, systemd is at the root of the tree.
+# In this cgroup namespace, systemd is at the root of the tree. Hide the machine's tree first,
+# because the kernel refuses to mount cgroup2 directly on itself.
+mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
 case $tree in
   */systemd)
-    mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
     mkdir /sys/fs/cgroup/systemd
     mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd
     ;;

@@ -17,6 +17,8 @@ mkdir "$tree/$group" || exit
     bash -c "$inside" world "$tree" "$@"
 ) </dev/null &
 world=$!
+# If the script inside fails, the test must see the end of its output.
+exec >/dev/null
 while read -r _; do :; done
 
 kill -KILL "$world"
