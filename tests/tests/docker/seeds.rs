@@ -6,8 +6,11 @@ use std::thread;
 
 use serde::Serialize;
 
-/// Seeds that run at the same time. A seed spends most of its time waiting.
-const WORKERS: usize = 3;
+/// The number of seeds that run at the same time. A seed spends most of its time waiting, except in
+/// an emulated guest, which has one CPU.
+fn worker_count() -> usize {
+    if thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 3 }
+}
 
 pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("WEFT_SEEDS") else { return default };
@@ -34,8 +37,8 @@ pub(crate) fn run_all<Step: Serialize + Sync>(
     };
     let work = || std::iter::from_fn(next_seed).filter_map(failure).collect::<String>();
     let failures = thread::scope(|scope| {
-        let workers = [(); WORKERS].map(|()| scope.spawn(work));
-        workers.map(|worker| worker.join().expect("a worker")).concat()
+        let workers: Vec<_> = (0..worker_count()).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join().expect("a worker")).collect::<String>()
     });
     assert!(failures.is_empty(), "{failures}");
 }
