@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use weft_agent::metrics::families::{ALL, Kind};
 use weft_api::control::{IpamPool, NetworkCreate};
 use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::router::{assert_fast_path_use, has_fast_path};
 use weft_tests::testbed::{Host, Testbed, Underlay, addresses, eventually, with_subnets};
 
 const AT: &str = "127.0.0.1:9464";
@@ -108,10 +109,9 @@ fn same_pool(pool: &IpamPool) -> bool {
 async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
     for underlay in [Underlay::V4, Underlay::V6] {
         let mut testbed = Testbed::cluster_on(underlay, 2).await;
-        for (host, mode) in testbed.hosts.iter_mut().zip(["--fast-path=true", "--fast-path=false"])
-        {
+        for (host, fast_path) in testbed.hosts.iter_mut().zip([has_fast_path(), false]) {
             host.stop();
-            host.start(&["--metrics", AT, mode]);
+            host.start(&["--metrics", AT, "--fast-path", &fast_path.to_string()]);
             host.answers().await;
         }
         testbed.settled().await;
@@ -127,6 +127,7 @@ async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
             }
             assert_counted(&before, &scrape(host), 20.0);
         }
+        assert_fast_path_use(&testbed.hosts[0]).await;
     }
 }
 
