@@ -53,7 +53,7 @@ impl TaskGroup {
 }
 
 /// Tasks that components start on demand: requests that must finish even if their client
-/// disconnects, watches, and plugin notifications. They are aborted with the background tasks.
+/// disconnects, watches, and plugin notifications. They are aborted after the core has stopped.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestTasks {
     stop: CancellationToken,
