@@ -14,7 +14,7 @@ use weft_planner::Planner;
 use weft_planner::publish::Protocol;
 
 use crate::connections::Connections;
-use crate::firewall::access::{AccessRules, is_docker_bridge};
+use crate::firewall::access::{AccessRules, Destination, is_docker_bridge};
 use crate::firewall::forwarded_backends::ForwardedBackends;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
@@ -44,8 +44,8 @@ pub struct AccessStatus {
 pub(super) struct HostAccess {
     /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
     written: Option<(AccessRules, usize)>,
-    /// Whether a later update failed, so that some tables may differ from `written`.
-    update_failed: bool,
+    /// The destinations of later updates that failed, but may have changed some tables.
+    failed_updates: Option<BTreeSet<Destination>>,
     reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
     backends: ForwardedBackends,
     pub(super) status: AccessStatus,
@@ -126,7 +126,7 @@ impl HostAccess {
                 };
         }
         match before {
-            _ if self.update_failed => {}
+            _ if self.failed_updates.is_some() => {}
             Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
                 return Ok(());
             }
@@ -142,11 +142,12 @@ impl HostAccess {
             }
             Some(_) | None => {}
         }
-        let outcome = firewall.set_access(&rules).await;
-        self.update_failed = outcome.is_err();
-        let count = outcome?;
+        let count = firewall.set_access(&rules).await.inspect_err(|_| {
+            self.failed_updates.get_or_insert_default().extend(rules.destinations().into_keys());
+        })?;
+        let uncertain = self.failed_updates.take().unwrap_or_default();
         let before = before.map(|(written, _)| written).filter(|written| **written != rules);
-        firewall.forget_stale_backends(host, before, &rules).await;
+        firewall.forget_stale_backends(host, before, uncertain, &rules).await;
         self.written = Some((rules, count));
         Ok(())
     }

@@ -91,7 +91,7 @@ impl AccessRules {
     }
 
     /// Each published port and virtual IP, with the backends and clients that are valid for it.
-    pub(super) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
+    pub(crate) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
         let mut all = BTreeMap::new();
         for (_, access) in self.networks.values() {
             for (address, backends) in &access.virtual_ips {
@@ -112,7 +112,7 @@ impl AccessRules {
 
 /// The backends and clients that a flow to one published port or virtual IP may have.
 #[derive(Debug, Default)]
-pub(super) struct ValidFlows {
+pub(crate) struct ValidFlows {
     backends: BTreeSet<IpAddr>,
     /// The allowed client prefixes. An empty list allows all clients.
     from: Vec<IpNetwork>,
@@ -136,7 +136,7 @@ impl ValidFlows {
 
 /// What a client connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Destination {
+pub(crate) enum Destination {
     VirtualIp(IpAddr),
     Port(PortMapping),
 }
@@ -172,13 +172,14 @@ impl Firewall {
         Ok(found)
     }
 
-    /// The number of rules and verdict map elements in all `weft-access` tables together.
+    /// The number of rules and verdict map elements in all `weft-access` tables together. A dormant
+    /// NAT table counts as empty.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
         let mut count = self.count_rules(Family::Netdev, TABLE).await?;
         for family in FAMILIES {
             let rules = self.count_rules(family, TABLE).await?;
-            count += rules;
-            if rules > 0 {
+            if rules > 0 && (NatTable { family, table: TABLE }).is_active(self).await? {
+                count += rules;
                 for map in MAPS {
                     count += self.count_elements(family, TABLE, map).await?;
                 }

@@ -96,14 +96,16 @@ impl Firewall {
     /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
     /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
     /// passes the NAT rules again. `before` holds the previous rules, or `None` if they are
-    /// unknown.
+    /// unknown. The `uncertain` destinations may have had other rules since then.
     pub(crate) async fn forget_stale_backends(
         &mut self,
         host: &mut Connection,
         before: Option<&AccessRules>,
+        uncertain: BTreeSet<Destination>,
         now: &AccessRules,
     ) {
-        let before = before.map(AccessRules::destinations).unwrap_or_default();
+        let mut before = before.map(AccessRules::destinations).unwrap_or_default();
+        before.extend(uncertain.into_iter().map(|one| (one, ValidFlows::default())));
         let mut changed = now.destinations();
         for destination in before.keys() {
             changed.entry(*destination).or_default();

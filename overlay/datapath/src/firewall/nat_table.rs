@@ -69,7 +69,7 @@ impl NatTable {
     }
 
     /// Whether the table exists, and has no flag such as `dormant`.
-    async fn is_active(self, firewall: &mut Firewall) -> Result<bool, NetlinkError> {
+    pub(super) async fn is_active(self, firewall: &mut Firewall) -> Result<bool, NetlinkError> {
         let Self { family, table } = self;
         let request = NftMessage::new(Verb::GetTable, family, Attributes::default());
         let tables = firewall.0.dump(|| "list nftables tables".to_owned(), request).await?;

@@ -1,11 +1,13 @@
 //! `weft service create --publish`.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{Host, PATIENCE, Testbed, Underlay, eventually};
 
@@ -187,7 +189,11 @@ async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
     let (late, outside) = (&fixture.testbed.hosts[late], &fixture.outside().namespace);
     let entrance = (late.address(), PUBLISHED).into();
     reporter::reaches(outside, entrance).await;
-    for damage in ["nft flush ruleset", "nft flush chain ip weft-access published"] {
+    for damage in [
+        "nft flush ruleset",
+        "nft flush chain ip weft-access published",
+        "nft add table ip weft-access '{ flags dormant; }'",
+    ] {
         sh(&late.namespace, damage);
         reporter::reaches(outside, entrance).await;
     }
@@ -251,5 +257,34 @@ async fn a_new_source_restriction_ends_the_udp_flows_of_other_clients() {
     let socket = reporter::udp_socket(&fixture.outside().namespace, fixture.entrances()[0]);
     reporter::udp(&socket, 10, PATIENCE).unwrap();
     fixture.create_service("-p 8080:80 -p 8080:80/udp --from 192.0.2.0/24");
+    eventually("no reply", async || reporter::udp(&socket, 10, ATTEMPT).err()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawing_a_port_ends_its_udp_flows_after_a_partial_update() {
+    let fixture = Fixture::new().await;
+    let node = &fixture.nodes()[0];
+    // While this process owns the IPv6 table, the agent can write only the IPv4 table. Before Linux
+    // 5.12, tables have no owners, so the update is complete.
+    let table = "add table ip6 weft-access { flags owner; }";
+    let mut nft = Command::new("nft");
+    nft.arg("--interactive").stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = run_in(&node.namespace, || nft.spawn()).unwrap().unwrap();
+    writeln!(owner.stdin.as_ref().unwrap(), "{table}\nadd table ip ready").unwrap();
+    eventually("nft is ready", async || (node.nft("list table ip ready").code == 0).then_some(()))
+        .await;
+
+    fixture.create_service("-p 8080:80/udp");
+    let to = (node.address(), PUBLISHED).into();
+    let socket = eventually("a reply", async || {
+        let socket = reporter::udp_socket(&fixture.outside().namespace, to);
+        reporter::udp(&socket, 10, ATTEMPT).is_ok().then_some(socket)
+    })
+    .await;
+    fixture.create_service("-p 8081:80/udp");
+    let is_updated =
+        async || node.nft("list table ip weft-access").stdout.contains("dport 8081").then_some(());
+    eventually("the other port is published", is_updated).await;
+    owner.wait().unwrap();
     eventually("no reply", async || reporter::udp(&socket, 10, ATTEMPT).err()).await;
 }
