@@ -179,9 +179,10 @@ async fn traces_and_other_probes_leave_no_flows() {
     destinations.extend(fixture.entrances().iter().map(ToString::to_string));
     for (mode, status) in [("audit", TraceStatus::Ok), ("enforce", TraceStatus::Failed)] {
         host.enforce(&format!("network: blue\nmode: {mode}\nisolate: {{ingress: all}}"));
-        for from in ["app", "h1"] {
+        // On a busy machine, more concurrent traces delay the agents past a trace's timeouts.
+        for to in &destinations {
             std::thread::scope(|scope| {
-                for to in &destinations {
+                for from in ["app", "h1"] {
                     scope.spawn(move || {
                         let trace = host.trace(from, to);
                         let is_judged = trace.report.hops.iter().any(|hop| hop.hop == "policy");
