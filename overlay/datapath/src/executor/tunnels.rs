@@ -9,7 +9,7 @@ use super::Executor;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace;
 use crate::kernel::traffic::{self, Traffic, TunnelTraffic};
-use crate::programs::fast_path::{FastPath, transit};
+use crate::programs::fast_path::FastPath;
 
 const ETHERNET_HEADER_BYTES: u64 = 14;
 
@@ -49,18 +49,16 @@ impl Executor {
         vni: Vni,
         sum: &mut TunnelTraffic,
     ) -> Result<(), NetlinkError> {
-        let both = self.connections.both(namespace).await?;
-        let network = &mut both.network.connection;
+        let network = &mut self.connections.network(namespace).await?.connection;
         sum.device += with_ethernet_headers(traffic::of(network, &names::vxlan(vni)).await?);
-        if let Some(own) = self.filters.program().map(FastPath::address) {
-            let by_fast_path = transit::traffic(both.host, network, (own, vni)).await?;
-            *sum.shortcut.get_or_insert_default() += by_fast_path;
+        if let Some(fast_path) = self.filters.program::<FastPath>() {
+            *sum.shortcut.get_or_insert_default() += fast_path.segment_traffic(vni);
         }
         Ok(())
     }
 }
 
-/// A VXLAN device counts packets without their Ethernet headers, unlike a veth.
+/// A VXLAN device counts packets without their Ethernet headers, unlike a container's interface.
 fn with_ethernet_headers(mut traffic: Traffic) -> Traffic {
     for flow in [&mut traffic.received, &mut traffic.sent] {
         flow.bytes += flow.packets * ETHERNET_HEADER_BYTES;

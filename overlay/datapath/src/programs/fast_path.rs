@@ -16,6 +16,7 @@ mod underlay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_api::Vni;
 use weft_planner::op::{FdbEntry, KernelOp, Origin, Vxlan};
 
 use self::gateway::Gateways;
@@ -376,6 +377,11 @@ impl FastPath {
         let mut all = self.maps.traffic(host);
         all += self.past_traffic.get(&host).copied().unwrap_or_default();
         all
+    }
+
+    /// A segment's traffic to and from other hosts.
+    pub(crate) fn segment_traffic(&self, vni: Vni) -> Traffic {
+        self.maps.segment_traffic(vni.into())
     }
 
     pub(crate) fn status(&self) -> Status {

@@ -162,7 +162,9 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   verified(skb, BPF_CSUM_LEVEL_DEC);
   if (store(skb, 0, &inner, sizeof inner, 0)) return counted(&member->received, 0, TC_ACT_SHOT);
   count(FROM_HOST);
-  return counted(&member->received, skb->len, redirect_peer(segment->outer, 0));
+  int verdict = counted(&member->received, skb->len, redirect_peer(segment->outer, 0));
+  struct traffic *traffic = lookup(&segment_traffic, &vni);
+  return traffic ? counted(&traffic->received, skb->len, verdict) : verdict;
 }
 
 // Like `head`, but first pulls the data into the linear area if necessary.

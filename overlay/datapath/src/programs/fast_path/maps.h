@@ -72,7 +72,7 @@ struct location {
   struct address host; // the remote endpoint's host
 };
 
-// Traffic to or from a peer, without outer headers.
+// Traffic of a peer or a segment, without outer headers.
 struct flow {
   __u64 packets;
   __u64 bytes;
@@ -128,6 +128,8 @@ MAP(segments, BPF_MAP_TYPE_ARRAY, __u32, struct segment, 4096, 0);
 MAP(transits, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
 MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // segment numbers by VNI
 MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct traffic, 8192, BPF_F_NO_PREALLOC);
+// By VNI. Before Linux 6.7, a transit veth does not count redirected packets itself.
+MAP(segment_traffic, BPF_MAP_TYPE_PERCPU_HASH, __u32, struct traffic, 4096, BPF_F_NO_PREALLOC);
 MAP(host, BPF_MAP_TYPE_ARRAY, __u32, struct settings, 1, 0);
 MAP(hops, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, struct hop, HOPS, 0);
 MAP(counters, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, __u64, COUNTERS, 0);

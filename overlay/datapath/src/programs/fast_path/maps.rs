@@ -30,7 +30,7 @@ c_struct! {
     struct LocationKey { segment: u16, mac: [u8; 6] }
     struct Location { port: u32, host: HostAddress }
     struct Counters { packets: u64, bytes: u64, dropped: u64 }
-    struct PeerCounters { received: Counters, sent: Counters }
+    struct TrafficCounters { received: Counters, sent: Counters }
     struct HostValue { own: HostAddress, uplink: u32, port: Port, used: u8, has_rules: u8 }
 
     /// A VXLAN segment's MTU and transit veth. Without a transit veth, all but the VNI is zero.
@@ -93,7 +93,8 @@ pub(super) struct Maps {
     segments: Map<u32, Segment>,
     transits: DevMap<MapData>,
     numbers: Map<u32, u32>,
-    members: PerCpuMap<HostAddress, PeerCounters>,
+    members: PerCpuMap<HostAddress, TrafficCounters>,
+    segment_traffic: PerCpuMap<u32, TrafficCounters>,
     host: Map<u32, HostValue>,
     counters: PerCpuMap<u32, u64>,
 }
@@ -132,6 +133,7 @@ impl Maps {
             transits: maps.take_links("transits")?,
             numbers: maps.take("numbers")?,
             members: maps.take_per_cpu("members")?,
+            segment_traffic: maps.take_per_cpu("segment_traffic")?,
             host: maps.take("host")?,
             counters: maps.take_per_cpu("counters")?,
         })
@@ -149,6 +151,9 @@ impl Maps {
     }
 
     pub(super) fn set_segment(&mut self, number: u16, to: &Segment) -> Result<(), NetlinkError> {
+        if self.segment_traffic.get(&to.vni).is_empty() {
+            self.segment_traffic.insert_zeroed(&to.vni)?;
+        }
         self.segments.insert(&number.into(), to)?;
         self.numbers.insert(&to.vni, &number.into())
     }
@@ -169,7 +174,8 @@ impl Maps {
     }
 
     pub(super) fn remove_segment(&mut self, vni: u32) -> Result<(), NetlinkError> {
-        self.numbers.remove(&vni).map(drop)
+        self.numbers.remove(&vni)?;
+        self.segment_traffic.remove(&vni).map(drop)
     }
 
     pub(super) fn set_location(
@@ -203,18 +209,26 @@ impl Maps {
 
     /// Reads the traffic to and from a host.
     pub(super) fn traffic(&self, host: IpAddr) -> Traffic {
-        let flow = |Counters { packets, bytes, dropped }| Flow { packets, bytes, dropped };
-        let mut sum = Traffic::default();
-        for PeerCounters { received, sent } in self.members.get(&address(host)) {
-            sum += Traffic { received: flow(received), sent: flow(sent) };
-        }
-        sum
+        total(self.members.get(&address(host)))
+    }
+
+    pub(super) fn segment_traffic(&self, vni: u32) -> Traffic {
+        total(self.segment_traffic.get(&vni))
     }
 
     pub(super) fn packets(&self) -> Packets {
         let count = |which: u32| self.counters.get(&which).iter().sum();
         Packets { within_host: count(0), to_hosts: count(1), from_hosts: count(2) }
     }
+}
+
+fn total(per_cpu: Vec<TrafficCounters>) -> Traffic {
+    let flow = |Counters { packets, bytes, dropped }| Flow { packets, bytes, dropped };
+    let mut sum = Traffic::default();
+    for TrafficCounters { received, sent } in per_cpu {
+        sum += Traffic { received: flow(received), sent: flow(sent) };
+    }
+    sum
 }
 
 pub(super) fn address(ip: IpAddr) -> HostAddress {

@@ -3,8 +3,6 @@
 
 use std::net::IpAddr;
 
-use weft_api::Vni;
-use weft_planner::mtu;
 use weft_planner::op::Vxlan;
 
 use super::GROUP;
@@ -12,7 +10,6 @@ use crate::kernel::connection::{Connection, Side};
 use crate::kernel::endpoint::are_pair;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
-use crate::kernel::traffic::{self, Flow, Traffic};
 use crate::kernel::{sysctl, veth};
 
 fn outer_name(vni: u32) -> String {
@@ -76,19 +73,4 @@ pub(crate) async fn ensure(
         return Ok(pair);
     }
     Ok((link::get(host.connection, &outer).await?, link::get(network.connection, &inner).await?))
-}
-
-/// Reads a VXLAN segment's fast path traffic to and from other hosts. `own` is this host's tunnel
-/// address.
-pub(crate) async fn traffic(
-    host: &mut Connection,
-    network: &mut Connection,
-    (own, vni): (IpAddr, Vni),
-) -> Result<Traffic, NetlinkError> {
-    let received = traffic::of(network, &inner_name(vni.into())).await?.received;
-    // The host end of the transit veth counts outgoing packets with their tunnel headers, so
-    // subtract the headers.
-    let out = traffic::of(host, &outer_name(vni.into())).await?.received;
-    let overhead_bytes = out.packets.saturating_mul(mtu::overhead(own, false).into());
-    Ok(Traffic { received, sent: Flow { bytes: out.bytes.saturating_sub(overhead_bytes), ..out } })
 }
