@@ -133,7 +133,8 @@ impl Machine {
 
     /// Lists the files that a package or an agent may have left behind.
     fn files(&self) -> String {
-        let places = ["/etc", "/opt", "/run/weft", "/usr", "/var/lib", "/var/cache", "/var/log"];
+        // `/run/written` has all changes to the overlays. The other places contain tmpfs mounts.
+        let places = ["/run/written", "/run/weft", "/etc/systemd", "/usr/lib/systemd"];
         let find = [&["find"], &places[..], &["-name", "*weft*"]].concat();
         self.systemd.run(&find).stdout
     }
