@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use weft_agent::metrics::families::{ALL, Kind};
 use weft_api::control::{IpamPool, NetworkCreate};
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::router::{assert_fast_path_use, has_fast_path};
+use weft_tests::testbed::router::{assert_fast_path_use, can_change_family, has_fast_path};
 use weft_tests::testbed::{Host, Testbed, Underlay, addresses, eventually, with_subnets};
 
 const AT: &str = "127.0.0.1:9464";
@@ -127,7 +127,9 @@ async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
             }
             assert_counted(&before, &scrape(host), 20.0);
         }
-        assert_fast_path_use(&testbed.hosts[0]).await;
+        if underlay == Underlay::V4 || can_change_family() {
+            assert_fast_path_use(&testbed.hosts[0]).await;
+        }
     }
 }
 

@@ -22,7 +22,7 @@ pub struct Traffic {
 
 /// A network's tunnel traffic. VXLAN devices and the fast path are counted separately, because
 /// their counters reset at different times: a device's when its network is rebuilt on this host,
-/// and the fast path's when the agent restarts.
+/// and the fast path's also when the agent restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TunnelTraffic {
     /// Traffic through the VXLAN devices.

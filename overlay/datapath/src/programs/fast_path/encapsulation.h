@@ -82,15 +82,6 @@ INLINE __u64 encapsulated_by(__u64 protocol) {
          BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH;
 }
 
-// Redirects a packet with `added` octets of outer headers to the host's namespace.
-INLINE int to_transit(struct __sk_buff *skb, struct segment *segment, __u32 added) {
-  if (retype(skb, FOR_THIS_HOST)) return TC_ACT_SHOT;
-  count(TO_HOST);
-  int verdict = redirect_peer(segment->inner, 0);
-  struct traffic *traffic = lookup(&segment_traffic, &segment->vni);
-  return traffic ? counted(&traffic->sent, skb->len - added, verdict) : verdict;
-}
-
 // Adds the outer IPv4 headers and redirects the packet to the host's namespace.
 INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct location *to,
                    struct segment *segment, struct around *around) {
@@ -110,7 +101,9 @@ INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct location 
   __builtin_memcpy(&outer.ip.daddr, &to->host, sizeof outer.ip.daddr);
   outer.ip.check = ~folded(sum_of(&outer.ip, sizeof outer.ip));
   if (store(skb, 0, &outer.eth, ETH_HLEN + ADDED_BY_IPV4, 0)) return TC_ACT_SHOT;
-  return to_transit(skb, segment, ADDED_BY_IPV4);
+  if (retype(skb, FOR_THIS_HOST)) return TC_ACT_SHOT;
+  count(TO_HOST);
+  return redirect_peer(segment->inner, 0);
 }
 
 // The same for IPv6, where receivers require a UDP checksum. GSO packets are excluded, because each
@@ -138,7 +131,9 @@ INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct location 
   if (make_room(skb, ADDED_BY_IPV6, BPF_ADJ_ROOM_MAC, encapsulated_by(BPF_F_ADJ_ROOM_ENCAP_L3_IPV6)))
     return BRIDGE_PATH;
   if (store(skb, 0, &outer.eth, ETH_HLEN + ADDED_BY_IPV6, 0)) return TC_ACT_SHOT;
-  return to_transit(skb, segment, ADDED_BY_IPV6);
+  if (retype(skb, FOR_THIS_HOST)) return TC_ACT_SHOT;
+  count(TO_HOST);
+  return redirect_peer(segment->inner, 0);
 }
 
 INLINE int to_another_host(struct __sk_buff *skb, struct settings *own, struct location *to,
@@ -149,6 +144,9 @@ INLINE int to_another_host(struct __sk_buff *skb, struct settings *own, struct l
   struct around around = {.hash = hash_of(skb), .marks = marks & 3};
   // An IPv4 address is the first word followed by zeros, which no IPv6 host address matches.
   int is_ipv4 = !own->own.words[1] && !own->own.words[2] && !own->own.words[3];
-  return is_ipv4 ? by_ipv4(skb, own, to, segment, &around)
-                 : by_ipv6(skb, own, to, segment, &around);
+  __u32 bytes = skb->len;
+  int verdict = is_ipv4 ? by_ipv4(skb, own, to, segment, &around)
+                        : by_ipv6(skb, own, to, segment, &around);
+  struct traffic *traffic = verdict == BRIDGE_PATH ? 0 : lookup(&segment_traffic, &segment->vni);
+  return traffic ? counted(&traffic->sent, bytes, verdict) : verdict;
 }

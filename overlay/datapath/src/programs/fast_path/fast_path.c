@@ -160,9 +160,12 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   if (make_room(skb, -added, BPF_ADJ_ROOM_MAC, how)) return BRIDGE_PATH;
   // The outermost checksum that the network card verified has been removed.
   verified(skb, BPF_CSUM_LEVEL_DEC);
-  if (store(skb, 0, &inner, sizeof inner, 0)) return counted(&member->received, 0, TC_ACT_SHOT);
-  count(FROM_HOST);
-  int verdict = counted(&member->received, skb->len, redirect_peer(segment->outer, 0));
+  int verdict = TC_ACT_SHOT;
+  if (!store(skb, 0, &inner, sizeof inner, 0)) {
+    count(FROM_HOST);
+    verdict = redirect_peer(segment->outer, 0);
+  }
+  counted(&member->received, skb->len, verdict);
   struct traffic *traffic = lookup(&segment_traffic, &vni);
   return traffic ? counted(&traffic->received, skb->len, verdict) : verdict;
 }
