@@ -36,7 +36,8 @@ pub fn can_change_family() -> bool {
     has_kernel([6, 3])
 }
 
-fn has_kernel(oldest: [u32; 2]) -> bool {
+/// Whether the kernel has this major and minor version, or a later one.
+pub fn has_kernel(oldest: [u32; 2]) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("a file");
     release.split(['.', '-']).take(2).map(|it| it.parse::<u32>().expect("a number")).ge(oldest)
 }

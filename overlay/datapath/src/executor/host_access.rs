@@ -142,12 +142,14 @@ impl HostAccess {
             }
             Some(_) | None => {}
         }
-        let count = firewall.set_access(&rules).await.inspect_err(|_| {
-            self.failed_updates.get_or_insert_default().extend(rules.destinations().into_keys());
-        })?;
-        let uncertain = self.failed_updates.take().unwrap_or_default();
+        let outcome = firewall.set_access(&rules).await;
+        let mut uncertain = self.failed_updates.take().unwrap_or_default();
         let before = before.map(|(written, _)| written).filter(|written| **written != rules);
-        firewall.forget_stale_backends(host, before, uncertain, &rules).await;
+        firewall.forget_stale_backends(host, before, &uncertain, &rules).await;
+        let count = outcome.inspect_err(|_| {
+            uncertain.extend(rules.destinations().into_keys());
+            self.failed_updates = Some(uncertain);
+        })?;
         self.written = Some((rules, count));
         Ok(())
     }

@@ -173,7 +173,7 @@ impl Firewall {
     }
 
     /// The number of rules and verdict map elements in all `weft-access` tables together. A dormant
-    /// NAT table counts as empty.
+    /// NAT table counts as one, so that it is neither absent nor intact.
     pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
         let mut count = self.count_rules(Family::Netdev, TABLE).await?;
         for family in FAMILIES {
@@ -183,6 +183,8 @@ impl Firewall {
                 for map in MAPS {
                     count += self.count_elements(family, TABLE, map).await?;
                 }
+            } else {
+                count += rules.min(1);
             }
         }
         Ok(count)

@@ -101,11 +101,11 @@ impl Firewall {
         &mut self,
         host: &mut Connection,
         before: Option<&AccessRules>,
-        uncertain: BTreeSet<Destination>,
+        uncertain: &BTreeSet<Destination>,
         now: &AccessRules,
     ) {
         let mut before = before.map(AccessRules::destinations).unwrap_or_default();
-        before.extend(uncertain.into_iter().map(|one| (one, ValidFlows::default())));
+        before.extend(uncertain.iter().map(|one| (*one, ValidFlows::default())));
         let mut changed = now.destinations();
         for destination in before.keys() {
             changed.entry(*destination).or_default();

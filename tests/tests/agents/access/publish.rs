@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::router::has_kernel;
 use weft_tests::testbed::{Host, PATIENCE, Testbed, Underlay, eventually};
 
 use super::fixture::{Fixture, NODES, PORT, PUBLISHED, address_like, sh, stops_reaching, weft};
@@ -268,6 +269,7 @@ async fn withdrawing_a_port_ends_its_udp_flows_after_a_partial_update() {
     // 5.12, tables have no owners, so the update is complete.
     let table = "add table ip6 weft-access { flags owner; }";
     let mut nft = Command::new("nft");
+    nft.env("HOME", fixture.testbed.path(""));
     nft.arg("--interactive").stdin(Stdio::piped()).stdout(Stdio::null());
     let mut owner = run_in(&node.namespace, || nft.spawn()).unwrap().unwrap();
     writeln!(owner.stdin.as_ref().unwrap(), "{table}\nadd table ip ready").unwrap();
@@ -282,9 +284,8 @@ async fn withdrawing_a_port_ends_its_udp_flows_after_a_partial_update() {
     })
     .await;
     fixture.create_service("-p 8081:80/udp");
-    let is_updated =
-        async || node.nft("list table ip weft-access").stdout.contains("dport 8081").then_some(());
-    eventually("the other port is published", is_updated).await;
+    let is_silent = || (0..3).all(|_| reporter::udp(&socket, 10, ATTEMPT).is_err());
+    eventually("no reply", async || is_silent().then_some(())).await;
+    assert!(node.log().contains("cannot set up exposed networks") || !has_kernel([5, 12]));
     owner.wait().unwrap();
-    eventually("no reply", async || reporter::udp(&socket, 10, ATTEMPT).err()).await;
 }
