@@ -79,7 +79,7 @@ pub use quorum::replacement_rounds;
 pub use release::Release;
 pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
-pub use server::Server;
+pub use server::{Server, bind_in};
 pub use systemd::Systemd;
 
 use ground::UnderlayBridge;

@@ -36,7 +36,7 @@ pub fn name_server(namespace: &Namespace, address: IpAddr) -> Server {
     let socket = socket.expect("the namespace").expect("a free port");
     socket.set_nonblocking(true).expect("a socket option");
     let IpAddr::V4(address) = address else { panic!("{address} is no IPv4 address") };
-    Server::poll(move || {
+    Server::poll(socket, move |socket| {
         let mut query = [0; 512];
         let Ok((length, client)) = socket.recv_from(&mut query) else { return false };
         let mut reply = Packet::parse(&query[..length]).expect("a query").into_reply();

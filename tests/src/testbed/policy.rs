@@ -13,7 +13,7 @@ use weft_api::control::EndpointResource;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-use super::{Host, Ran, Sandbox, Testbed, addresses, eventually};
+use super::{Host, Ran, Sandbox, Testbed, addresses, bind_in, eventually};
 
 const BUFFER_BYTES: usize = 256 << 20;
 
@@ -86,8 +86,7 @@ impl Host {
 }
 
 fn socket(namespace: &Namespace, port: u16) -> UdpSocket {
-    let bind = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port));
-    let socket = run_in(namespace, bind).expect("the namespace").expect("a free port");
+    let socket = bind_in(namespace, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)));
     socket.set_nonblocking(true).expect("a socket option");
     setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES).expect("a socket option");
     setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES).expect("a socket option");

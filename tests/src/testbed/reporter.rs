@@ -10,7 +10,7 @@ use socket2::{Domain, Socket, Type};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-use super::server::Server;
+use super::server::{Server, bind_in};
 use super::{PATIENCE, eventually};
 
 /// The timeout of an attempt that is expected to fail, or that is repeated.
@@ -49,14 +49,13 @@ impl Reporter {
     /// The port is in use.
     pub fn start(namespace: &Namespace, name: &str, port: u16) -> Self {
         let any = (Ipv6Addr::UNSPECIFIED, port);
-        let bind = || (TcpListener::bind(any), UdpSocket::bind(any));
-        let (tcp, udp) = run_in(namespace, bind).expect("the namespace");
-        let (tcp, udp) = (tcp.expect("a free port"), udp.expect("a free port"));
+        let tcp = bind_in(namespace, || TcpListener::bind(any));
+        let udp = bind_in(namespace, || UdpSocket::bind(any));
         tcp.set_nonblocking(true).and(udp.set_nonblocking(true)).expect("a socket option");
         let name = name.to_owned();
         let report = move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical());
         let report_tcp = report.clone();
-        let tcp = Server::poll(move || {
+        let tcp = Server::poll(tcp, move |tcp| {
             let Ok((stream, client)) = tcp.accept() else { return false };
             let report = report_tcp(client);
             thread::spawn(move || {
@@ -66,7 +65,7 @@ impl Reporter {
             });
             true
         });
-        let udp = Server::poll(move || {
+        let udp = Server::poll(udp, move |udp| {
             let Ok((length, client)) = udp.recv_from(&mut vec![0; DATAGRAM_BYTES_MAX]) else {
                 return false;
             };

@@ -10,12 +10,13 @@ use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
 use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
+use weft_tests::testbed::bind_in;
 use weft_tests::testbed::rule_count;
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::{listed, nft, outside};
 use crate::own_routes::route_to_outside;
-use crate::wire::{TIMEOUT, bind_soon, is_closed, is_silent, tcp_seen, udp_seen};
+use crate::wire::{TIMEOUT, is_closed, is_silent, tcp_seen, udp_seen};
 
 const ID: EndpointId = EndpointId::from_bytes([10; 16]);
 const OTHER: EndpointId = EndpointId::from_bytes([11; 16]);
@@ -226,8 +227,8 @@ async fn published_port_is_reserved_and_conflicts_are_reported() {
     let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let taken = run_in(&host, || UdpSocket::bind("0.0.0.0:5353")).unwrap().unwrap_err();
     assert_eq!(taken.kind(), std::io::ErrorKind::AddrInUse);
-    let released = bind_soon(&host, || TcpListener::bind("192.0.2.1:8080"));
-    assert!(released.is_ok(), "the second call publishes something else instead");
+    // The second call publishes something else instead, which releases this port.
+    let _released = bind_in(&host, || TcpListener::bind("192.0.2.1:8080"));
     fixture.publish(Protocol::Tcp, one(8081)).await;
     for address in ["0.0.0.0:8081", "192.0.2.1:8081", "[::]:8081"] {
         let taken = run_in(&host, || TcpListener::bind(address)).unwrap().unwrap_err();
@@ -315,7 +316,7 @@ async fn unpublishing_removes_rules_and_frees_the_port() {
     assert_eq!(listed(&host, "list ruleset"), before);
     assert!(is_closed(&fixture.outside, "203.0.113.1:8080".parse().unwrap()));
     assert!(fixture.host().executor.observe().await.unwrap().published.is_empty());
-    bind_soon(&host, || TcpListener::bind("0.0.0.0:8080")).unwrap();
+    bind_in(&host, || TcpListener::bind("0.0.0.0:8080"));
     fixture.host().apply(remove()).await;
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::bind_in;
 
 /// Timeout for a response on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -141,30 +142,13 @@ pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> st
     echo.join().unwrap()
 }
 
-/// Binds to a recently released port, with retries. A child process forked by another test holds
-/// copies of all sockets until it calls `exec`.
-pub(crate) fn bind_soon<T: Send>(
-    at: &Namespace,
-    bind: impl Fn() -> std::io::Result<T> + Sync,
-) -> std::io::Result<T> {
-    let end = Instant::now() + TIMEOUT;
-    loop {
-        match run_in(at, &bind).unwrap() {
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < end => {
-                thread::yield_now();
-            }
-            bound => return bound,
-        }
-    }
-}
-
 /// Connects to `ask` while a server listens on `serve`, and exchanges one message each way. Returns
 /// the client address that the server saw.
 pub(crate) fn tcp_seen(
     (from, ask): (&Namespace, SocketAddr),
     (at, serve): (&Namespace, SocketAddr),
 ) -> std::io::Result<SocketAddr> {
-    let server = Socket::from(bind_soon(at, || TcpListener::bind(serve))?);
+    let server = Socket::from(bind_in(at, || TcpListener::bind(serve)));
     server.set_read_timeout(Some(TIMEOUT))?;
     let mut client = run_in(from, || TcpStream::connect_timeout(&ask, TIMEOUT)).unwrap()?;
     client.set_read_timeout(Some(TIMEOUT))?;
@@ -184,7 +168,7 @@ pub(crate) fn udp_seen(
     (from, ask): (&Namespace, SocketAddr),
     (at, serve): (&Namespace, SocketAddr),
 ) -> std::io::Result<SocketAddr> {
-    let server = bind_soon(at, || UdpSocket::bind(serve))?;
+    let server = bind_in(at, || UdpSocket::bind(serve));
     server.set_read_timeout(Some(TIMEOUT))?;
     let client = run_in(from, || {
         let any: IpAddr = if ask.is_ipv4() { [0; 4].into() } else { [0u16; 8].into() };

@@ -1,19 +1,15 @@
 //! A request to expose a network or publish a port changes nothing if any node cannot honour it.
 
-use std::net::{Ipv4Addr, TcpListener};
-
 use serde_json::{Value, json};
-use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Host, Release, Testbed, eventually, reporter, weft_binary};
+use weft_tests::testbed::{Host, Release, Server, Testbed, eventually, reporter, weft_binary};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, weft};
 use crate::port_filter::launcher_without_bpf;
 
 const PUBLISH: &str = "service create web --network blue -p 8080:80";
 
-fn occupy(host: &Host) -> TcpListener {
-    let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, PUBLISHED));
-    run_in(&host.namespace, listen).expect("the namespace").expect("a free port")
+fn occupy(host: &Host) -> Server {
+    Server::tcp(&host.namespace, &format!("0.0.0.0:{PUBLISHED}"))
 }
 
 #[track_caller]

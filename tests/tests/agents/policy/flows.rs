@@ -9,7 +9,7 @@ use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 use weft_tests::policy_suite;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{PATIENCE, Testbed, Underlay, connections, eventually};
+use weft_tests::testbed::{PATIENCE, Testbed, Underlay, bind_in, connections, eventually};
 
 use super::fixture::{Fixture, POLICY, PORT, weft};
 
@@ -147,7 +147,7 @@ async fn a_connection_to_a_high_port_that_predates_the_audit_is_learned_and_surv
     let (Fixture { web, intruder, db, .. }, host) = (&fixture, fixture.host());
     // The server's port is above every client port.
     let [client, server] = connect(web, db, 65_000);
-    let _listener = run_in(db.namespace(), || TcpListener::bind(db.at(65_000))).unwrap().unwrap();
+    let _listener = bind_in(db.namespace(), || TcpListener::bind(db.at(65_000)));
     host.enforce("network: blue\nmode: audit");
     assert!(passes(&server, &client, PATIENCE) && passes(&client, &server, PATIENCE));
     let _second = connect(web, db, PORT);

@@ -12,7 +12,7 @@ use crate::bed::sh;
 const PUBLISHED: [&str; 2] = ["203.0.113.1:8080", "[2001:db8:9::1]:8080"];
 
 fn udp(namespace: &Namespace, port: u16) -> UdpSocket {
-    let socket = bind_soon(namespace, || UdpSocket::bind(("::", port))).unwrap();
+    let socket = bind_in(namespace, || UdpSocket::bind(("::", port)));
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
@@ -21,7 +21,7 @@ fn udp(namespace: &Namespace, port: u16) -> UdpSocket {
 fn connect(fixture: &Fixture, to: &str) -> (TcpStream, TcpStream) {
     let to = to.parse().unwrap();
     let (sandbox, address) = fixture.served(to);
-    let listener = bind_soon(sandbox, || TcpListener::bind(address)).unwrap();
+    let listener = bind_in(sandbox, || TcpListener::bind(address));
     let client = run_in(&fixture.outside, || TcpStream::connect_timeout(&to, TIMEOUT));
     let client = client.unwrap().unwrap();
     client.set_read_timeout(Some(TIMEOUT)).unwrap();
