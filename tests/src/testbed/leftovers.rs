@@ -7,7 +7,7 @@ use weft_api::control::{ListFilter, NetworkResource};
 use weft_overlay::names;
 
 use super::docker::{Docker, Mode};
-use super::{Host, PATIENCE, POLL_INTERVAL, Testbed, eventually};
+use super::{Host, PATIENCE, POLL_INTERVAL, Testbed};
 
 /// Links that the engine keeps even without containers.
 const ENGINE_LINKS: [&str; 2] = ["docker0", "docker_gwbridge"];
@@ -29,13 +29,18 @@ impl Testbed {
             }
         }
         let client = &self.hosts[0].client;
-        for network in client.networks(&ListFilter::default()).await.expect("networks") {
-            let id = network.id.to_string();
-            eventually(&format!("network `{}` is deleted", network.name), async || {
-                client.delete_network(&id, HeldByEngine::Refuse).await.ok()
-            })
-            .await;
-        }
+        // The agent deletes Docker's networks in the background, so each attempt lists them again.
+        gone("networks cannot be deleted", async || {
+            let mut errors = Vec::new();
+            for network in client.networks(&ListFilter::default()).await.expect("networks") {
+                let id = network.id.to_string();
+                if let Err(error) = client.delete_network(&id, HeldByEngine::Refuse).await {
+                    errors.push(format!("{}: {error}", network.name));
+                }
+            }
+            errors
+        })
+        .await;
         gone("Weft state remains", async || {
             let mut left = Vec::new();
             for host in &self.hosts {
