@@ -133,6 +133,30 @@ async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn tunnel_counters_include_drops_on_the_fast_path_veth() {
+    let mut testbed = Testbed::cluster(1).await;
+    let host = &mut testbed.hosts[0];
+    host.stop();
+    host.start(&["--metrics", AT, "--fast-path", "true"]);
+    host.answers().await;
+    let blue = host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+    let _web = testbed.attach(0, "blue", "web").await;
+    let (host, veth) = (&testbed.hosts[0], format!("ws{}", blue.subnets[0].vni));
+    // The datagrams exceed the MTU of the veth's other end.
+    let script = format!(
+        "ip link set {veth} mtu 9000 arp off
+        ip route add 198.51.100.9 dev {veth}
+        for _ in 1 2 3; do head -c 3000 /dev/zero >/dev/udp/198.51.100.9/9; done"
+    );
+    host.run("bash", &["-ec", &script]);
+    let page = scrape(host);
+    for (direction, drops) in [("received", 3.0), ("sent", 0.0)] {
+        let labels = format!(r#"network="blue",path="shortcut",direction="{direction}""#);
+        assert_eq!(value(&page, &format!("weft_tunnel_dropped_packets_total{{{labels}}}")), drops);
+    }
+}
+
 /// Asserts that the tunnel counters of `blue` grew by `count` packets in each direction.
 fn assert_counted(before: &str, after: &str, count: f64) {
     // Packets take either the eBPF fast path or the bridge path, so sum both.

@@ -133,7 +133,7 @@ impl Machine {
 
     /// Lists the files that a package or an agent may have left behind.
     fn files(&self) -> String {
-        // `/run/written` has all changes to the overlays. The other places contain tmpfs mounts.
+        // `/run/written` has all changes to overlayfs mounts. The other places have tmpfs mounts.
         let places = ["/run/written", "/run/weft", "/etc/systemd", "/usr/lib/systemd"];
         let find = [&["find"], &places[..], &["-name", "*weft*"]].concat();
         self.systemd.run(&find).stdout

@@ -8,10 +8,8 @@ use weft_planner::names;
 use super::Executor;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace;
-use crate::kernel::traffic::{self, Traffic, TunnelTraffic};
-use crate::programs::fast_path::FastPath;
-
-const ETHERNET_HEADER_BYTES: u64 = 14;
+use crate::kernel::traffic::{self, ETHERNET_HEADER_BYTES, Traffic, TunnelTraffic};
+use crate::programs::fast_path::{FastPath, transit};
 
 impl Executor {
     /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
@@ -49,10 +47,13 @@ impl Executor {
         vni: Vni,
         sum: &mut TunnelTraffic,
     ) -> Result<(), NetlinkError> {
-        let network = &mut self.connections.network(namespace).await?.connection;
+        let both = self.connections.both(namespace).await?;
+        let network = &mut both.network.connection;
         sum.device += with_ethernet_headers(traffic::of(network, &names::vxlan(vni)).await?);
         if let Some(fast_path) = self.filters.program::<FastPath>() {
-            *sum.shortcut.get_or_insert_default() += fast_path.segment_traffic(vni);
+            let sum = sum.shortcut.get_or_insert_default();
+            *sum += fast_path.segment_traffic(vni);
+            *sum += transit::drops(both.host, network, vni.into()).await?;
         }
         Ok(())
     }

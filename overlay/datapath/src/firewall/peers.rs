@@ -22,14 +22,12 @@ use super::rule::{self, ChainId, Firewall, Hook, Place};
 use super::{INPUT_HOOK, OUTPUT_HOOK, maps};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::probe;
-use crate::kernel::traffic::{Flow, Traffic};
+use crate::kernel::traffic::{ETHERNET_HEADER_BYTES, Flow, Traffic};
 
 pub(super) const TABLE: &str = "weft-peers";
 const UDP: u8 = 17;
 /// The VNI, after the UDP header and the VXLAN flags.
 pub(super) const VNI: Field = Field::transport(12, 3);
-/// The length of the inner Ethernet header, which is part of the tunnel overhead.
-const ETHERNET: u32 = 14;
 /// The priorities of the two counting chains: one runs before the filter chains and one after them.
 /// Both run after DNAT and before SNAT.
 const PRIORITIES: [i32; 2] = [-99, 99];
@@ -140,6 +138,8 @@ fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
     let counter = find(find(element, EXPRESSION)?, 2)?;
     let number = |kind| Some(u64::from_be_bytes(find(counter, kind)?.try_into().ok()?));
     let (bytes, packets) = (number(1)?, number(2)?);
-    let overhead_bytes = packets.saturating_mul((mtu::overhead(host, false) - ETHERNET).into());
+    // The tunnel overhead includes the inner Ethernet header, which counts as container traffic.
+    let overhead = u64::from(mtu::overhead(host, false)) - ETHERNET_HEADER_BYTES;
+    let overhead_bytes = packets.saturating_mul(overhead);
     Some((host, Flow { packets, bytes: bytes.saturating_sub(overhead_bytes), dropped: 0 }))
 }

@@ -11,6 +11,8 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 pub use crate::compat::traffic::*;
 
+pub(crate) const ETHERNET_HEADER_BYTES: u64 = 14;
+
 /// A link's traffic since its creation. A TCP GSO or GRO packet counts as one packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {

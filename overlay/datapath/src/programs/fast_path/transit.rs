@@ -10,6 +10,7 @@ use crate::kernel::connection::{Connection, Side};
 use crate::kernel::endpoint::are_pair;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
+use crate::kernel::traffic::{self, Flow, Traffic};
 use crate::kernel::{sysctl, veth};
 
 fn outer_name(vni: u32) -> String {
@@ -73,4 +74,17 @@ pub(crate) async fn ensure(
         return Ok(pair);
     }
     Ok((link::get(host.connection, &outer).await?, link::get(network.connection, &inner).await?))
+}
+
+/// Reads how many packets the kernel dropped on a transit veth. The other counters are zero.
+pub(crate) async fn drops(
+    host: &mut Connection,
+    network: &mut Connection,
+    vni: u32,
+) -> Result<Traffic, NetlinkError> {
+    let drops = |end: Traffic| Flow { dropped: end.received.dropped, ..Flow::default() };
+    Ok(Traffic {
+        received: drops(traffic::of(network, &inner_name(vni)).await?),
+        sent: drops(traffic::of(host, &outer_name(vni)).await?),
+    })
 }
