@@ -66,6 +66,7 @@ pub(crate) mod removed_hosts;
 mod retries;
 mod rule;
 pub mod services;
+pub(crate) mod stale_flows;
 pub(crate) mod trace;
 mod untracked;
 

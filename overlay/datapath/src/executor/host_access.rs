@@ -14,8 +14,9 @@ use weft_planner::Planner;
 use weft_planner::publish::Protocol;
 
 use crate::connections::Connections;
-use crate::firewall::access::{AccessRules, Destination, is_docker_bridge};
+use crate::firewall::access::{AccessRules, is_docker_bridge};
 use crate::firewall::forwarded_backends::ForwardedBackends;
+use crate::firewall::stale_flows::StaleFlows;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::{link, ports};
@@ -44,8 +45,9 @@ pub struct AccessStatus {
 pub(super) struct HostAccess {
     /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
     written: Option<(AccessRules, usize)>,
-    /// The destinations of later updates that failed, but may have changed some tables.
-    failed_updates: Option<BTreeSet<Destination>>,
+    /// Whether the last update failed. It may have changed some tables.
+    has_failed: bool,
+    stale: StaleFlows,
     reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
     backends: ForwardedBackends,
     pub(super) status: AccessStatus,
@@ -71,6 +73,24 @@ impl HostAccess {
             tracing::warn!(error, "cannot set up exposed networks and published services");
         }
         self.status.error = error;
+        if self.stale.has_pending() {
+            self.end_stale_flows(sockets).await;
+        }
+    }
+
+    /// If responses are lost, the next call of [`Self::ensure`] tries again.
+    async fn end_stale_flows(&mut self, sockets: &mut Connections) {
+        let ended = async {
+            let (host, firewall) = sockets.outside().await?;
+            firewall.forget_stale_backends(host, &self.stale).await
+        };
+        if let Err(error) = ended.await {
+            tracing::warn!(%error, "stale conntrack entries were not deleted");
+            if error.lost_responses() {
+                return sockets.reset();
+            }
+        }
+        self.stale.clear_pending();
     }
 
     /// Ends the forwarded connections whose backend no longer exists.
@@ -126,7 +146,7 @@ impl HostAccess {
                 };
         }
         match before {
-            _ if self.failed_updates.is_some() => {}
+            _ if self.has_failed => {}
             Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
                 return Ok(());
             }
@@ -135,6 +155,7 @@ impl HostAccess {
                     return Ok(());
                 }
                 tracing::warn!("restoring the rules of exposed networks and published services");
+                self.stale.mark_all();
             }
             None if rules.networks.is_empty() && firewall.access_rule_count().await? == 0 => {
                 self.written = Some((rules, 0));
@@ -142,15 +163,13 @@ impl HostAccess {
             }
             Some(_) | None => {}
         }
-        let outcome = firewall.set_access(&rules).await;
-        let mut uncertain = self.failed_updates.take().unwrap_or_default();
-        let before = before.map(|(written, _)| written).filter(|written| **written != rules);
-        firewall.forget_stale_backends(host, before, &uncertain, &rules).await;
-        let count = outcome.inspect_err(|_| {
-            uncertain.extend(rules.destinations().into_keys());
-            self.failed_updates = Some(uncertain);
-        })?;
-        self.written = Some((rules, count));
+        let outcome = firewall.set_access(&rules, &mut self.stale).await;
+        if self.has_failed && outcome.is_ok() {
+            // Missing rules are not detected while updates fail.
+            self.stale.mark_all();
+        }
+        self.has_failed = outcome.is_err();
+        self.written = Some((rules, outcome?));
         Ok(())
     }
 

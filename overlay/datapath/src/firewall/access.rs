@@ -34,6 +34,7 @@ use super::matches::refused_connection;
 use super::message::Family;
 use super::nat_table::{self, NatTable};
 use super::rule::{self, ChainId, Change, Hook, Place};
+use super::stale_flows::StaleFlows;
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
@@ -91,7 +92,7 @@ impl AccessRules {
     }
 
     /// Each published port and virtual IP, with the backends and clients that are valid for it.
-    pub(crate) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
+    fn destinations(&self, family: Family) -> BTreeMap<Destination, ValidFlows> {
         let mut all = BTreeMap::new();
         for (_, access) in self.networks.values() {
             for (address, backends) in &access.virtual_ips {
@@ -106,6 +107,11 @@ impl AccessRules {
                 }
             }
         }
+        let is_in_family = |address: IpAddr| address.is_ipv6() == (family == Family::Ip6);
+        all.retain(|destination, _| match destination {
+            Destination::VirtualIp(address) => is_in_family(*address),
+            Destination::Port(port) => port.address.is_none_or(is_in_family),
+        });
         all
     }
 }
@@ -143,13 +149,31 @@ pub(crate) enum Destination {
 
 impl Firewall {
     /// Replaces the IPv4 and IPv6 rules, and returns [`Self::access_rule_count`]. Open connections
-    /// keep their backends.
-    pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
+    /// keep their backends. Adds the changed destinations to `stale`.
+    pub(crate) async fn set_access(
+        &mut self,
+        rules: &AccessRules,
+        stale: &mut StaleFlows,
+    ) -> Result<usize, NetlinkError> {
         let mut count = 0;
         for family in FAMILIES {
+            if !stale.has_table(family) {
+                let ports = port_mappings(self, family).await?;
+                stale.add_unknown(family, ports.into_iter().map(Destination::Port));
+            }
             let table = Table::of(family, rules);
             count += table.rules;
-            NatTable { family, table: TABLE }.replace(self, table.changes).await?;
+            let outcome = NatTable { family, table: TABLE }.replace(self, table.changes).await;
+            match &outcome {
+                Ok(()) => _ = stale.replace(family, rules.destinations(family)),
+                // The table has either the old or the new rules.
+                Err(error) if error.lost_responses() => {
+                    let before = stale.replace(family, rules.destinations(family));
+                    stale.add_unknown(family, before.into_iter());
+                }
+                Err(_) => {}
+            }
+            outcome?;
         }
         Ok(count + self.set_fragmentation(rules).await?)
     }
@@ -161,12 +185,9 @@ impl Firewall {
         let mut found = BTreeSet::new();
         let unspecified: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for (family, any) in FAMILIES.into_iter().zip(unspecified) {
-            let mut rules = self.table_rules(family, TABLE).await?;
-            rules.retain(|rule| rule.chain.chain.starts_with(PUBLISHED));
-            found.extend(rules.into_iter().filter_map(|rule| rule.comment).filter_map(|comment| {
-                let port: PortMapping = comment.strip_prefix("weft port ")?.parse().ok()?;
+            found.extend(port_mappings(self, family).await?.into_iter().map(|port| {
                 let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
-                Some((SocketAddr::new(port.address.unwrap_or(any), port.port), protocol))
+                (SocketAddr::new(port.address.unwrap_or(any), port.port), protocol)
             }));
         }
         Ok(found)
@@ -189,6 +210,17 @@ impl Firewall {
         }
         Ok(count)
     }
+}
+
+/// Reads the published ports from the rule comments of one table.
+async fn port_mappings(
+    firewall: &mut Firewall,
+    family: Family,
+) -> Result<Vec<PortMapping>, NetlinkError> {
+    let mut rules = firewall.table_rules(family, TABLE).await?;
+    rules.retain(|rule| rule.chain.chain.starts_with(PUBLISHED));
+    let comments = rules.into_iter().filter_map(|rule| rule.comment);
+    Ok(comments.filter_map(|text| text.strip_prefix("weft port ")?.parse().ok()).collect())
 }
 
 fn ipv4_loopback() -> IpNetwork {

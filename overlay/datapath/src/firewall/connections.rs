@@ -9,9 +9,10 @@ use ipnetwork::IpNetwork;
 use nix::errno::Errno;
 use weft_planner::publish::{Protocol, PublishedPort};
 
-use super::access::{AccessRules, Destination, ValidFlows};
+use super::access::Destination;
 use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
+use super::stale_flows::StaleFlows;
 use super::{Firewall, NetlinkError};
 use crate::kernel::address;
 use crate::kernel::connection::Connection;
@@ -95,48 +96,28 @@ impl Firewall {
 
     /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
     /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
-    /// passes the NAT rules again. `before` holds the previous rules, or `None` if they are
-    /// unknown. The `uncertain` destinations may have had other rules since then.
+    /// passes the NAT rules again.
     pub(crate) async fn forget_stale_backends(
         &mut self,
         host: &mut Connection,
-        before: Option<&AccessRules>,
-        uncertain: &BTreeSet<Destination>,
-        now: &AccessRules,
-    ) {
-        let mut before = before.map(AccessRules::destinations).unwrap_or_default();
-        before.extend(uncertain.iter().map(|one| (*one, ValidFlows::default())));
-        let mut changed = now.destinations();
-        for destination in before.keys() {
-            changed.entry(*destination).or_default();
-        }
-        changed.retain(|destination, now| {
-            !before.get(destination).is_some_and(|old| now.includes(old))
-        });
-        if changed.is_empty() {
-            return;
-        }
-        let deleted = async {
-            let local = local_addresses(host).await?;
-            let is_stale = |flow: &Flow| {
-                let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
-                let is_invalid = |(destination, valid): (&Destination, &ValidFlows)| {
-                    let matches = match destination {
-                        Destination::VirtualIp(address) => flow.to.ip() == *address,
-                        Destination::Port(port) => {
-                            let is_address = |ip: IpAddr| ip.is_unspecified() || ip == flow.to.ip();
-                            (port.port, port.is_udp) == (flow.to.port(), flow.is_udp)
-                                && port.address.is_none_or(is_address)
-                                && is_local
-                        }
-                    };
-                    matches && !valid.contains(flow.from.ip(), flow.backend.ip())
-                };
-                (flow.is_udp || flow.status & SEEN_REPLY == 0) && changed.iter().any(is_invalid)
+        stale: &StaleFlows,
+    ) -> Result<(), NetlinkError> {
+        let local = local_addresses(host).await?;
+        let is_stale = |flow: &Flow| {
+            let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
+            let goes_to = |destination: &Destination| match destination {
+                Destination::VirtualIp(address) => flow.to.ip() == *address,
+                Destination::Port(port) => {
+                    let is_address = |ip: IpAddr| ip.is_unspecified() || ip == flow.to.ip();
+                    (port.port, port.is_udp) == (flow.to.port(), flow.is_udp)
+                        && port.address.is_none_or(is_address)
+                        && is_local
+                }
             };
-            self.delete_flows(Family::Any, is_stale).await
+            (flow.is_udp || flow.status & SEEN_REPLY == 0)
+                && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to)
         };
-        report(deleted.await);
+        self.delete_flows(Family::Any, is_stale).await
     }
 
     /// Deletes the conntrack entries of the flows that DNAT sends to a backend that `is_gone`.

@@ -73,6 +73,17 @@ impl Family {
     pub(crate) fn from_octet(octet: u8) -> Option<Self> {
         [Self::Inet, Self::Ip, Self::Ip6].into_iter().find(|family| *family as u8 == octet)
     }
+
+    /// The family in `nft` notation.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Any | Self::Inet => "inet",
+            Self::Ip => "ip",
+            Self::Ip6 => "ip6",
+            Self::Netdev => "netdev",
+            Self::Bridge => "bridge",
+        }
+    }
 }
 
 /// One message: type, header and attributes.

@@ -46,7 +46,7 @@ impl NatTable {
         contents: Vec<Change>,
     ) -> Result<(), NetlinkError> {
         let Self { family, table } = self;
-        let doing = || format!("set the rules of table `{table}`");
+        let doing = || format!("set the rules of table `{} {table}`", family.name());
         if !contents.is_empty() && self.is_active(firewall).await? {
             let update = async {
                 let mut changes = self.emptying_changes(firewall).await?;

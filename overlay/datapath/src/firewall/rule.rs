@@ -44,14 +44,7 @@ impl ChainId {
 /// Formats the chain in `nft` notation: `ip filter FORWARD`.
 impl fmt::Display for ChainId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let family = match self.family {
-            Family::Any | Family::Inet => "inet",
-            Family::Ip => "ip",
-            Family::Ip6 => "ip6",
-            Family::Netdev => "netdev",
-            Family::Bridge => "bridge",
-        };
-        write!(f, "{family} {} {}", self.table, self.chain)
+        write!(f, "{} {} {}", self.family.name(), self.table, self.chain)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Command, Stdio};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 use weft_overlay::netlink::Namespace;
@@ -262,30 +262,101 @@ async fn a_new_source_restriction_ends_the_udp_flows_of_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn withdrawing_a_port_ends_its_udp_flows_after_a_partial_update() {
+async fn a_port_that_closes_during_a_restart_loses_its_udp_flows() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let socket = answered_flow(&fixture, PUBLISHED).await;
+    let node = &mut fixture.testbed.hosts[0];
+    node.stop();
+    let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PUBLISHED));
+    let _other_program = run_in(&node.namespace, bind).unwrap().unwrap();
+    reporter::udp(&socket, 10, PATIENCE).unwrap();
+    node.start(&[]);
+    becomes_silent(&socket).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn udp_flows_follow_the_rules_after_a_partial_update() {
     let fixture = Fixture::new().await;
     let node = &fixture.nodes()[0];
-    // While this process owns the IPv6 table, the agent can write only the IPv4 table. Before Linux
-    // 5.12, tables have no owners, so the update is complete.
-    let table = "add table ip6 weft-access { flags owner; }";
+    fixture.create_service("-p 8080:80/udp");
+    let first = answered_flow(&fixture, 8080).await;
+    let mut owner = lock_ipv6_table(&fixture).await;
+    fixture.create_service("-p 8081:80/udp");
+    becomes_silent(&first).await;
+    let second = answered_flow(&fixture, 8081).await;
+    fixture.create_service("-p 8082:80/udp");
+    becomes_silent(&second).await;
+    assert!(node.log().contains("cannot set up exposed networks") || !has_kernel([5, 12]));
+
+    // The first flow now has an untranslated conntrack entry, which must not outlast the update.
+    becomes_silent(&first).await;
+    owner.wait().unwrap();
+    fixture.create_service("-p 8080:80/udp -p 8082:80/udp");
+    eventually("the first flow resumes", async || reporter::udp(&first, 10, ATTEMPT).ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ipv6_flows_outlast_ipv4_ports_and_partial_updates() {
+    let fixture = Fixture::new().await;
+    let node = &fixture.nodes()[0];
+    // Only the first packet of a flow traverses a NAT chain.
+    let chain = "type nat hook output priority 0; udp dport 8080 ct state new counter;";
+    sh(&node.namespace, &format!("nft 'table ip6 flows {{ chain out {{ {chain} }}; }}'"));
+    sh(&node.namespace, "sysctl -qw net.netfilter.nf_conntrack_udp_timeout=3600");
+    let socket = run_in(&node.namespace, || UdpSocket::bind("[::1]:0")).unwrap().unwrap();
+    let is_first_flow = || {
+        socket.send_to(&[0], (Ipv6Addr::LOCALHOST, 8080)).unwrap();
+        sh(&node.namespace, "nft list table ip6 flows").contains("packets 1 ")
+    };
+    assert!(is_first_flow());
+    // When the second update takes effect, the first is complete.
+    let publish = async |mapping: &str, other_ports: [u16; 2]| {
+        for port in other_ports {
+            fixture.create_service(&format!("-p {mapping} -p {port}:80/udp"));
+            answered_flow(&fixture, port).await;
+        }
+    };
+    publish("0.0.0.0:8080:80/udp", [8081, 8082]).await;
+    assert!(is_first_flow());
+    let mut owner = lock_ipv6_table(&fixture).await;
+    publish("8080:80/udp", [8083, 8084]).await;
+    assert_eq!(is_first_flow(), has_kernel([5, 12]));
+
+    // The agent's next attempt completes the update.
+    owner.wait().unwrap();
+    eventually("the untranslated flow ends", async || (!is_first_flow()).then_some(())).await;
+    assert!(node.nft("list table ip6 weft-access").stdout.contains("hook prerouting"));
+}
+
+/// While the returned process owns the first node's IPv6 table, the agent can write only the IPv4
+/// table. Before Linux 5.12, tables have no owners, so updates are complete.
+async fn lock_ipv6_table(fixture: &Fixture) -> Child {
+    let node = &fixture.nodes()[0];
     let mut nft = Command::new("nft");
     nft.env("HOME", fixture.testbed.path(""));
     nft.arg("--interactive").stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut owner = run_in(&node.namespace, || nft.spawn()).unwrap().unwrap();
-    writeln!(owner.stdin.as_ref().unwrap(), "{table}\nadd table ip ready").unwrap();
+    let owner = run_in(&node.namespace, || nft.spawn()).expect("the namespace").expect("nft");
+    let table = "table ip6 weft-access";
+    let lock = format!("add {table}; delete {table}; add {table} {{ flags owner; }}");
+    let mut input = owner.stdin.as_ref().expect("a pipe");
+    writeln!(input, "{lock}\nadd table ip ready").expect("nft reads commands");
     eventually("nft is ready", async || (node.nft("list table ip ready").code == 0).then_some(()))
         .await;
+    owner
+}
 
-    fixture.create_service("-p 8080:80/udp");
-    let to = (node.address(), PUBLISHED).into();
-    let socket = eventually("a reply", async || {
+/// Waits until a new UDP flow from outside to the first node gets a reply.
+async fn answered_flow(fixture: &Fixture, port: u16) -> UdpSocket {
+    let to = (fixture.nodes()[0].address(), port).into();
+    eventually("a reply", async || {
         let socket = reporter::udp_socket(&fixture.outside().namespace, to);
         reporter::udp(&socket, 10, ATTEMPT).is_ok().then_some(socket)
     })
-    .await;
-    fixture.create_service("-p 8081:80/udp");
-    let is_silent = || (0..3).all(|_| reporter::udp(&socket, 10, ATTEMPT).is_err());
+    .await
+}
+
+async fn becomes_silent(socket: &UdpSocket) {
+    let is_silent = || (0..3).all(|_| reporter::udp(socket, 10, ATTEMPT).is_err());
     eventually("no reply", async || is_silent().then_some(())).await;
-    assert!(node.log().contains("cannot set up exposed networks") || !has_kernel([5, 12]));
-    owner.wait().unwrap();
 }
