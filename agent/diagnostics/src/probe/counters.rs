@@ -9,6 +9,8 @@ use super::sockets::read;
 
 /// The cause that the checksum counters stand for.
 pub const BAD_CHECKSUM: &str = "bad checksums";
+/// Counts the packets that were dropped because an accept queue was full.
+pub(crate) const LISTEN_OVERFLOWS: &str = "TcpExtListenOverflows";
 const TCP: Option<Protocol> = Some(Protocol::Tcp);
 const UDP: Option<Protocol> = Some(Protocol::Udp);
 /// Each counter with its protocol and its cause. Specific counters precede those that include them.
@@ -18,7 +20,7 @@ const COUNTERS: [(&str, Option<Protocol>, &str); 15] = [
     ("Udp6InCsumErrors", UDP, BAD_CHECKSUM),
     ("IpExtInCsumErrors", None, BAD_CHECKSUM),
     ("TcpExtIPReversePathFilter", None, "the reverse path filter"),
-    ("TcpExtListenOverflows", TCP, "a full accept queue"),
+    (LISTEN_OVERFLOWS, TCP, "a full accept queue"),
     ("TcpExtTCPReqQFullDrop", TCP, "a full SYN queue"),
     ("TcpExtTCPMinTTLDrop", TCP, "the socket's minimum TTL"),
     ("TcpExtTCPMD5NotFound", TCP, "a missing TCP MD5 signature"),

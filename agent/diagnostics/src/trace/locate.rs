@@ -481,7 +481,10 @@ impl Evidence {
                      check its outgoing firewall rules";
                 (Outcome::Delivered, hops.unknown(CONNECTION, detail, hint))
             }
-            _ if listener.queued > 0 => self.not_taken(),
+            (Protocol::Udp, _) if listener.queued > 0 => self.not_taken(),
+            _ if listener.queued > 0 && self.server.may_have_full_accept_queue() => {
+                self.not_taken()
+            }
             (Protocol::Udp, Some(Progress::Taken | Progress::Incomplete)) => {
                 let detail = format!(
                     "the datagram reached {server}, and got no reply; it may be dropped there"

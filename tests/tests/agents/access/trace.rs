@@ -1,6 +1,10 @@
 //! `weft trace` from hosts, and to published ports.
 
+use std::net::{TcpListener, TcpStream};
+
+use socket2::SockRef;
 use weft_agent_client::views::{Outcome, Trace, TraceStatus};
+use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::ATTEMPT;
 use weft_tests::testbed::{Cut, eventually, reporter};
@@ -109,6 +113,25 @@ async fn a_trace_to_a_published_port_tests_every_backend_and_its_tunnel() {
     for from in ["h1", &fixture.outside().address().to_string()] {
         assert_fault(&host.trace(from, "h3:8080"), TraceStatus::Degraded, "underlay", "1 of 2");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_blames_the_accept_queue_only_if_it_is_full() {
+    let fixture = Fixture::new().await;
+    let (host, server) = (&fixture.nodes()[0], fixture.web.sandbox.namespace());
+    weft(host, "expose blue").done();
+    let address = fixture.web.addresses[0];
+    reporter::reaches(&host.namespace, (address, PORT).into()).await;
+    let listener = run_in(server, || TcpListener::bind("0.0.0.0:81")).unwrap().unwrap();
+    let _queued = run_in(server, || TcpStream::connect("127.0.0.1:81")).unwrap().unwrap();
+    let trace = || host.trace("h1", &format!("{address}:81"));
+
+    let rule = "type filter hook input priority 0; tcp dport 81 drop";
+    sh(server, &format!("nft 'table ip wall {{ chain c {{ {rule}; }}; }}'"));
+    assert_fault(&trace(), TraceStatus::Failed, "firewall", "`ip wall c`");
+    sh(server, "nft delete table ip wall");
+    SockRef::from(&listener).listen(0).unwrap();
+    assert_fault(&trace(), TraceStatus::Failed, "listener", "does not accept connections");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,10 +4,15 @@
 use weft_api::control::TraceHop;
 
 use super::{CONNECTION, Evidence, FIREWALL, Hops, Party, inspect_rules};
-use crate::probe::counters::{self, BAD_CHECKSUM};
+use crate::probe::counters::{self, BAD_CHECKSUM, LISTEN_OVERFLOWS};
 use crate::probe::observer::Drops;
 
 impl Party {
+    /// Whether an accept queue may have dropped a SYN. A queue that is not full drops none.
+    pub(super) fn may_have_full_accept_queue(&self) -> bool {
+        self.drops.as_ref().is_none_or(|drops| drops.counters.contains_key(LISTEN_OVERFLOWS))
+    }
+
     /// Explains why a packet that entered the namespace had no effect.
     pub(super) fn explain_drop(&self, what: &str) -> TraceHop {
         let Drops { counters, chain } = self.drops.clone().unwrap_or_default();
