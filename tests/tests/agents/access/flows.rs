@@ -1,7 +1,7 @@
 //! Tests how long connections last when another host forwards them to the container's host.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use etherparse::TcpHeader;
@@ -138,4 +138,37 @@ async fn a_full_flow_table_costs_only_the_heaviest_client_its_connections() {
     // A segment from the client restores an evicted connection.
     evicted.0.write_all(b"ping").unwrap();
     assert_server_can_speak_first(&mut evicted);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
+    const CLIENT_PORT: u16 = 15_001;
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let (outside, server) = (&fixture.outside().namespace, fixture.web.sandbox.namespace());
+    let [first, second] = [0, 2].map(|node| fixture.nodes()[node].address());
+    let open =
+        |node, timeout| reporter::open(outside, CLIENT_PORT, (node, PUBLISHED).into(), timeout);
+    let mut closed = open(first, PATIENCE).unwrap();
+    closed.shutdown(Shutdown::Write).unwrap();
+    closed.read_to_end(&mut Vec::new()).unwrap();
+
+    // Like a server that still waits for the last ACK, this one does not accept the next SYN.
+    let rules = "tcp dport 80 tcp window 7 counter drop; tcp dport 80 tcp flags syn drop";
+    let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");
+    sh(server, &format!("nft 'table ip wall {{ {chain}; }}'"));
+    assert!(open(second, ATTEMPT).is_err());
+    // The ACK has arbitrary sequence numbers and no checksum.
+    for setting in ["tcp_be_liberal=1", "checksum=0"] {
+        let command = format!("sysctl -qw net.netfilter.nf_conntrack_{setting}");
+        sh(&fixture.nodes()[0].namespace, &command);
+    }
+    let ack = TcpHeader { ack: true, ..TcpHeader::new(CLIENT_PORT, PUBLISHED, 1, 7) };
+    let raw = run_in(outside, || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
+    raw.unwrap().unwrap().send_to(&ack.to_bytes(), &SocketAddr::new(first, 0).into()).unwrap();
+    eventually("the ACK arrives", async || sh(server, "nft list table ip wall").find("packets 1 "))
+        .await;
+    sh(server, "nft delete table ip wall");
+
+    reporter::report_of(&open(second, PATIENCE).expect("the port is free")).unwrap();
 }

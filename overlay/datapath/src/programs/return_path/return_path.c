@@ -59,6 +59,8 @@ struct flow_key {
 
 // In addition to `enum connection_state`: the filter has seen the SYN.
 #define OPENED 1
+// The SYN reuses the ports of a closed connection, and the server has not accepted it yet.
+#define REOPENING 32
 
 struct flow {
   __u64 seen_ns;
@@ -170,7 +172,7 @@ INLINE int conflicts_with(const struct flow *other, const struct flow *fresh) {
          other->seen_ns + guard > fresh->seen_ns;
 }
 
-// Stores the host that an inbound packet came through. Every packet does so, which restores an
+// Stores the host that an inbound packet came through. Later packets do so too, which restores an
 // evicted flow and follows a client that a load balancer moves to another host.
 INLINE int track(struct packet *packet, const struct mac *host) {
   struct flow_key key = {};
@@ -183,8 +185,10 @@ INLINE int track(struct packet *packet, const struct mac *host) {
       count(PORT_CONFLICTS);
       return TC_ACT_SHOT;
     }
-    fresh.state = OPENED;
+    fresh.state = flow && is_closed(flow->state) ? OPENED | REOPENING : OPENED;
   } else if (flow) {
+    // A late segment of the closed connection must not claim the client port for its host again.
+    if (flow->state & REOPENING && !same_mac(&flow->host, &fresh.host)) return CONTINUE;
     flow->seen_ns = fresh.seen_ns;
     flow->host = fresh.host;
     advance(&key, flow, is_established, fresh.state);
@@ -209,6 +213,7 @@ INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
     release(&established_v1, key, &key->container);
     return 0;
   }
+  if (tcp_flags & TCP_SYN) flow->state &= ~REOPENING;
   *host = flow->host;
   flow->seen_ns = now;
   advance(key, flow, is_established, state_bits(tcp_flags, OUTBOUND));
