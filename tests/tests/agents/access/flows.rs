@@ -157,7 +157,10 @@ async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
     let rules = "tcp dport 80 tcp window 7 counter drop; tcp dport 80 tcp flags syn drop";
     let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");
     sh(server, &format!("nft 'table ip wall {{ {chain}; }}'"));
-    assert!(open(second, ATTEMPT).is_err());
+    // The second attempt stands for a retransmission of that SYN.
+    for _ in 0..2 {
+        assert!(open(second, ATTEMPT).is_err());
+    }
     // The ACK has arbitrary sequence numbers and no checksum.
     for setting in ["tcp_be_liberal=1", "checksum=0"] {
         let command = format!("sysctl -qw net.netfilter.nf_conntrack_{setting}");

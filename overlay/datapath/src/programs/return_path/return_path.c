@@ -185,7 +185,8 @@ INLINE int track(struct packet *packet, const struct mac *host) {
       count(PORT_CONFLICTS);
       return TC_ACT_SHOT;
     }
-    fresh.state = flow && is_closed(flow->state) ? OPENED | REOPENING : OPENED;
+    fresh.state = OPENED;
+    if (flow && (is_closed(flow->state) || flow->state & REOPENING)) fresh.state |= REOPENING;
   } else if (flow) {
     // A late segment of the closed connection must not claim the client port for its host again.
     if (flow->state & REOPENING && !same_mac(&flow->host, &fresh.host)) return CONTINUE;
