@@ -6,12 +6,13 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::time::Instant;
 
 use weft_overlay::netlink::namespace::run_in;
 
-use super::Host;
 use super::program::{Ran, weft_binary};
 use super::world::cgroup;
+use super::{Host, PATIENCE, POLL_INTERVAL};
 
 const OUTSIDE: &str = include_str!("systemd/outside.sh");
 const INSIDE: &str = include_str!("systemd/inside.sh");
@@ -70,6 +71,7 @@ impl Systemd {
         Self::start(host, "unified", DISK, &arguments.collect::<Vec<_>>())
     }
 
+    /// Returns when systemd responds. Its units may still be starting.
     fn start(host: &Host, hierarchy: &str, script: &str, arguments: &[&OsStr]) -> Self {
         let directory = host.directory();
         fs::create_dir_all(host.run_dir()).expect("a directory");
@@ -92,7 +94,14 @@ impl Systemd {
         BufReader::new(stdout).read_line(&mut init).expect("a line");
         let init = init.trim().to_owned();
         assert!(!init.is_empty(), "systemd starts: {}", host.log());
-        Self { keeper, lifeline, init }
+        let systemd = Self { keeper, lifeline, init };
+        // The script prints the PID before it executes systemd.
+        let deadline = Instant::now() + PATIENCE;
+        while systemd.systemctl(&["show", "--property=Version"]).stdout.is_empty() {
+            assert!(Instant::now() < deadline, "systemd responds: {}", host.log());
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        systemd
     }
 
     /// Runs `systemctl` on the host.

@@ -1,7 +1,17 @@
 //! The agent as a systemd unit: stopped, killed and restarted under continuous traffic.
 
 use weft_api::control::MemberState;
-use weft_tests::testbed::{Systemd, Testbed, addresses, eventually};
+use weft_tests::testbed::{Systemd, Testbed, Underlay, addresses, eventually};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_booted_test_host_accepts_systemctl_at_once() {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    for _ in 0..3 {
+        let number = testbed.add_host().await;
+        let systemd = Systemd::boot_for_packages(&testbed.hosts[number]);
+        systemd.systemctl(&["start", "basic.target"]).done();
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
