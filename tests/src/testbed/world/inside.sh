@@ -16,11 +16,11 @@ for line in "${mounts[@]}"; do
   [[ $point == "$dir/host-run" ]] || mount --make-private "$point" 2>/dev/null
 done
 # Drop the private copies of the machine's mounts in /var/lib: runc would find them although hidden.
-# Also drop those of other engines' network namespaces, which would outlive their containers.
+# Also drop those of other network namespaces, which would outlive their containers.
 for ((i = ${#mounts[@]} - 1; i >= 0; i--)); do
   read -r _ _ _ _ point _ <<<"${mounts[i]}"
   case $point in
-    /var/lib/* | */host-run/docker/netns/*) umount --lazy "$point" 2>/dev/null ;;
+    /var/lib/* | /run/netns* | */host-run/docker/netns/*) umount --lazy "$point" 2>/dev/null ;;
   esac
 done
 mount --bind "$dir/var-lib" /var/lib || exit
