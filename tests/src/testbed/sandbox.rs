@@ -184,7 +184,8 @@ impl SteadyPing {
     /// # Panics
     /// A ping was lost.
     pub async fn lost_nothing(self) {
-        tokio::time::sleep(STREAM_EVERY * PINGS_MIN).await;
+        // The ping task may not have started yet.
+        tokio::time::sleep(STREAM_EVERY * PINGS_MIN * 2).await;
         let seen = self.end().await;
         assert!(seen.sent >= u64::from(PINGS_MIN), "too few pings were sent: {seen:?}");
         assert_eq!(seen.sent, seen.answered, "pings were lost: {seen:?}");

@@ -10,8 +10,7 @@ use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
 use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
-use weft_tests::testbed::bind_in;
-use weft_tests::testbed::rule_count;
+use weft_tests::testbed::{bind_in, rule_count};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::{listed, nft, outside};

@@ -283,7 +283,8 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     // the same data directory. Purging the package must then keep the data.
     let plugin = "import socket, time; s = socket.socket(1); s.bind('/host/run/weft/weft.sock')";
     let purge = format!(
-        "mkdir -p /host/run/weft; python3 -c \"{plugin}; time.sleep(60)\" & sleep 1; \
+        "mkdir -p /host/run/weft; python3 -c \"{plugin}; time.sleep(60)\" & \
+         for _ in {{1..400}}; do [[ -S /host/run/weft/weft.sock ]] && break; sleep 0.1; done; \
          /var/lib/dpkg/info/weft.postrm purge; kill $!; rm -r /host; test -d /var/lib/weft"
     );
     last.systemd.run(&["bash", "-c", &purge]).done();

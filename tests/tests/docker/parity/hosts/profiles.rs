@@ -40,7 +40,8 @@ fn firewalls() -> [Profile; 5] {
             setup: "firewall-offline-cmd --add-port={7950/tcp,7950/udp,4789/udp}
                 systemctl start dbus firewalld
                 timeout 60 sh -c 'until firewall-cmd --state; do sleep 0.2; done'",
-            reload: "systemctl restart firewalld",
+            reload: "systemctl restart firewalld
+                timeout 60 sh -c 'until firewall-cmd --state; do sleep 0.2; done'",
             fault: Some(Fault {
                 script: "sed -i '/^StrictForwardPorts/s/no/yes/' /etc/firewalld/firewalld.conf
                     firewall-cmd --reload",
