@@ -154,7 +154,9 @@ async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
     closed.read_to_end(&mut Vec::new()).unwrap();
 
     // Like a server that still waits for the last ACK, this one does not accept the next SYN.
-    let rules = "tcp dport 80 tcp window 7 counter drop; tcp dport 80 tcp flags syn drop";
+    // The health checks of the service must still pass.
+    let from = format!("tcp sport {CLIENT_PORT}");
+    let rules = format!("{from} tcp window 7 counter drop; {from} tcp flags syn drop");
     let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");
     sh(server, &format!("nft 'table ip wall {{ {chain}; }}'"));
     // The second attempt stands for a retransmission of that SYN.
