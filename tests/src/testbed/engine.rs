@@ -217,8 +217,15 @@ impl Engine {
     /// Prints the tail of the log, for a failed test.
     pub(super) fn show_log(&self) {
         let log = self.log();
-        // Test hosts have no upstream DNS server, and share the machine's `/sys`.
-        let expected = ["query external DNS server", "/sys/class/net/"];
+        // Test hosts have no upstream DNS server, and share the machine's `/sys`. The other lines
+        // appear in every run, and would displace the agent's.
+        let expected = [
+            "query external DNS server",
+            "/sys/class/net/",
+            "error reading the kernel parameter",
+            "msg=\"loading plugin",
+            "starting signal loop",
+        ];
         let lines = log.lines().filter(|line| !expected.iter().any(|text| line.contains(text)));
         let lines: Vec<&str> = lines.rev().take(LOG_LINES).collect();
         for line in lines.iter().rev() {
