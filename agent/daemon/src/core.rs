@@ -39,7 +39,7 @@ mod queries;
 mod rate_limit;
 pub(crate) mod removal;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use handle::{CoreHandle, Stopped};
 pub use operations::Task;

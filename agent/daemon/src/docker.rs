@@ -119,8 +119,8 @@ struct State {
     /// Wakes the garbage collection that involves other members.
     cluster_gc: Notify,
     /// Signals that the Docker Engine is running. Sent on plugin calls that a stopping engine never
-    /// makes.
-    engine_runs: watch::Sender<()>,
+    /// makes. True after the first signal, so that a task that subscribes later does not miss it.
+    engine_runs: watch::Sender<bool>,
     /// The agent is reading the engine's event stream.
     follows_engine: std::sync::atomic::AtomicBool,
     activity: Arc<Mutex<gc::EngineActivity>>,

@@ -24,11 +24,11 @@ use crate::registry::Registry;
 use crate::store::Store;
 
 /// A core that processes one call at a time, and its control API.
-struct Fixture {
+pub(crate) struct Fixture {
     directory: tempfile::TempDir,
     core: Core,
     inputs: Inputs,
-    api: Api,
+    pub(crate) api: Api,
 }
 
 fn pools() -> ClusterPools {
@@ -63,7 +63,7 @@ fn definition() -> Definition {
 
 impl Fixture {
     /// Creates a single-node cluster with the network `blue`.
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let whole = tempfile::tempdir().unwrap();
         let directory = whole.path();
         let udp = UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await.unwrap();
@@ -117,7 +117,7 @@ impl Fixture {
     }
 
     /// Runs a call to completion. Returns its result and the number of core iterations it took.
-    async fn rounds<T: Send + 'static>(
+    pub(crate) async fn rounds<T: Send + 'static>(
         &mut self,
         call: impl Future<Output = Answer<T>> + Send + 'static,
     ) -> (Answer<T>, usize) {

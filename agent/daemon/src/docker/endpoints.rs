@@ -114,7 +114,7 @@ impl Plugin {
         let gateway = (hold.way_out, fixed_ports(&request.options));
         let handed = self.engine_endpoints.join(id, &definition, key, gateway).await?;
         self.endpoint_joined(endpoint.id);
-        self.state.engine_runs.send_replace(());
+        self.state.engine_runs.send_replace(true);
         if self.engine_endpoints.policies(definition.id).is_some() {
             let (dns, engine_endpoint) = (self.dns.clone(), request.endpoint_id.clone());
             self.tasks.spawn(first_connections::resend(dns, key.clone(), engine_endpoint));

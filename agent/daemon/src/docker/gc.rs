@@ -220,7 +220,7 @@ impl Plugin {
     /// Records an engine start. The agent deletes leftover endpoints if the engine does not.
     pub(super) fn engine_started(&self) {
         self.activity().started = Some(Instant::now());
-        self.state.engine_runs.send_replace(());
+        self.state.engine_runs.send_replace(true);
         self.state.local_gc.notify_one();
     }
 

@@ -89,6 +89,7 @@ impl Plugin {
         let follow = async {
             let sandboxes = self.engine_endpoints.sandboxes().await;
             let mut runs = sandboxes.iter().any(|path| weft_agent_dns::namespace(path).is_some());
+            runs |= *calls.borrow_and_update();
             let mut pause = RETRY;
             loop {
                 if runs {
@@ -269,5 +270,35 @@ impl Plugin {
         names.containers_mut().put_details(id, details);
         self.access_changes.send_replace(());
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+    use tokio::time::timeout;
+    use weft_agent_client::config::Docker;
+    use weft_api::driver::Scope;
+
+    use super::*;
+    use crate::core::tests::Fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_call_before_the_task_starts_makes_it_connect_as_root() {
+        let (mut fixture, directory) = (Fixture::new().await, tempfile::tempdir().unwrap());
+        let config = Docker {
+            socket: directory.path().join("weft.sock"),
+            scope: Scope::Global,
+            name: "weft".to_owned(),
+            engine: directory.path().join("docker.sock"),
+            unused: Duration::from_secs(60),
+        };
+        let engine = UnixListener::bind(&config.engine).unwrap();
+        let plugin = fixture.api.0.new_plugin(&config);
+        plugin.network_capabilities();
+        tokio::spawn(plugin.follow_names(CancellationToken::new()));
+        let accept = async move { Ok(timeout(Duration::from_secs(40), engine.accept()).await) };
+        let (accepted, _) = fixture.rounds(accept).await;
+        assert!(matches!(accepted, Ok(Ok(Ok(_)))), "the agent did not connect: {accepted:?}");
     }
 }

@@ -60,7 +60,9 @@ impl Plugin {
     pub(crate) async fn provision_networks(self: Arc<Self>, stop: CancellationToken) {
         let mut requests = self.state.provisioner.requests.subscribe();
         let mut sessions = self.state.polled_engine.subscribe();
-        let (mut connection, mut served, mut is_idle) = (Connection::default(), 0, true);
+        let (mut connection, mut served) = (Connection::default(), 0);
+        // The agent may have connected to the engine before this task started.
+        let mut is_idle = sessions.borrow().is_none();
         let rounds = async {
             loop {
                 sleep(DEBOUNCE).await;

@@ -55,7 +55,7 @@ impl Plugin {
         request: AllocateNetworkRequest,
     ) -> Answer<AllocateNetworkResponse> {
         let id = checked_id("NetworkID", &request.network_id)?;
-        self.state.engine_runs.send_replace(());
+        self.state.engine_runs.send_replace(true);
         if self.scope == Scope::Local {
             return Err(ControlError::forbidden(
                 "the plugin has scope `local`, but a Swarm network needs scope `global`",

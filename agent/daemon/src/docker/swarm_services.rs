@@ -49,7 +49,7 @@ impl Plugin {
             }
             drop(self.core.with_node(vips::withdraw_legacy).await);
             if self.engine.exists() && !self.engine_is_stopped() {
-                self.state.engine_runs.send_replace(());
+                self.state.engine_runs.send_replace(true);
             }
         };
         stop.run_until_cancelled(wait).await;
