@@ -11,7 +11,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits, Pools};
+use weft_agent_client::config::{Config, Limits, Pools, StartUp};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -298,7 +298,7 @@ impl App {
             tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
         }
         start_discovery(&controller, self.catalog, &mut tasks.background);
-        let discovered = start_docker(self.docker, &controller, &mut tasks).await;
+        let discovered = start_docker(self.docker, &config.start_up, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         tasks.background.spawn_on(&controller.cluster, |this, _| redial_seeds(this, found.clone()));
         tasks.background.spawn_on(&controller.cluster, |this, stop| start_up(this, found, stop));
@@ -389,6 +389,7 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
 /// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.
 async fn start_docker(
     docker: Option<(PluginServer, Arc<Plugin>)>,
+    start_up: &StartUp,
     controller: &Controller,
     tasks: &mut Supervisor,
 ) -> Option<watch::Receiver<BTreeSet<IpAddr>>> {
@@ -404,6 +405,12 @@ async fn start_docker(
             %error,
             "cannot restore the Docker plugin's records; starting without them"
         );
+    }
+    // Without seeds, the node joins through the Swarm's managers. An idle engine makes no call.
+    if matches!(start_up, StartUp::Join { seeds, .. } if seeds.is_empty())
+        && !controller.core.is_member().await
+    {
+        plugin.connect_unless_stopped();
     }
     let discovered = plugin.discovered();
     tasks.background.spawn_on(&plugin, Plugin::collect_garbage);

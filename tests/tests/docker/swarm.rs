@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_agent::control::Detail;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{
-    Container, Distribution, Docker, IMAGE, PATIENCE, eventually, eventually_within,
+    Container, Distribution, Docker, IMAGE, PATIENCE, Role, eventually, eventually_within,
 };
 
 const NETWORK: &str = "blue";
@@ -300,4 +300,18 @@ async fn a_running_swarm_forms_a_cluster_without_seeds() {
         "global",
     ]);
     connected_tasks(&docker, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workers_agent_finds_the_managers_without_a_call_from_its_engine() {
+    let mut docker = Docker::without_weft(2).await;
+    docker.join_swarm(1, Role::Worker);
+    docker.start_agent(0).await;
+    let token = docker.testbed.path("token").display().to_string();
+    docker.testbed.hosts[0].weft(&["init"]).done();
+    docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
+    docker.start_packaged_agent(1).await;
+    docker.testbed.hosts[1].kill();
+    docker.testbed.hosts[1].start(&["--token-file", &token]);
+    docker.agents_know(2).await;
 }

@@ -115,6 +115,13 @@ impl Plugin {
         }
     }
 
+    /// Makes [`Self::follow_names`] connect to the engine without waiting for a plugin call.
+    pub(crate) fn connect_unless_stopped(&self) {
+        if self.engine.exists() && !self.engine_is_stopped() {
+            self.state.engine_runs.send_replace(true);
+        }
+    }
+
     /// Returns whether the system's Docker Engine is stopped, so that an API request might start it
     /// through systemd's socket activation. In that state, its socket exists but its PID file does
     /// not.

@@ -48,9 +48,7 @@ impl Plugin {
                 _ = changes.changed().await;
             }
             drop(self.core.with_node(vips::withdraw_legacy).await);
-            if self.engine.exists() && !self.engine_is_stopped() {
-                self.state.engine_runs.send_replace(true);
-            }
+            self.connect_unless_stopped();
         };
         stop.run_until_cancelled(wait).await;
     }
