@@ -20,12 +20,13 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ErrorKind;
 use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::programs::fast_path::LocalVtep;
+use weft_datapath::routing::uplink;
 use weft_ipam::{BlockPool, ClusterPools};
-use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::fast_path::LocalVtep;
-use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::{Executor, uplink};
-use weft_overlay::{Host, Planner};
+use weft_planner::{Host, Planner};
 
 use crate::access::{AccessSync, HostAccess, LabelPublisher};
 use crate::addresses::Addresses;

@@ -17,8 +17,8 @@ use weft_api::control::{
     NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
+use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
-use weft_overlay::netlink::Namespace;
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;

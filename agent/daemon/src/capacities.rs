@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::sys::sysinfo::sysinfo;
 use weft_agent_client::config::Limits;
-use weft_overlay::netlink::filters::Capacities;
+use weft_datapath::filters::Capacities;
 
 /// The defaults follow the host's memory if the data directory has this file. An installation of
 /// an earlier release lacks it, so an upgrade lowers no limit.

@@ -19,10 +19,10 @@ use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_api::{NetworkId, Stamp};
+use weft_datapath::watch::Changes;
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, Versions, waiting};
-use weft_overlay::netlink::watch::Changes;
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;

@@ -10,8 +10,8 @@ use std::io;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::nft::firewalld::Watcher;
+use weft_datapath::firewall::firewalld::Watcher;
+use weft_datapath::kernel::namespace::Namespace;
 
 use self::bus::{Bus, Interface};
 

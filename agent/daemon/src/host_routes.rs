@@ -1,9 +1,9 @@
 //! Reads the destinations that this host reaches without Weft.
 
 use ipnetwork::IpNetwork;
-use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::uplink;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::routing::uplink;
 
 pub use weft_node::host_routes::*;
 

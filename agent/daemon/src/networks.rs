@@ -17,7 +17,7 @@ use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::ICC_OPTION;
 use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, access};
-use weft_overlay::{PEER_TABLE, PeerRecord};
+use weft_planner::{PEER_TABLE, PeerRecord};
 
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;

@@ -14,9 +14,9 @@ use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
+use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox, SetupMode};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
+use weft_planner::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
 use crate::attachments::ports;
 use crate::clock::now_s;
@@ -312,7 +312,7 @@ fn container_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {
     match (sandbox.placed_by, taken) {
         (PlacedBy::Engine, SetupMode::First) => ContainerEnd::Handed(HandOver::First),
         (PlacedBy::Engine, SetupMode::Again) => ContainerEnd::Handed(HandOver::Adopted),
-        (PlacedBy::Driver, _) => ContainerEnd::Placed(weft_overlay::Sandbox {
+        (PlacedBy::Driver, _) => ContainerEnd::Placed(weft_planner::Sandbox {
             path: sandbox.key.clone().into(),
             ifname: sandbox.ifname.clone(),
             default_route: if sandbox.default_route {

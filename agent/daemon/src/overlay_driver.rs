@@ -14,14 +14,14 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
-use weft_overlay::netlink::NetlinkError;
-use weft_overlay::netlink::executor::PolicyStatus;
-use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
-use weft_overlay::netlink::wireguard::PeerState;
-use weft_overlay::op::Limits;
-use weft_overlay::publish::PublishedPort;
-use weft_overlay::wireguard::{Encryption, PublicKey};
-use weft_overlay::{Addresses, ContainerEnd, PlanError, SyncState};
+use weft_datapath::executor::PolicyStatus;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
+use weft_datapath::kernel::wireguard::PeerState;
+use weft_planner::op::Limits;
+use weft_planner::publish::PublishedPort;
+use weft_planner::wireguard::{Encryption, PublicKey};
+use weft_planner::{Addresses, ContainerEnd, PlanError, SyncState};
 
 mod announcements;
 mod compat;
@@ -96,8 +96,8 @@ pub struct OverlayDriver {
 impl OverlayDriver {
     /// Creates the handle and its task.
     pub fn new(
-        planner: weft_overlay::Planner,
-        executor: weft_overlay::netlink::Executor,
+        planner: weft_planner::Planner,
+        executor: weft_datapath::executor::Executor,
         reconcile_every: Duration,
         vanished: mpsc::Sender<Vanished>,
     ) -> (Self, OverlayTask) {

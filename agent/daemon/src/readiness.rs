@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio_util::task::AbortOnDropHandle;
-use weft_overlay::netlink::connection::response_count;
+use weft_datapath::kernel::connection::response_count;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Half an hour. Periodic requests of other tasks must not extend a stuck start for ever.

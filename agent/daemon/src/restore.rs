@@ -7,10 +7,12 @@ use std::time::Duration;
 use nix::errno::Errno;
 use weft_api::EndpointId;
 use weft_api::control::ControlError;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_networkdb::MemberState;
 use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
-use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::{Namespace, NetlinkError, link, namespace};
 
 use crate::attachments::Attachments;
 use crate::boot::is_of_earlier_boot;
@@ -197,7 +199,7 @@ async fn is_lost(
     if sandbox.placed_by == PlacedBy::Engine {
         // The engine manages the sandbox's path, so do not open it. The later rejoin checks that
         // the endpoint's bridge port still exists in the network's namespace.
-        return Ok(!surviving.contains(&weft_overlay::names::namespace(endpoint.network)));
+        return Ok(!surviving.contains(&weft_planner::names::namespace(endpoint.network)));
     }
     let namespace = match Namespace::open(&sandbox.key) {
         Ok(namespace) => namespace,
@@ -207,7 +209,7 @@ async fn is_lost(
     if is_host(&namespace) {
         return Ok(true);
     }
-    if !surviving.contains(&weft_overlay::names::namespace(endpoint.network)) {
+    if !surviving.contains(&weft_planner::names::namespace(endpoint.network)) {
         return Ok(false);
     }
     let links = async { link::list(&mut Connection::open(&namespace).await?).await };
@@ -262,7 +264,7 @@ mod tests {
         let path = directory.path().join("web");
         let _pinned = namespace::make_pinned(&path).unwrap();
         let (endpoint, sandbox) = (endpoint(), sandbox(&path));
-        let surviving = BTreeSet::from([weft_overlay::names::namespace(endpoint.network)]);
+        let surviving = BTreeSet::from([weft_planner::names::namespace(endpoint.network)]);
         assert!(is_lost(&endpoint, &sandbox, &surviving).await.unwrap());
         // If the network's namespace did not survive, the interface was deleted with it. The
         // sandbox then does not count as lost, and the interface is recreated.

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use weft_agent_client::failure::Failure;
-use weft_overlay::names;
-use weft_overlay::netlink::namespace::list_pinned;
+use weft_datapath::kernel::namespace::list_pinned;
+use weft_planner::names;
 
 use crate::store::{Store, StoreError};
 

@@ -7,7 +7,7 @@ use weft_api::NetworkId;
 use weft_api::driver::{Driver, EventType};
 use weft_networkdb::Entry;
 use weft_node::Node;
-use weft_overlay::PEER_TABLE;
+use weft_planner::PEER_TABLE;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;

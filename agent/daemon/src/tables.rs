@@ -269,7 +269,7 @@ impl Tables {
             return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
                 .with_hint("use another table name"));
         }
-        if table == weft_overlay::PEER_TABLE
+        if table == weft_planner::PEER_TABLE
             || self.subscriptions.tables(definition.id).iter().any(|name| name == table)
         {
             return Err(ControlError::forbidden(format!(
@@ -340,7 +340,7 @@ impl Tables {
         value: &[u8],
     ) -> BTreeMap<String, String> {
         if !self.subscriptions.tables(definition.id).iter().any(|name| name == table)
-            && table != weft_overlay::PEER_TABLE
+            && table != weft_planner::PEER_TABLE
         {
             return BTreeMap::new();
         }

@@ -3,7 +3,7 @@
 
 use anyhow::Context;
 use weft_api::{Space, Write};
-use weft_overlay::wireguard::{PublicKey, Secret};
+use weft_planner::wireguard::{PublicKey, Secret};
 
 use crate::store::Store;
 

@@ -35,8 +35,8 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
-use weft_overlay::mtu::overhead;
-use weft_overlay::netlink::egress::stands_for_default;
+use weft_datapath::routing::egress::stands_for_default;
+use weft_planner::mtu::overhead;
 
 use crate::other_clusters::ForeignHost;
 use crate::stall::Stall;

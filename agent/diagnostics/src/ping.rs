@@ -13,8 +13,8 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep_until, timeout};
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Namespace, NetlinkError};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use packet::{Echo, Family};
 

@@ -2,7 +2,7 @@
 //! same port and uplink. The peer's agent replies to it.
 //!
 //! Requests and replies are sent from an ordinary UDP socket, which can forbid fragmentation. They
-//! arrive at a kernel VXLAN device ([`weft_overlay::netlink::probe`]), so anything that blocks
+//! arrive at a kernel VXLAN device ([`weft_datapath::kernel::probe`]), so anything that blocks
 //! container traffic blocks them too. A node replies only to cluster members, at their advertised
 //! address.
 
@@ -20,7 +20,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
-use weft_overlay::netlink::{Namespace, probe};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::probe;
 
 use frame::{Fragmentation, Frame, Kind};
 use socket::Sender;

@@ -42,9 +42,9 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use weft_datapath::firewall::services::ServiceBackends;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Directory, QueryFlow, Transport, Update, View};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::nft::services::ServiceBackends;
 
 use sandboxes::Sandboxes;
 

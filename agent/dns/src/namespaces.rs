@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 /// Where Docker keeps the namespaces, below /run or /var/run.
 const DOCKER_NAMESPACES: &str = "/run/docker/netns/";

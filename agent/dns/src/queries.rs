@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Directory, Inspection, Transport, View};
-use weft_overlay::netlink::Namespace;
 
 use super::egress::passes;
 use super::socket_pool::{Route, SocketPool};

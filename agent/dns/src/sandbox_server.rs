@@ -8,9 +8,11 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_datapath::firewall::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Sandbox, Upstream};
-use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
-use weft_overlay::netlink::{Connection, Namespace, link};
 
 use super::namespaces::{is_at, is_host_namespace, open};
 use super::queries::Queries;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use weft_overlay::netlink::nft::services::Services;
-use weft_overlay::netlink::{Namespace, NetlinkError};
+use weft_datapath::firewall::services::Services;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::{Shared, namespaces};
 

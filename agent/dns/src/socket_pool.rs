@@ -14,8 +14,8 @@ use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::nft::dns_redirect::MARK;
+use weft_datapath::firewall::dns_redirect::MARK;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::sockets::{DNS, SERVER};
 

@@ -11,9 +11,8 @@ use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::nft::dns_redirect::MARK;
+use weft_datapath::firewall::dns_redirect::MARK;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::engine_lookup;
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use weft_agent_client::failure::Failure;
 use weft_agent_diagnostics::ping::{PingTiming, Probe, Source, Stream};
 use weft_api::control::{DetachRequest, EndpointResource, EndpointState, ListFilter};
-use weft_overlay::netlink::namespace::unpin;
+use weft_datapath::kernel::namespace::unpin;
 
 use super::Options;
 use super::build::Lab;

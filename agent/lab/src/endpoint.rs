@@ -7,8 +7,9 @@ use weft_agent_client::failure::Failure;
 use weft_agent_diagnostics::ping::{Families, PingError, Source};
 use weft_api::Mac;
 use weft_api::control::{AttachRequest, EndpointResource};
-use weft_overlay::netlink::namespace::make_pinned;
-use weft_overlay::netlink::{Connection, Namespace, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, make_pinned};
 
 use super::plan::{EndpointPlan, Inside};
 use super::topology::explain;

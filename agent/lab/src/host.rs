@@ -10,8 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::plan::HostPlan;
 use super::topology::explain;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 /// Timeout for killed processes to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,7 +119,7 @@ fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
 mod tests {
     use std::process::Command;
 
-    use weft_overlay::netlink::namespace::{make_pinned, run_in};
+    use weft_datapath::kernel::namespace::{make_pinned, run_in};
 
     use super::*;
 

@@ -7,11 +7,11 @@
 use nix::errno::Errno;
 use weft_agent_client::failure::Failure;
 use weft_api::Vni;
-use weft_overlay::netlink::namespace::make_pinned;
-use weft_overlay::netlink::{
-    Connection, Namespace, NetlinkError, address, bridge, link, veth, vxlan,
-};
-use weft_overlay::op::{Flooded, Origin, Vxlan};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{Namespace, make_pinned};
+use weft_datapath::kernel::{address, bridge, link, veth, vxlan};
+use weft_planner::op::{Flooded, Origin, Vxlan};
 
 use super::plan::Plan;
 

@@ -19,7 +19,7 @@ use weft_api::control::{
     ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
     SubnetRequest,
 };
-use weft_overlay::netlink::egress::stands_for_default;
+use weft_datapath::routing::egress::stands_for_default;
 
 use crate::cli::{
     KeyValue, NetworkCommand, NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs,

@@ -11,9 +11,11 @@ use weft_api::driver::{
     Driver, DriverError, Interface, JoinResult, NetworkRegistration, Options, Scope,
 };
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Stamp, Subnet, Vni};
-use weft_overlay::netlink::namespace::{make_anonymous, release_directory};
-use weft_overlay::netlink::{Connection, Executor, Namespace, link};
-use weft_overlay::{Host, Planner, names};
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, release_directory};
+use weft_planner::{Host, Planner, names};
 
 pub(crate) const NETWORK: NetworkId = NetworkId::from_bytes([0xda; 16]);
 

@@ -6,10 +6,11 @@ use weft_agent::overlay_driver::Vanished;
 use weft_agent::overlay_driver::options::{ADOPT, HANDOVER};
 use weft_api::driver::{Driver, JoinResult};
 use weft_api::error::Kind;
-use weft_overlay::netlink::namespace::make_anonymous;
-use weft_overlay::netlink::sandbox::{self, Interface};
-use weft_overlay::netlink::{Connection, Namespace, link};
-use weft_overlay::{PEER_TABLE, names};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous};
+use weft_datapath::kernel::sandbox::{self, Interface};
+use weft_planner::{PEER_TABLE, names};
 
 use crate::bed::{Fixture, NETWORK, eid};
 

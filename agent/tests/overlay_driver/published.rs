@@ -10,8 +10,7 @@ use socket2::Socket;
 use weft_agent::overlay_driver::portmap::PORT_MAP;
 use weft_api::driver::{Driver, DriverError, Options};
 use weft_api::error::Kind;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
 
 use crate::bed::{Fixture, NETWORK, Run, eid};
 

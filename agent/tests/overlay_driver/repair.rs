@@ -3,9 +3,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use weft_overlay::names;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_planner::names;
 
 use super::bed::{Fixture, NETWORK, eid};
 use super::published::{connect_to_port, path_of, publish, tcp};

@@ -1,14 +1,14 @@
-//! Maintains [`weft_overlay::netlink::reply_routes`] in the containers that need them.
+//! Maintains [`weft_datapath::routing::reply_routes`] in the containers that need them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_api::{EndpointId, Mac};
+use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
-use weft_overlay::access::Access;
-use weft_overlay::netlink::reply_routes::{self, ReplyRoutes};
+use weft_planner::access::Access;
 
 use crate::engine_api::Containers;
 

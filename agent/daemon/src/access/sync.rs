@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
 use weft_node::access;
-use weft_overlay::access::Access;
+use weft_planner::access::Access;
 
 use super::reply_routes::{self, ReplyRouter};
 use crate::catalog::CatalogHandle;

@@ -6,8 +6,11 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
 use weft_api::control::ControlError;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::{address, link, route};
 use weft_node::endpoints::{Endpoint, Sandbox};
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, route};
 
 use super::Attachments;
 use crate::control::Answer;

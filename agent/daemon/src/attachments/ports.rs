@@ -10,7 +10,7 @@ use weft_agent_client::ports::PortMapping;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_node::endpoints::{Endpoint, Sandbox};
-use weft_overlay::publish::PUBLISHED_MAX;
+use weft_planner::publish::PUBLISHED_MAX;
 
 use crate::control::Answer;
 use crate::errors::driver_error;

@@ -8,10 +8,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use weft_api::control::{EntryCreate, EntryUpdate, TableValue};
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::namespace;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::Outcome;
-use weft_overlay::netlink::{Executor, namespace};
-use weft_overlay::{Host, Planner};
+use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
 use crate::compat::Api;

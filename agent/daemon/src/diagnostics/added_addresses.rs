@@ -9,9 +9,12 @@ use ipnetwork::IpNetwork;
 use weft_agent_diagnostics::doctor;
 use weft_api::Definition;
 use weft_api::control::{AddedAddress, Check, Reach};
+use weft_datapath::kernel::address;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Endpoint, Endpoints};
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address};
-use weft_overlay::{PEER_TABLE, PeerRecord};
+use weft_planner::{PEER_TABLE, PeerRecord};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;

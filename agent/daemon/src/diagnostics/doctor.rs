@@ -18,9 +18,10 @@ use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
 use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{Check, CheckStatus, ListFilter};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::neighbour_tables;
+use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
-use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::{neighbour_tables, uplink};
 
 pub(super) use self::host_paths::HostPaths;
 use super::directory::Directory;

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
+use weft_datapath::executor::Denials;
+use weft_datapath::filters::{Health, ProgramStatus};
+use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
 use weft_node::swarm::has_swarm_ipam;
-use weft_overlay::netlink::executor::Denials;
-use weft_overlay::netlink::filters::{Health, ProgramStatus};
-use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;

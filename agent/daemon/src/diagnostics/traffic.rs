@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use weft_agent_diagnostics::peer_messages::{PeerMessage, Received, chunks};
 use weft_api::NodeId;
 use weft_api::control::{TrafficFlow, TrafficReport};
+use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
-use weft_overlay::netlink::traffic::Traffic;
 
 use super::peer_client::Timeouts;
 use super::{Diagnostics, locked};

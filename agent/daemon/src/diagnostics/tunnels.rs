@@ -16,9 +16,10 @@ use weft_api::control::{
     PingResource,
 };
 use weft_api::{Definition, NodeId};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::routing::uplink::{self, Queue};
 use weft_networkdb::MemberState as Standing;
-use weft_overlay::netlink::uplink::{self, Queue};
-use weft_overlay::netlink::{Connection, Namespace};
 
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::diagnostics::Diagnostics;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use weft_api::NetworkId;
+use weft_datapath::executor::DesiredServices;
 use weft_node::catalog::Catalog;
-use weft_overlay::netlink::executor::DesiredServices;
 
 use crate::catalog::{CatalogHandle, Snapshot};
 use crate::overlay_driver::OverlayDriver;

@@ -10,12 +10,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
+use weft_datapath::kernel::namespace::run_in;
 use weft_node::SERVES_MAX;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
-use weft_overlay::netlink::namespace::run_in;
 
 use super::endpoint_changes::{Change, EndpointChanges};
 use crate::control::Answer;

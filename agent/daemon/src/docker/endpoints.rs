@@ -13,9 +13,10 @@ use weft_api::plugin::network::{
     EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
 };
 use weft_api::{Definition, Mac};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::route;
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
-use weft_overlay::netlink::{Connection, route};
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
 use super::{Plugin, checked_id, first_connections};

@@ -17,8 +17,7 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use weft_agent_dns::namespace;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use crate::dns_state::DnsState;
 

@@ -2,11 +2,11 @@
 
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link::{self, Link};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::route;
 use weft_node::endpoints::{Endpoint, EndpointCommand, Leave, Place, PlacedBy, Sandbox};
-use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::link::{self, Link};
-use weft_overlay::netlink::namespace::Namespace;
-use weft_overlay::netlink::route;
 
 use super::Endpoints;
 use crate::boot::host_boot;

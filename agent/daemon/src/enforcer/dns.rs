@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use weft_agent_client::Answer;
 use weft_api::{Mac, NetworkId};
+use weft_datapath::executor::FlowRecord;
 use weft_names::{EgressFilter, QueryFlow};
 use weft_node::Node;
 use weft_node::endpoints::{EgressProvider, Endpoint};
-use weft_overlay::netlink::executor::FlowRecord;
 use weft_policy::{Class, Port, Protocol, Table, Verdict};
 
 use super::Enforcer;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
 use weft_api::{Mac, NetworkId};
-use weft_overlay::netlink::executor::{FlowEnd, FlowRecord};
+use weft_datapath::executor::{FlowEnd, FlowRecord};
 use weft_policy::{MESH_MAC, Perimeter, Port, Publisher, Selector, Topology, Verdict, Zone};
 
 use super::Networks;

@@ -13,12 +13,13 @@ use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_dns::name_servers;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, NetworkOverlap};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::routing::egress::unreachable;
+use weft_datapath::routing::{blocking_routes, exempt_addresses};
+use weft_datapath::watch::Changes;
 use weft_node::Node;
-use weft_overlay::netlink::egress::unreachable;
-use weft_overlay::netlink::watch::Changes;
-use weft_overlay::netlink::{
-    Connection, Namespace, NetlinkError, blocking_routes, exempt_addresses,
-};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weft_api::Definition;
-use weft_overlay::netlink::link::Link;
-use weft_overlay::netlink::neighbour_tables::{self, LowThreshold};
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, uplink};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::link::Link;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::neighbour_tables::{self, LowThreshold};
+use weft_datapath::routing::uplink;
 
 use crate::core::CoreHandle;
 use crate::overlay_driver::OverlayDriver;
@@ -87,7 +90,7 @@ impl Uplink {
     /// encapsulation overhead.
     pub(crate) fn largest_mtu(&self, driver: &str) -> u32 {
         let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
-        let overhead = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
+        let overhead = weft_planner::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
         self.mtu().saturating_sub(overhead)
     }
 }

@@ -12,9 +12,10 @@ use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
 use weft_api::control::{Check, EncryptedTunnel, MemberState, NetworkResource};
+use weft_datapath::kernel::namespace::{self, Namespace};
+use weft_datapath::kernel::wireguard;
 use weft_node::Node;
-use weft_overlay::netlink::{Namespace, namespace, wireguard};
-use weft_overlay::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
+use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;

@@ -9,9 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use weft_api::Definition;
 use weft_api::control::ControlError;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::route;
 use weft_node::endpoints::{Endpoint, Sandbox};
-use weft_overlay::netlink::{Connection, route};
-use weft_overlay::op::Route;
+use weft_planner::op::Route;
 
 use crate::control::Answer;
 use crate::endpoints::sandboxes::open;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_overlay::op::KernelOp;
+use weft_planner::op::KernelOp;
 
 /// Maximum number of queued announcements, including repeats.
 const WAITING_MAX: usize = 1024;
@@ -112,7 +112,7 @@ fn subject(op: &KernelOp) -> Option<(&str, IpAddr)> {
 #[cfg(test)]
 mod tests {
     use weft_api::Mac;
-    use weft_overlay::op::Neighbour;
+    use weft_planner::op::Neighbour;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use weft_agent_diagnostics::trace::side::Kernel;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, NetworkId};
-use weft_overlay::ContainerEnd;
+use weft_planner::ContainerEnd;
 
 use super::{OverlayDriver, OverlayTask};
 use crate::journal::Journal;

@@ -11,7 +11,7 @@ use weft_api::driver::{
 };
 use weft_api::error::Error;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_overlay::{Addresses, ContainerEnd, PEER_TABLE, names};
+use weft_planner::{Addresses, ContainerEnd, PEER_TABLE, names};
 
 use super::options::{definition_from, far_end_from, limits_from, stamp_from};
 use super::{OverlayDriver, portmap};
@@ -170,7 +170,7 @@ impl Driver for OverlayDriver {
         key: &str,
         value: &[u8],
     ) -> (String, BTreeMap<String, String>) {
-        weft_overlay::decode_table_entry(table, key, value)
+        weft_planner::decode_table_entry(table, key, value)
     }
 
     fn network_type(&self) -> &str {

@@ -10,8 +10,8 @@ use serde_json::Value;
 use weft_api::driver::{IpamData, Options};
 use weft_api::error::Error;
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
-use weft_overlay::op::{Limit, Limits};
-use weft_overlay::{ContainerEnd, DefaultRoute, HandOver, Sandbox};
+use weft_planner::op::{Limit, Limits};
+use weft_planner::{ContainerEnd, DefaultRoute, HandOver, Sandbox};
 
 pub use weft_agent_client::network_options::{INTERNAL, MTU, VXLAN_IDS};
 

@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use weft_api::driver::Options;
 use weft_api::error::Error;
-use weft_overlay::PlanError;
-use weft_overlay::publish::{HostPort, PUBLISHED_MAX, PortRequest, Protocol, PublishedPort};
+use weft_planner::PlanError;
+use weft_planner::publish::{HostPort, PUBLISHED_MAX, PortRequest, Protocol, PublishedPort};
 
 /// Option with the ports to publish. In endpoint info, it lists the published ports.
 pub const PORT_MAP: &str = "com.docker.network.portmap";

@@ -10,14 +10,15 @@ use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_overlay::FailedHosts;
-use weft_overlay::access::Access;
-use weft_overlay::netlink::executor::{
-    AccessStatus, BalancerStatus, DesiredServices, Eviction, FlowRecord, PolicyStatus, TableKind,
+use weft_datapath::executor::{
+    AccessStatus, BalancerStatus, DesiredServices, Eviction, Executor, FlowRecord, PolicyStatus,
+    TableKind,
 };
-use weft_overlay::netlink::filters::{FlowReader, ProgramStatus, Trigger};
-use weft_overlay::netlink::{Executor, NetlinkError};
-use weft_overlay::publish::{Protocol, PublishedPort};
+use weft_datapath::filters::{FlowReader, ProgramStatus, Trigger};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_planner::FailedHosts;
+use weft_planner::access::Access;
+use weft_planner::publish::{Protocol, PublishedPort};
 use weft_policy::Table;
 
 use super::task::Departure;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weft_overlay::netlink::fast_path;
-use weft_overlay::{Conflict, Kind};
+use weft_datapath::programs::fast_path;
+use weft_planner::{Conflict, Kind};
 
 /// The data path's status.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -20,12 +20,13 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_overlay::netlink::filters::Trigger;
-use weft_overlay::netlink::watch::Changes;
-use weft_overlay::netlink::{Executor, NetlinkError};
-use weft_overlay::observed::Observed;
-use weft_overlay::op::KernelOp;
-use weft_overlay::{
+use weft_datapath::executor::Executor;
+use weft_datapath::filters::Trigger;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::watch::Changes;
+use weft_planner::observed::Observed;
+use weft_planner::op::KernelOp;
+use weft_planner::{
     ContainerEnd, HandOver, PEER_TABLE, PlanError, Planner, Subject, SyncState, names,
 };
 

@@ -3,7 +3,7 @@
 use weft_api::Definition;
 use weft_api::access::PortMapping;
 use weft_api::control::Check;
-use weft_overlay::netlink::executor::AccessStatus;
+use weft_datapath::executor::AccessStatus;
 
 /// Reports this host's problems with exposed networks and published service ports. `is_used` is
 /// whether the cluster has any exposed network or published service.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use weft_api::control::{Check, ContainerResource};
-use weft_overlay::netlink::executor::{Eviction, TableKind};
+use weft_datapath::executor::{Eviction, TableKind};
 
 use super::{RECENT, short};
 

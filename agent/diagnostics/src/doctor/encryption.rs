@@ -3,7 +3,7 @@
 use weft_agent_client::network_options;
 use weft_api::Definition;
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::NetlinkError;
+use weft_datapath::kernel::error::NetlinkError;
 
 /// The first release of Linux that has WireGuard.
 const WIREGUARD_SINCE: (u32, u32) = (5, 6);

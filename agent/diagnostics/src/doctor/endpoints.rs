@@ -8,7 +8,7 @@ use weft_agent_client::views::ServiceView;
 use weft_api::control::{
     AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
 };
-use weft_overlay::netlink::executor::BalancerStatus;
+use weft_datapath::executor::BalancerStatus;
 
 use crate::health::pools::PoolUsage;
 

@@ -2,7 +2,7 @@
 //! fails.
 
 use weft_api::control::Check;
-use weft_overlay::netlink::fast_path::{Obstacle, Status};
+use weft_datapath::programs::fast_path::{Obstacle, Status};
 
 /// Describes the fast path's status. `failure` is the reason why it is unavailable or restricted.
 pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {

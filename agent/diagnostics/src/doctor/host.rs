@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::neighbour_tables::LowThreshold;
+use weft_datapath::kernel::neighbour_tables::LowThreshold;
 
 /// Reports that firewalld rejects egress traffic, with the command that allows it.
 pub fn firewalld(networks: &[NetworkResource]) -> Check {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
+use weft_datapath::routing::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
 
 const LISTED_MAX: usize = 6;
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::text::{closest, nearest};
 use weft_api::control::Check;
-use weft_overlay::netlink::executor::PolicyStatus;
+use weft_datapath::executor::PolicyStatus;
 use weft_policy::{Gaps, Selector, Topology};
 
 const LISTED_MAX: usize = 4;

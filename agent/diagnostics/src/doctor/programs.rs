@@ -1,7 +1,7 @@
 //! Reports the health of the eBPF programs.
 
 use weft_api::control::Check;
-use weft_overlay::netlink::filters::{Health, ProgramStatus};
+use weft_datapath::filters::{Health, ProgramStatus};
 
 /// Warns about each failing program. A host without eBPF is healthy; the checks of the features
 /// that it uses report what it lacks.

@@ -273,7 +273,7 @@ fn services_that_are_not_reached_are_named_with_the_reason() {
 #[test]
 fn missing_wireguard_fails_only_with_encrypted_networks() {
     use crate::doctor::encryption::{host_support, ignored_encryption, remedy};
-    use weft_overlay::netlink::NetlinkError;
+    use weft_datapath::kernel::error::NetlinkError;
     let plain = network("plain", "10.1.0.0/24", None);
     let asked = BTreeMap::from([("encrypted".to_owned(), String::new())]);
     let unencrypted = NetworkResource { options: asked, ..network("old", "10.2.0.0/24", None) };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
-use weft_overlay::netlink::uplink::Queue;
+use weft_datapath::routing::uplink::Queue;
 
 use crate::tunnels::{Fault, Path};
 

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use weft_overlay::netlink::{Connection, address, link, veth};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{address, link, veth};
 
 use super::*;
 

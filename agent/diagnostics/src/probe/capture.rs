@@ -13,8 +13,7 @@ use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockFilter, Socket, Type};
 use weft_agent_client::views::{Port, Protocol};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The maximum number of connections in one capture.
 pub const FLOWS_MAX: usize = 64;

@@ -10,8 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 use weft_agent_client::views::Protocol;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// Timeout for the TCP handshake. It allows for the first retransmission of the SYN, which happens
 /// after one second.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_agent_client::views::Protocol;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::sockets::read;
 

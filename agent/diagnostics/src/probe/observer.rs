@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Protocol;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::capture::{Capture, Flows, Sighting};
 use super::connection::DATAGRAMS;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, open, openat, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fstat};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 /// The maximum size of a file that is read.
 const FILE_BYTES_MAX: u64 = 4 << 20;

@@ -11,8 +11,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use weft_api::control::TraceHop;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The address of Weft's and Docker's DNS server in each container.
 pub const WEFT_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

@@ -5,8 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use weft_agent_client::views::Protocol;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// This constant and the following ones are the kernel's socket states
 /// (`include/net/tcp_states.h`). An unconnected UDP socket is in the state `CLOSE`.

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 use weft_api::control::TraceHop;
-use weft_overlay::netlink::neigh::CachedNeighbour;
-use weft_overlay::netlink::route::RouteLookup;
-use weft_overlay::observed::{ObservedNamespace, ObservedVxlan};
-use weft_overlay::op::KernelOp;
+use weft_datapath::kernel::neigh::CachedNeighbour;
+use weft_datapath::kernel::route::RouteLookup;
+use weft_planner::observed::{ObservedNamespace, ObservedVxlan};
+use weft_planner::op::KernelOp;
 
 use super::{Hops, Ping, listed};
 use crate::doctor::tunnels::{self, Outcome, PeerProbe};

@@ -2,10 +2,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{Mac, Vni};
-use weft_overlay::netlink::neigh::CachedNeighbour;
-use weft_overlay::netlink::route::RouteLookup;
-use weft_overlay::observed::{ObservedPort, ObservedVxlan};
-use weft_overlay::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
+use weft_datapath::kernel::neigh::CachedNeighbour;
+use weft_datapath::kernel::route::RouteLookup;
+use weft_planner::observed::{ObservedPort, ObservedVxlan};
+use weft_planner::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
 
 use super::report::{HostResult, report};
 use super::side::{

@@ -18,7 +18,7 @@
 
 use etherparse::{EtherType, Ethernet2Header};
 use weft_api::NodeId;
-use weft_overlay::netlink::probe::VNI;
+use weft_datapath::kernel::probe::VNI;
 
 /// The Ethernet type of probes: the "local experimental" value (IEEE 802, 9.2.3), which no kernel
 /// protocol handles.

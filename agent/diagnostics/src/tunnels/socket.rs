@@ -9,8 +9,7 @@ use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
 use socket2::{Domain, Protocol, Socket, Type};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::frame::Fragmentation;
 

@@ -5,7 +5,10 @@ use cni::types::CniResult;
 use cni::types::v100::{Interface, IpConfig, Result as Added};
 use weft_agent_client::failure::Failure;
 use weft_agent_lab::interrupted;
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::Namespace;
 
 use crate::cli::PodAddArgs;
 use crate::commands::output;

@@ -7,7 +7,8 @@ use cni::types::v100;
 use serde::Serialize;
 use sha2::{Digest, Sha512};
 use weft_agent_client::failure::Failure;
-use weft_overlay::netlink::{Namespace, NetlinkError};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
 
 use crate::cli::{PodNetworkArgs, PodTargetArgs, PodValueArgs};
 use crate::commands::endpoint;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weft_api::EndpointId;
 use weft_node::{NAMES_TABLE, Node};
-use weft_overlay::{Claimant, Conflict, Subject};
+use weft_planner::{Claimant, Conflict, Subject};
 
 use crate::diagnostics::Diagnostics;
 

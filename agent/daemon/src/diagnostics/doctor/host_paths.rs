@@ -7,9 +7,11 @@ use tokio::sync::Mutex;
 use weft_agent_diagnostics::doctor::{self, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::host_paths::{Probe, check_routing, probe_firewall};
-use weft_overlay::netlink::nft::{Handled, forward_policy};
-use weft_overlay::netlink::{Namespace, NetlinkError, uplink};
+use weft_datapath::firewall::{Handled, forward_policy};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::routing::host_paths::{Probe, check_routing, probe_firewall};
+use weft_datapath::routing::uplink;
 
 /// How long quick checks, which the web UI repeats, reuse the results of the firewall probes.
 const PROBES_AGE_MAX: Duration = Duration::from_secs(30);

@@ -11,7 +11,7 @@ use weft_agent_diagnostics::host_probe::HostProbe;
 use weft_agent_diagnostics::tunnels::Peer;
 use weft_api::NodeId;
 use weft_networkdb::MemberState;
-use weft_overlay::FailedHosts;
+use weft_planner::FailedHosts;
 
 use super::tunnels::{Kind, SMALL_BYTES};
 use crate::diagnostics::{Diagnostics, locked};

@@ -6,9 +6,12 @@ use std::net::IpAddr;
 use weft_agent_diagnostics::doctor::policy::Bypass;
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::{Mac, NetworkId};
+use weft_datapath::filters::engine_interfaces;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::{address, link, route};
 use weft_node::endpoints::Endpoint;
-use weft_overlay::netlink::filters::engine_interfaces;
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, route};
 use weft_policy::{Interface, Port, Protocol, Topology, Via, Zone};
 
 use crate::control::Answer;

@@ -10,7 +10,7 @@ use weft_api::control::{ContainerResource, HopState, TraceEnd, TraceHop};
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
 use weft_node::access;
-use weft_overlay::access::PublishedService;
+use weft_planner::access::PublishedService;
 use weft_policy::Binding;
 
 use super::policy::port_of;

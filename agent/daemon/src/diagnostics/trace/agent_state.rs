@@ -21,7 +21,7 @@ use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_node::Node;
-use weft_overlay::{PEER_TABLE, PeerRecord, names};
+use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
 use crate::containers::containers;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::peer_messages::Observations;
 use weft_api::EndpointId;
-use weft_overlay::publish;
+use weft_planner::publish;
 
 use super::targets::{Server, Target};
 use crate::diagnostics::Diagnostics;

@@ -20,7 +20,7 @@ use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_api::control::{ControlError, TraceHop};
 use weft_api::{EndpointId, NodeId};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::client::Client;
 use super::ends::{end, matching};

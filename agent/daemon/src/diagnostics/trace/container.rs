@@ -6,9 +6,12 @@ use std::path::Path;
 
 use weft_agent_diagnostics::trace::side::{ContainerState, Interface};
 use weft_api::Mac;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::link::{self, Link};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::{address, neigh, route};
 use weft_node::endpoints::{Endpoint, PlacedBy};
-use weft_overlay::netlink::link::Link;
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, neigh, route};
 
 /// Identifies an endpoint's interface in its namespace.
 pub(super) struct InterfaceId {

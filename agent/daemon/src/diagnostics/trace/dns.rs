@@ -11,8 +11,8 @@ use weft_agent_diagnostics::probe::resolver::{
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::EndpointId;
 use weft_api::control::{ControlError, HopState};
+use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{PlacedBy, Sandbox};
-use weft_overlay::netlink::Namespace;
 use weft_policy::{Port, Protocol};
 
 use crate::control::Answer;

@@ -16,7 +16,7 @@ use weft_agent_diagnostics::tunnels::Path;
 use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::{Definition, NodeId};
 use weft_node::endpoints::Endpoint;
-use weft_overlay::names;
+use weft_planner::names;
 
 use super::access::fault;
 use super::agent_state::{PROPAGATION_DELAY, RemoteEndpoint};

@@ -15,10 +15,11 @@ use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::observe_network;
 use weft_node::Node;
-use weft_overlay::names;
-use weft_overlay::netlink::{Namespace, observe_network};
-use weft_overlay::observed::ObservedNamespace;
+use weft_planner::names;
+use weft_planner::observed::ObservedNamespace;
 
 use super::container;
 use super::ends::{End, Pair, Paired, Resolved, describe, matching, own, pair};

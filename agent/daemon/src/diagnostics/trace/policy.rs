@@ -12,7 +12,7 @@ use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_agent_diagnostics::trace::locate::BY_PING;
 use weft_api::NetworkId;
 use weft_api::control::{HopState, TraceHop};
-use weft_overlay::netlink::executor::FlowRecord;
+use weft_datapath::executor::FlowRecord;
 use weft_policy::{Decision, Port, Predictor, Protocol, Selector, Site, Topology, Verdict, Zone};
 
 use crate::control::Answer;

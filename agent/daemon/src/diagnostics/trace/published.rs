@@ -13,7 +13,7 @@ use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::summary::Tested;
 use weft_api::control::ContainerResource;
 use weft_api::{NetworkId, NodeId};
-use weft_overlay::access::PublishedService;
+use weft_planner::access::PublishedService;
 
 use super::record::observation;
 use super::targets::{Host, Server, TARGETS_MAX, Target};

@@ -15,11 +15,12 @@ use weft_agent_diagnostics::trace::side::{
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
 use weft_api::control::{HopState, TraceHop};
 use weft_api::{Definition, Mac};
+use weft_datapath::firewall::Handled;
+use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
-use weft_overlay::names;
-use weft_overlay::netlink::nft::Handled;
-use weft_overlay::netlink::nft::drop_rules::{Packets, dropping_chain};
-use weft_overlay::netlink::{Namespace, uplink};
+use weft_planner::names;
 
 use super::container::{self, InterfaceId};
 

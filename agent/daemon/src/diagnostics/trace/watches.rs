@@ -14,7 +14,7 @@ use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::observer::{Observer, Role};
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NodeId};
-use weft_overlay::netlink::nft::drop_rules::{Packets, dropping_chain};
+use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
 
 use crate::control::Answer;
 use crate::diagnostics::peer_client::Timeouts;

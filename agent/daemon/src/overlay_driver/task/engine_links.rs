@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use weft_api::Mac;
-use weft_overlay::netlink::filters::{EngineSandboxes, Trigger};
-use weft_overlay::netlink::watch::Changes;
+use weft_datapath::filters::{EngineSandboxes, Trigger};
+use weft_datapath::watch::Changes;
 
 use super::{OverlayTask, RestoreState, Sandbox};
 

@@ -5,8 +5,8 @@ use weft_agent_diagnostics::trace::side::Kernel;
 use weft_api::NetworkId;
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
-use weft_overlay::names;
-use weft_overlay::op::KernelOp;
+use weft_planner::names;
+use weft_planner::op::KernelOp;
 
 use super::{OverlayTask, RestoreState, netlink_error};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_overlay::netlink::traffic::Traffic;
+use weft_datapath::kernel::traffic::Traffic;
 
 use super::OverlayTask;
 

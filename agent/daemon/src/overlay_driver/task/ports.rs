@@ -2,9 +2,9 @@
 
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_overlay::PlanError;
-use weft_overlay::netlink::NetlinkError;
-use weft_overlay::publish::PUBLISHED_MAX;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_planner::PlanError;
+use weft_planner::publish::PUBLISHED_MAX;
 
 use super::{
     Completion, DriverError, GracePeriod, OverlayTask, PortBinding, Reply, RestoreState,

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
-use weft_overlay::netlink::connection::response_count;
-use weft_overlay::netlink::filters::Trigger;
-use weft_overlay::netlink::watch::Notification;
-use weft_overlay::{Drift, SyncState, names};
+use weft_datapath::filters::Trigger;
+use weft_datapath::kernel::connection::response_count;
+use weft_datapath::watch::Notification;
+use weft_planner::{Drift, SyncState, names};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};

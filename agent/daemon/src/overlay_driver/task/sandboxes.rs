@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use weft_overlay::observed::Observed;
-use weft_overlay::{ContainerEnd, HandOver, names};
+use weft_planner::observed::Observed;
+use weft_planner::{ContainerEnd, HandOver, names};
 
 use super::{OverlayTask, Vanished};
 
