@@ -57,7 +57,7 @@ use weft_agent_client::config::{Config, Limits};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::may_be_token;
 
-use crate::cli::{Command, DoctorScope, Invocation};
+use crate::cli::{Extended, Invocation};
 
 pub use names::answer_shell;
 
@@ -117,26 +117,7 @@ where
 }
 
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
-    let is_agent = match invocation {
-        Invocation::Released(command) => matches!(**command, Command::Agent(_)),
-        Invocation::Bugreport(_)
-        | Invocation::Doctor(..)
-        | Invocation::ForgetFailed(..)
-        | Invocation::Evict(_)
-        | Invocation::Expose(_)
-        | Invocation::Flows(_)
-        | Invocation::Invite(_)
-        | Invocation::Quorum(_)
-        | Invocation::Policy(_)
-        | Invocation::KubernetesInstall(..)
-        | Invocation::NomadInstall(_)
-        | Invocation::ServiceCreate(..)
-        | Invocation::Unexpose(_)
-        | Invocation::ServiceInspect(_)
-        | Invocation::Swarm(_)
-        | Invocation::Version(_) => false,
-    };
-    let built = if is_agent {
+    let built = if matches!(invocation, Invocation::Agent(_)) {
         Builder::new_multi_thread().worker_threads(AGENT_THREADS).enable_all().build()
     } else {
         Builder::new_current_thread().enable_all().build()
@@ -148,56 +129,48 @@ async fn dispatch<S>(invocation: Invocation, serve: S) -> Result<(), Failure>
 where
     S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
-    let command = match invocation {
-        Invocation::Bugreport(args) => return bugreport::exec(args).await,
-        Invocation::Doctor(args, scope) => return doctor::exec(args, scope).await,
-        Invocation::ForgetFailed(args, flags) => return forget::failed(args, flags).await,
-        Invocation::Evict(args) => return evict::exec(args).await,
-        Invocation::Expose(args) => return expose::exec(args).await,
-        Invocation::Flows(args) => return flows::exec(args).await,
-        Invocation::Quorum(args) => return quorum::exec(args.command).await,
-        Invocation::Invite(args) => return invite::exec(args).await,
-        Invocation::Policy(args) => return policy::exec(args).await,
-        Invocation::Unexpose(args) => return expose::undo(args).await,
-        Invocation::KubernetesInstall(args, pods) => {
-            return cni::install_for_kubernetes(&args, &pods.subnet).await;
+    match invocation {
+        Invocation::Agent(args) => agent::exec(&args, serve).await,
+        Invocation::Init(args) => init::exec(args).await,
+        Invocation::Token(args) => token::exec(args).await,
+        Invocation::Join(args) => join::exec(args).await,
+        Invocation::Leave(args) => leave::exec(args).await,
+        Invocation::Forget(Extended { args, flags }) if flags.failed => {
+            forget::failed(args, flags).await
         }
-        Invocation::ServiceCreate(args, options) => return service::create(args, options).await,
-        Invocation::NomadInstall(args) => return cni::install_for_nomad(&args),
-        Invocation::ServiceInspect(args) => return service::inspect(args).await,
-        Invocation::Swarm(args) => return swarm::exec(args.command).await,
-        Invocation::Version(args) => return version::exec(&args),
-        Invocation::Released(command) => *command,
-    };
-    match command {
-        Command::Agent(args) => agent::exec(&args, serve).await,
-        Command::Init(args) => init::exec(args).await,
-        Command::Token(args) => token::exec(args).await,
-        Command::Join(args) => join::exec(args).await,
-        Command::Leave(args) => leave::exec(args).await,
-        Command::Forget(args) => forget::exec(args).await,
-        Command::Key(args) => key::exec(args.command).await,
-        Command::Members(args) => members::exec(args).await,
-        Command::Ping(args) => ping::exec(args).await,
-        Command::Trace(args) => trace::exec(args).await,
-        Command::Traffic(args) => traffic::exec(args).await,
-        Command::Status(args) => status::exec(args).await,
-        Command::Doctor(args) => doctor::exec(args, DoctorScope::default()).await,
-        Command::Events(args) => events::exec(args).await,
-        Command::Ui(args) => ui::exec(args).await,
-        Command::Network(args) => network::exec(args.command).await,
-        Command::Attach(args) => attach::exec(args).await,
-        Command::Detach(args) => detach::exec(args).await,
-        Command::Endpoint(args) => endpoint::exec(args.command).await,
-        Command::Ps(args) => ps::exec(args).await,
-        Command::Resolve(args) => resolve::exec(args).await,
-        Command::Service(args) => service::exec(args.command).await,
-        Command::Ipam(args) => ipam::exec(args.command).await,
-        Command::Table(args) => table::exec(args.command).await,
-        Command::Lab(args) => lab::exec(args.command).await,
-        Command::Pod(args) => pod::exec(args.command).await,
-        Command::Cni(args) => cni::exec(args.command),
-        Command::Completions(args) => completions::exec(&args),
-        Command::Man(args) => man::exec(&args),
+        Invocation::Forget(Extended { args, .. }) => forget::exec(args).await,
+        Invocation::Key(args) => key::exec(args.command).await,
+        Invocation::Members(args) => members::exec(args).await,
+        Invocation::Ping(args) => ping::exec(args).await,
+        Invocation::Trace(args) => trace::exec(args).await,
+        Invocation::Traffic(args) => traffic::exec(args).await,
+        Invocation::Status(args) => status::exec(args).await,
+        Invocation::Doctor(Extended { args, flags }) => doctor::exec(args, flags).await,
+        Invocation::Events(args) => events::exec(args).await,
+        Invocation::Ui(args) => ui::exec(args).await,
+        Invocation::Network(command) => network::exec(command).await,
+        Invocation::Attach(args) => attach::exec(args).await,
+        Invocation::Detach(args) => detach::exec(args).await,
+        Invocation::Endpoint(args) => endpoint::exec(args.command).await,
+        Invocation::Ps(args) => ps::exec(args).await,
+        Invocation::Resolve(args) => resolve::exec(args).await,
+        Invocation::Service(command) => service::exec(command).await,
+        Invocation::Ipam(args) => ipam::exec(args.command).await,
+        Invocation::Table(args) => table::exec(args.command).await,
+        Invocation::Lab(args) => lab::exec(args.command).await,
+        Invocation::Pod(args) => pod::exec(args.command).await,
+        Invocation::Cni(command) => cni::exec(command).await,
+        Invocation::Completions(args) => completions::exec(&args),
+        Invocation::Man(args) => man::exec(&args),
+        Invocation::Evict(args) => evict::exec(args).await,
+        Invocation::Invite(args) => invite::exec(args).await,
+        Invocation::Quorum(args) => quorum::exec(args.command).await,
+        Invocation::Bugreport(args) => bugreport::exec(args).await,
+        Invocation::Expose(args) => expose::exec(args).await,
+        Invocation::Unexpose(args) => expose::undo(args).await,
+        Invocation::Policy(args) => policy::exec(args).await,
+        Invocation::Flows(args) => flows::exec(args).await,
+        Invocation::Swarm(args) => swarm::exec(args.command).await,
+        Invocation::Version(args) => version::exec(&args),
     }
 }

@@ -224,7 +224,7 @@ pub struct DoctorArgs {
 
 // Selects the nodes that `weft doctor` checks. This is not a doc comment, because clap would use a
 // doc comment as the command's help text.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct DoctorScope {
     /// Check this node instead of the local one: its name, ID or ID prefix
     #[arg(value_parser = super::value::name)]

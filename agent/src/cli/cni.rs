@@ -2,31 +2,22 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, Args, Subcommand};
+use clap::{Args, Subcommand};
 
 use crate::cli::value::cni_name;
-use crate::cli::{Connection, Output};
+use crate::cli::{Connection, Extended, Output};
 
-/// The id of the flag `--nomad`. The flag is not a field of [`CniInstallArgs`], because adding a
-/// field to that public struct would be a breaking change.
-pub(super) const NOMAD: &str = "nomad";
 /// The default of Nomad's `cni_config_dir`.
 const NOMAD_CONF_DIR: &str = "/opt/cni/config";
 
-/// Adds `--nomad` to `weft cni install`.
-pub(super) fn with_nomad(install: clap::Command) -> clap::Command {
-    let help = format!("Configure DNS and published ports for Nomad, in {NOMAD_CONF_DIR}");
-    install
-        .arg(Arg::new(NOMAD).long(NOMAD).action(ArgAction::SetTrue).help(help))
-        .mut_arg("conf_dir", |conf_dir| conf_dir.default_value_if(NOMAD, "true", NOMAD_CONF_DIR))
-}
-
-// The flags of `weft cni install` for Kubernetes. This is not a doc comment, because clap would use
-// a doc comment as the command's help text.
+// The flags of `weft cni install` that select a runtime. This is not a doc comment, because clap
+// would use a doc comment as the command's help text.
 #[derive(Debug, Args)]
-pub(crate) struct KubernetesArgs {
+pub(crate) struct RuntimeFlags {
+    #[arg(long, help = format!("Configure DNS and published ports for Nomad, in {NOMAD_CONF_DIR}"))]
+    pub(crate) nomad: bool,
     /// Make the network this node's pod network: create it, and expose it to the host
-    #[arg(long, requires = "subnet", conflicts_with = NOMAD)]
+    #[arg(long, requires = "subnet", conflicts_with = "nomad")]
     pub(crate) kubernetes: bool,
     /// The cluster's pod range, as in kube-proxy's --cluster-cidr; one per address family
     #[arg(long, value_name = "CIDR", requires = "kubernetes", value_delimiter = ',')]
@@ -37,19 +28,11 @@ pub(crate) struct KubernetesArgs {
 ///
 /// Container Network Interface (CNI) runtimes include containerd, CRI-O, Nomad and nerdctl. The
 /// `weft-cni` plugin is the `weft` binary under another name.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft cni install")]
-pub struct CniArgs {
-    /// The subcommand.
-    #[command(subcommand)]
-    pub command: CniCommand,
-}
-
-/// The commands of `weft cni`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum CniCommand {
-    Install(CniInstallArgs),
+#[command(after_help = "Examples:\n  weft cni install")]
+pub(crate) enum CniInvocation {
+    #[command(mut_arg("conf_dir", |arg| arg.default_value_if("nomad", "true", NOMAD_CONF_DIR)))]
+    Install(Extended<CniInstallArgs, RuntimeFlags>),
 }
 
 /// Installs the `weft-cni` plugin and a network configuration.

@@ -2,35 +2,25 @@
 
 use std::net::IpAddr;
 
-use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
+use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
-use weft_agent_client::docker_networks::DOCKER_OPTION;
 
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
-use crate::cli::{Connection, Output};
+use crate::cli::{Connection, Extended, Output};
 
 /// Creates, lists, inspects and removes networks.
 ///
 /// You can create a network on any node and use it by name on every node. You can refer to a
 /// network by its name, its ID or a prefix of its ID.
-#[derive(Debug, Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   weft network create blue
   weft network ls
   weft network inspect blue --verbose
   weft network rm blue")]
-pub struct NetworkArgs {
-    /// The subcommand.
-    #[command(subcommand)]
-    pub command: NetworkCommand,
-}
-
-/// The commands of `weft network`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
-#[derive(Debug, Subcommand)]
-pub enum NetworkCommand {
-    Create(NetworkCreateArgs),
+pub(crate) enum NetworkInvocation {
+    Create(Extended<NetworkCreateArgs, DockerFlag>),
     Ls(NetworkLsArgs),
     Inspect(NetworkInspectArgs),
     Rm(NetworkRmArgs),
@@ -111,16 +101,7 @@ pub(crate) struct DockerFlag {
     /// Also create the network in the Docker Engine of every host, now and later. On a Swarm
     /// manager, create one attachable Swarm network instead
     #[arg(long, display_order = 0)]
-    docker: bool,
-}
-
-/// Parses `weft network create`, in which `--docker` stands for a network option.
-pub(super) fn parse_create(matches: &ArgMatches) -> Result<NetworkArgs, clap::Error> {
-    let mut args = NetworkCreateArgs::from_arg_matches(matches)?;
-    if DockerFlag::from_arg_matches(matches)?.docker {
-        args.options.push(KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() });
-    }
-    Ok(NetworkArgs { command: NetworkCommand::Create(args) })
+    pub(crate) docker: bool,
 }
 
 /// Lists the cluster's networks.

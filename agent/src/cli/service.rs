@@ -7,33 +7,25 @@ use ipnetwork::IpNetwork;
 use weft_api::access::PortMapping;
 
 use crate::cli::value::name;
-use crate::cli::{Connection, Output};
+use crate::cli::{Connection, Extended, Output};
 
 /// Manages load-balanced services.
 ///
 /// A service is one virtual IP address for all containers that share a name, on any host. These
 /// containers are its backends. Each new connection goes to a random healthy backend. Clients keep
 /// using the same DNS name, which now resolves to the virtual IP address.
-#[derive(Debug, Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   weft service create web --network blue --port 80
   weft service ls
   weft service inspect web
   weft service rm web --network blue")]
-pub struct ServiceArgs {
-    /// The subcommand.
-    #[command(subcommand)]
-    pub command: ServiceCommand,
-}
-
-/// The commands of `weft service`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
-#[derive(Debug, Subcommand)]
-pub enum ServiceCommand {
-    Create(ServiceCreateArgs),
+pub(crate) enum ServiceInvocation {
+    Create(Extended<ServiceCreateArgs, ServiceOptions>),
     Ls(ServiceLsArgs),
     Rm(ServiceRmArgs),
+    Inspect(ServiceInspectArgs),
 }
 
 /// Creates a load-balanced virtual IP address for all containers that share a name.
@@ -69,7 +61,7 @@ pub struct ServiceCreateArgs {
 
 // Additional flags of `weft service create`. This is not a doc comment, because clap would use a
 // doc comment as the command's help text.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct ServiceOptions {
     /// Fixed virtual IP address; can be given once for IPv4 and once for IPv6
     #[arg(long, value_name = "ADDRESS")]

@@ -1,5 +1,9 @@
 use super::*;
 
+fn parsed(line: &[&str]) -> Result<Invocation, clap::Error> {
+    Invocation::parse(&line.iter().map(OsString::from).collect::<Vec<_>>())
+}
+
 fn command() -> clap::Command {
     definition()
 }
@@ -166,7 +170,7 @@ fn valid_command_lines_parse_and_invalid_ones_are_usage_errors() {
         ("weft completions elvishish", false),
     ];
     for (line, is_good) in rows {
-        let parsed = Cli::try_parse_from(line.split(' '));
+        let parsed = parsed(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(parsed.is_ok(), is_good, "{line}: {:?}", parsed.err());
         if let Err(error) = parsed {
             assert_eq!(error.exit_code(), 2, "{line}");
@@ -188,27 +192,26 @@ fn lab_defaults_match_the_demo() {
 
 #[test]
 fn pasted_values_are_accepted() {
-    let parsed = |line: &[&str]| Cli::try_parse_from(line).map(|cli| cli.command);
     let attach = parsed(&["weft", "attach", "blue", "--pid", "7", "--ip", "10.128.48.77/20"]);
-    let Ok(Command::Attach(attach)) = attach else { panic!("{attach:?}") };
+    let Ok(Invocation::Attach(attach)) = attach else { panic!("{attach:?}") };
     assert_eq!(attach.address.addresses, [std::net::IpAddr::from([10, 128, 48, 77])]);
 
     let create = |subnet| parsed(&["weft", "network", "create", "blue", "--subnet", subnet]);
-    let Ok(Command::Network(network)) = create(" 10.9.1.0/24") else { panic!("refused") };
-    let NetworkCommand::Create(network) = network.command else { panic!("not create") };
-    assert_eq!(network.subnet, ["10.9.1.0/24".parse().unwrap()]);
+    let Ok(Invocation::Network(network)) = create(" 10.9.1.0/24") else { panic!("refused") };
+    let NetworkInvocation::Create(network) = network else { panic!("not create") };
+    assert_eq!(network.args.subnet, ["10.9.1.0/24".parse().unwrap()]);
     let error = create("::ffff:10.9.6.0/120").unwrap_err().to_string();
     assert!(error.contains("`10.9.6.0/24`"), "{error}");
 
     let members = parsed(&["weft", "members", "--socket", "\"/run/a.sock\""]);
-    let Ok(Command::Members(members)) = members else { panic!("{members:?}") };
+    let Ok(Invocation::Members(members)) = members else { panic!("{members:?}") };
     assert_eq!(members.connection.socket, std::path::Path::new("/run/a.sock"));
 }
 
 #[test]
 fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
-        assert!(Cli::try_parse_from(line).is_err());
+        assert!(parsed(&line).is_err());
     }
 }
 
@@ -231,10 +234,7 @@ fn the_help_lists_every_command_once_under_a_heading() {
 
 #[test]
 fn aliases_parse_like_the_short_or_released_spelling() {
-    let parse = |line: &str| {
-        let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        format!("{:?}", Invocation::parse(&arguments).unwrap())
-    };
+    let parse = |line: &str| format!("{:?}", parsed(&line.split(' ').collect::<Vec<_>>()).unwrap());
     for (alias, original) in [
         ("weft network list", "weft network ls"),
         ("weft network remove blue", "weft network rm blue"),

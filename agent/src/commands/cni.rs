@@ -9,25 +9,22 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options::RESOLVER;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 
-use crate::cli::{CniCommand, CniInstallArgs};
+use crate::cli::{CniInstallArgs, CniInvocation, Extended};
 use crate::commands::progress::with_progress;
 use install::Runtime;
 
 /// Installs the plugin.
-pub(crate) fn exec(command: CniCommand) -> Result<(), Failure> {
-    match command {
-        CniCommand::Install(args) => install::exec(&args, Runtime::Any),
+pub(crate) async fn exec(command: CniInvocation) -> Result<(), Failure> {
+    let CniInvocation::Install(Extended { args, flags }) = command;
+    if flags.kubernetes {
+        return install_for_kubernetes(&args, &flags.subnet).await;
     }
-}
-
-/// Installs the plugin with a configuration for Nomad.
-pub(crate) fn install_for_nomad(args: &CniInstallArgs) -> Result<(), Failure> {
-    install::exec(args, Runtime::Nomad)
+    install::exec(&args, if flags.nomad { Runtime::Nomad } else { Runtime::Any })
 }
 
 /// Creates the pod network, makes it reachable from the host, and then installs the CNI plugin. The
 /// plugin comes last, because installing it makes Kubernetes mark the node as Ready.
-pub(crate) async fn install_for_kubernetes(
+async fn install_for_kubernetes(
     args: &CniInstallArgs,
     subnets: &[IpNetwork],
 ) -> Result<(), Failure> {

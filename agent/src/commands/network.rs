@@ -10,7 +10,7 @@ use weft_agent_client::access::Access;
 use weft_agent_client::client::Client;
 use weft_agent_client::client::{Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
-use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
+use weft_agent_client::docker_networks::{DOCKER_OPTION, GATEWAY_OPTION, is_provisioned};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
@@ -22,7 +22,8 @@ use weft_api::control::{
 use weft_datapath::routing::egress::stands_for_default;
 
 use crate::cli::{
-    KeyValue, NetworkCommand, NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs,
+    Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
+    NetworkRmArgs,
 };
 use crate::commands::endpoint;
 use crate::commands::output::{self, or_dash};
@@ -30,12 +31,16 @@ use crate::commands::progress::with_progress;
 use crate::commands::tunnel;
 
 /// Creates, lists, inspects and removes networks.
-pub(crate) async fn exec(command: NetworkCommand) -> Result<(), Failure> {
+pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
     match command {
-        NetworkCommand::Create(args) => create(args).await,
-        NetworkCommand::Ls(args) => list(args).await,
-        NetworkCommand::Inspect(args) => inspect(args).await,
-        NetworkCommand::Rm(args) => remove(args).await,
+        NetworkInvocation::Create(Extended { mut args, flags }) => {
+            let docker = KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() };
+            args.options.extend(flags.docker.then_some(docker));
+            create(args).await
+        }
+        NetworkInvocation::Ls(args) => list(args).await,
+        NetworkInvocation::Inspect(args) => inspect(args).await,
+        NetworkInvocation::Rm(args) => remove(args).await,
     }
 }
 

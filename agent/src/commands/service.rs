@@ -13,7 +13,7 @@ use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
 
 use crate::cli::{
-    LocalScope, ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs,
+    Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
     ServiceOptions, ServiceRmArgs,
 };
 use crate::commands::output::{self, or_dash};
@@ -32,19 +32,17 @@ struct Inspection<'a> {
     prefer_local: bool,
 }
 
-/// Creates, lists and removes services.
-pub(crate) async fn exec(command: ServiceCommand) -> Result<(), Failure> {
+/// Creates, lists, inspects and removes services.
+pub(crate) async fn exec(command: ServiceInvocation) -> Result<(), Failure> {
     match command {
-        ServiceCommand::Create(args) => create(args, ServiceOptions::default()).await,
-        ServiceCommand::Ls(args) => list(args).await,
-        ServiceCommand::Rm(args) => remove(args).await,
+        ServiceInvocation::Create(Extended { args, flags }) => create(args, flags).await,
+        ServiceInvocation::Ls(args) => list(args).await,
+        ServiceInvocation::Rm(args) => remove(args).await,
+        ServiceInvocation::Inspect(args) => inspect(args).await,
     }
 }
 
-pub(crate) async fn create(
-    args: ServiceCreateArgs,
-    options: ServiceOptions,
-) -> Result<(), Failure> {
+async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), Failure> {
     let service = ServiceCreate { name: args.name, network: args.network, port: args.port };
     let client = Client::new(args.connection.socket);
     let mut publication = Publication::default();
@@ -120,7 +118,7 @@ fn row(view: &ServiceView) -> Vec<String> {
 }
 
 /// Shows one service and its backends.
-pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
+async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let query = ServiceQuery { network: args.network.clone() };
     let mut found = listing::gather(Views(&client).services(&query)).await?.items;
