@@ -4,6 +4,7 @@ mod agent;
 mod bugreport;
 mod cluster;
 mod cni;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod container;
 mod endpoint;
@@ -42,6 +43,7 @@ pub use cluster::{
 pub(crate) use cluster::{DoctorScope, ForgetFailed};
 pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
+#[cfg(not(weft_program_only))]
 pub use compat::*;
 pub use container::{PsArgs, ResolveArgs};
 pub use endpoint::{

@@ -2,11 +2,15 @@
 
 pub mod cli;
 pub mod commands;
+#[cfg(not(weft_program_only))]
 mod compat;
 pub mod ui;
 
+#[cfg(not(weft_program_only))]
 pub use compat::exports::*;
+#[cfg(not(weft_program_only))]
 pub use compat::{last_end, pulse, told, word};
+#[cfg(not(weft_program_only))]
 pub use weft_node as node;
 
 /// Runs the program selected by the executable's name (`argv[0]`).
@@ -16,15 +20,15 @@ pub use weft_node as node;
 /// function, so their build omits it.
 #[cfg(not(test))]
 pub fn program() -> std::process::ExitCode {
-    if cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {
-        return cni_plugin::run();
+    if weft_agent_cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {
+        return weft_agent_cni_plugin::run();
     }
     if weft_agent_cni_plugin::netavark::is_called_by(std::env::args_os().next().as_deref()) {
         return weft_agent_cni_plugin::netavark::run();
     }
-    if resolver::is_called_by(std::env::args_os().next().as_deref()) {
+    if weft_agent_dns::is_called_by(std::env::args_os().next().as_deref()) {
         weft_agent_daemon::panics::exit_on_panic(|_| {});
-        return resolver::run();
+        return weft_agent_dns::run();
     }
     if weft_agent_swarm::relay::is_called_by(std::env::args_os().next().as_deref()) {
         return weft_agent_swarm::relay::run();
@@ -34,7 +38,7 @@ pub fn program() -> std::process::ExitCode {
     let _socket = weft_agent_swarm::agent_plugin::listen(std::env::args_os().next().as_deref());
     commands::answer_shell();
     commands::run_with_limits(std::env::args_os(), async |config, limits, stop| {
-        let app = app::App::bind_with_limits(config, limits).await?;
+        let app = weft_agent_daemon::app::App::bind_with_limits(config, limits).await?;
         app.run(stop).await.map_err(weft_agent_daemon::state_guard::failure)
     })
 }

@@ -37,6 +37,7 @@
 //! before the failure: call DEL, or use [`CniConfig::add_or_rollback`].
 
 mod base64;
+#[cfg(not(weft_program_only))]
 pub mod blocking;
 mod cache;
 mod chain;

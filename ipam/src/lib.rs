@@ -61,6 +61,7 @@
 
 mod allocation;
 mod codec;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod error;
 mod interval;
@@ -74,6 +75,7 @@ mod request;
 mod space;
 
 pub use allocation::join_allocations;
+#[cfg(not(weft_program_only))]
 pub use compat::*;
 pub use error::{Error, RestoreError, Shortage};
 pub use machine::{Config, Counters, Holding, Ipam, Local};

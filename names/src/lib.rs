@@ -6,6 +6,7 @@
 
 mod answer;
 mod clients;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod directory;
 mod egress;
@@ -17,6 +18,7 @@ mod zone;
 
 pub use answer::{Querier, Transport, answer, deny, fail};
 pub use clients::{Host, Sandbox, Upstream};
+#[cfg(not(weft_program_only))]
 pub use compat::*;
 pub use directory::Directory;
 #[doc(hidden)]

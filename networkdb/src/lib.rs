@@ -52,6 +52,7 @@
 //! ```
 
 mod claims;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod config;
 mod db;
@@ -68,6 +69,7 @@ pub mod watch;
 mod wire;
 
 pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
+#[cfg(not(weft_program_only))]
 pub use compat::Times;
 pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};

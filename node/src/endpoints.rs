@@ -20,6 +20,7 @@ use std::time::Instant;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_ipam::Ticket;
 
+#[cfg(not(weft_program_only))]
 pub use crate::compat::endpoints::*;
 pub use addresses::{AddressPlan, AddressRequest, FamilyPolicy};
 pub use container::Container;

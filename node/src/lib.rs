@@ -11,6 +11,7 @@ pub mod access;
 #[doc(hidden)]
 pub mod catalog;
 mod codec;
+#[cfg(not(weft_program_only))]
 mod compat;
 #[doc(hidden)]
 pub mod conflicts;
@@ -42,6 +43,7 @@ pub mod voting;
 
 use weft_api::Definition;
 
+#[cfg(not(weft_program_only))]
 pub use compat::{Book, Output, dns_updates};
 pub use definitions::first_host;
 pub use effect::Effect;

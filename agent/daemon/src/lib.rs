@@ -12,6 +12,7 @@ mod capacities;
 mod catalog;
 mod clock;
 mod cluster;
+#[cfg(not(weft_program_only))]
 #[doc(hidden)]
 pub mod compat;
 mod containers;

@@ -2,6 +2,7 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+#[cfg(not(weft_program_only))]
 #[doc(hidden)]
 pub mod compat;
 pub mod doctor;

@@ -11,6 +11,7 @@
 
 mod build;
 mod checks;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod endpoint;
 mod host;

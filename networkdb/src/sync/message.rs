@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, NodeId};
 
+#[cfg(not(weft_program_only))]
 pub use crate::compat::message::Wish;
 use crate::facts::FactKind;
 use crate::table::log::Extent;

@@ -4,6 +4,7 @@ mod address_claims;
 mod announcements;
 mod batch;
 mod bridge_guard;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod entries;
 mod flooding;

@@ -79,6 +79,7 @@ pub(crate) use rule::Firewall;
 use rule::{ChainId, Change, Hook, Place, Rule};
 use weft_planner::op::Egress;
 
+#[cfg(not(weft_program_only))]
 pub use crate::compat::nft::*;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};

@@ -9,6 +9,7 @@
 )]
 
 mod bpf;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod connections;
 pub mod executor;

@@ -3,6 +3,7 @@
 //! This crate is internal. `weft-overlay` re-exports its public items, and has an example.
 
 pub mod access;
+#[cfg(not(weft_program_only))]
 mod compat;
 mod endpoint;
 mod error;
@@ -23,6 +24,7 @@ mod released_addresses;
 mod segment;
 pub mod wireguard;
 
+#[cfg(not(weft_program_only))]
 pub use compat::{FarEnd, Knowledge};
 pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
 pub use error::{PlanError, Refusal};

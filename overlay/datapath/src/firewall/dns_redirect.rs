@@ -34,6 +34,7 @@ use super::expression::{Expressions, Is, Side};
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
+#[cfg(not(weft_program_only))]
 pub use crate::compat::dns_redirect::*;
 
 /// The packet mark of the resolver's own queries. Marked queries are not redirected, so they reach

@@ -25,6 +25,7 @@ use super::message::Family;
 use super::nat_table::{self, NatTable};
 use super::rule::{self, ChainId, Change, Place};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
+#[cfg(not(weft_program_only))]
 pub use crate::compat::services::*;
 
 /// The table's name in each family.

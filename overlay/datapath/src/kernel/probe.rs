@@ -10,6 +10,7 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 use super::namespace::{Namespace, make_anonymous};
 use super::{link, sysctl};
+#[cfg(not(weft_program_only))]
 pub use crate::compat::probe::*;
 
 /// The VNI of the packets that test whether tunnels between hosts work. The kernel accepts VNI 0,

@@ -17,6 +17,7 @@ use super::address::family;
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::identifiers::{POOL_METRIC, TABLES};
+#[cfg(not(weft_program_only))]
 pub use crate::compat::route::*;
 
 /// The errors of a route lookup for an unreachable address. The last three are for a packet that
