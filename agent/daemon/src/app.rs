@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -62,6 +63,20 @@ const VANISHED_QUEUED_MAX: usize = 256;
 /// Interval at which the kernel state is compared with the desired state and repaired.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 
+/// Runs the agent until `stop` is cancelled.
+///
+/// An `async fn` would be compiled in the calling crate, together with everything that it awaits.
+pub fn serve(
+    config: Config,
+    limits: Limits,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<(), Failure>> {
+    Box::pin(async move {
+        let app = App::bind_with_limits(config, limits).await?;
+        app.run(stop).await.map_err(state_guard::failure)
+    })
+}
+
 /// An agent whose sockets are bound but whose tasks have not started.
 #[derive(Debug)]
 pub struct App {
@@ -95,8 +110,7 @@ impl App {
     }
 
     /// Like [`Self::bind`], with the settings that [`Config`] lacks.
-    #[doc(hidden)]
-    pub async fn bind_with_limits(config: Config, limits: Limits) -> Result<Self, Failure> {
+    async fn bind_with_limits(config: Config, limits: Limits) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
             return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));

@@ -44,7 +44,7 @@ pub(crate) fn open(state: &Path, run_dir: &Path) -> Result<Store, Failure> {
 }
 
 /// Converts the error that ended the agent. An error of the state file gets the hint for its cause.
-pub fn failure(error: anyhow::Error) -> Failure {
+pub(crate) fn failure(error: anyhow::Error) -> Failure {
     match error.downcast_ref().map(StoreError::hint) {
         Some(hint) => Failure::from(error).with_hint(hint),
         None => error.into(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures_util::future::{BoxFuture, FutureExt};
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -15,6 +16,7 @@ use weft_api::control::ControlError;
 
 use crate::errors::stopping;
 use crate::store::StoreError;
+use crate::type_erasure::{AnyValue, Typed};
 
 /// How long the servers, and then the data path, may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +34,8 @@ impl TaskGroup {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks.spawn(task(self.stop.clone()));
+        // With a boxed future, all callers share one copy of tokio's task code.
+        self.tasks.spawn(task(self.stop.clone()).boxed());
     }
 
     /// Starts a task that works on a shared component.
@@ -61,25 +64,32 @@ pub(crate) struct RequestTasks {
 }
 
 impl RequestTasks {
-    /// Starts a task that keeps running even if the returned handle is dropped. The task's result
-    /// is `None` if the agent's shutdown aborts the task.
-    pub(crate) fn spawn<F>(&self, task: F) -> JoinHandle<Option<F::Output>>
-    where
-        F: Future<Output: Send + 'static> + Send + 'static,
-    {
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task))
+    /// Starts a task that runs until it ends or the agent stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(task.boxed());
     }
 
     /// Runs a request on a task of its own, and waits for its result.
-    pub(crate) async fn run<F>(&self, request: F) -> Answer<F::Output>
+    pub(crate) fn run<F>(&self, request: F) -> Typed<'_, F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let result = self.spawn(request).await.map_err(|error| {
-            ControlError::internal(format!("the request failed unexpectedly: {error}"))
-                .with_hint("the agent's log has details; please report this bug")
-        });
-        result?.ok_or_else(stopping)
+        Typed::new(self.run_boxed(request.map(|value| Box::new(value) as AnyValue).boxed()))
+    }
+
+    fn run_boxed(&self, request: BoxFuture<'static, AnyValue>) -> BoxFuture<'_, Answer<AnyValue>> {
+        Box::pin(async move {
+            let result = self.spawn_boxed(request).await.map_err(|error| {
+                ControlError::internal(format!("the request failed unexpectedly: {error}"))
+                    .with_hint("the agent's log has details; please report this bug")
+            });
+            result?.ok_or_else(stopping)
+        })
+    }
+
+    /// The task's result is `None` if the agent's shutdown aborts the task.
+    fn spawn_boxed<T: Send + 'static>(&self, task: BoxFuture<'static, T>) -> JoinHandle<Option<T>> {
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task))
     }
 
     async fn abort_and_wait(&self) {
@@ -206,13 +216,13 @@ mod tests {
             Ok(())
         });
         let (finish, finished) = oneshot::channel();
-        drop(requests.spawn(async move { finish.send(()) }));
+        requests.spawn(async move { finish.send(()).unwrap() });
         finished.await.unwrap();
         let (held, released) = oneshot::channel::<()>();
-        let endless = requests.spawn(async move {
+        let endless = requests.spawn_boxed(Box::pin(async move {
             let _held = held;
             std::future::pending::<()>().await;
-        });
+        }));
         tasks.shut_down().await.unwrap();
         assert!(endless.is_finished() && released.await.is_err());
         assert_eq!(requests.run(async {}).await, Err(stopping()));

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::io::{self, IsTerminal, Write};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use tokio::time::{Instant, interval_at};
@@ -13,10 +13,15 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 /// Awaits `work`, and shows the message `what` if that is slow. A terminal also shows the elapsed
 /// seconds; other outputs get the message once.
 pub(crate) async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let mut work = pin!(work);
+    let mut result = None;
+    show_progress(what, pin!(async { result = Some(work.await) })).await;
+    result.expect("the work has finished")
+}
+
+async fn show_progress(what: &str, mut work: Pin<&mut dyn Future<Output = ()>>) {
     let start = Instant::now();
-    if let Ok(done) = tokio::time::timeout(PROGRESS_DELAY, work.as_mut()).await {
-        return done;
+    if tokio::time::timeout(PROGRESS_DELAY, work.as_mut()).await.is_ok() {
+        return;
     }
     if !io::stderr().is_terminal() {
         show(&format!("{what} ...\n"));
@@ -26,10 +31,7 @@ pub(crate) async fn with_progress<T>(what: &str, work: impl Future<Output = T>) 
     loop {
         tokio::select! {
             biased;
-            done = work.as_mut() => {
-                show("\r\x1b[K");
-                return done;
-            }
+            () = work.as_mut() => return show("\r\x1b[K"),
             now = tick.tick() => show(&format!("\r{what} ... {} s", (now - start).as_secs())),
         }
     }

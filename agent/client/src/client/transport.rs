@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// How long a call waits for its response. Longer than any operation of the agent may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
+
+type Call<'a> = Pin<Box<dyn Future<Output = Called<Bytes>> + Send + 'a>>;
 
 /// The path and query string of a request URL.
 #[derive(Debug)]
@@ -145,17 +148,20 @@ impl Client {
         Err(self.refused(status, &self.collect(response.into_body()).await?))
     }
 
-    async fn call(&self, method: Method, target: Target, body: Bytes) -> Called<Bytes> {
-        let whole = async {
+    /// The future is boxed, so that it is compiled here and not in each calling crate.
+    fn call(&self, method: Method, target: Target, body: Bytes) -> Call<'_> {
+        let whole = async move {
             let response = self.request(method, target, body).await?;
             let status = response.status();
             let body = self.collect(response.into_body()).await?;
             if status.is_success() { Ok(body) } else { Err(self.refused(status, &body)) }
         };
-        match tokio::time::timeout(CALL_TIMEOUT, whole).await {
-            Ok(called) => called,
-            Err(_) => Err(self.broken(format!("timed out after {} s", CALL_TIMEOUT.as_secs()))),
-        }
+        Box::pin(async move {
+            match tokio::time::timeout(CALL_TIMEOUT, whole).await {
+                Ok(called) => called,
+                Err(_) => Err(self.broken(format!("timed out after {} s", CALL_TIMEOUT.as_secs()))),
+            }
+        })
     }
 
     async fn request(

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use weft_agent_client::Answer;
 use weft_node::Node;
@@ -9,6 +10,10 @@ use weft_node::endpoints::Endpoints;
 
 use super::{Core, Job};
 use crate::errors::{no_cluster, stopping};
+use crate::type_erasure::{AnyValue, Typed};
+
+/// A closure for the core task. It returns `None` if it needs a cluster and the node has none.
+type Request = Box<dyn FnOnce(&mut Core, Instant) -> Option<AnyValue> + Send>;
 
 /// The core task has ended, because the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -40,14 +45,7 @@ impl CoreHandle {
         T: Send + 'static,
         F: FnOnce(&mut Core, Instant) -> T + Send + 'static,
     {
-        let (sender, receiver) = oneshot::channel();
-        let call: Job = Box::new(move |core, now| {
-            let result = work(core, now);
-            // If the caller has stopped waiting, the send fails and the result is discarded.
-            core.deferred.push(Box::new(move || drop(sender.send(result))));
-        });
-        self.calls.send(call).await.map_err(|_| Stopped)?;
-        receiver.await.map_err(|_| Stopped)
+        self.with_core(work).await.map_err(|_| Stopped)
     }
 
     /// Like [`CoreHandle::call`], for a result that is sent later through a channel.
@@ -66,32 +64,43 @@ impl CoreHandle {
     }
 
     /// Like [`CoreHandle::call`], but returns a failure as a `ControlError`.
-    pub(crate) async fn with_core<T: Send + 'static>(
+    pub(crate) fn with_core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
-    ) -> Answer<T> {
-        self.call(work).await.map_err(|_| stopping())
+    ) -> Typed<'_, T> {
+        Typed::new(self.submit(Box::new(|core, now| Some(Box::new(work(core, now))))))
     }
 
     /// Runs `work` on this node's state machine, the `Node`. Fails if this node is not in a
     /// cluster.
-    pub(crate) async fn with_node<T: Send + 'static>(
+    pub(crate) fn with_node<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
-    ) -> Answer<T> {
-        let result = self.with_core(move |core, now| core.node_mut().map(|node| work(node, now)));
-        result.await?.ok_or_else(no_cluster)
+    ) -> Typed<'_, T> {
+        Typed::new(self.submit(Box::new(|core, now| Some(Box::new(work(core.node_mut()?, now))))))
     }
 
     /// Reads the local endpoints. Outside a cluster there are none.
-    pub(crate) async fn with_endpoints<T: Send + 'static>(
+    pub(crate) fn with_endpoints<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Endpoints) -> T + Send + 'static,
-    ) -> Answer<T> {
+    ) -> Typed<'_, T> {
         self.with_core(|core, _| match core.node() {
             Some(node) => read(node.endpoints()),
             None => read(&Endpoints::default()),
         })
-        .await
+    }
+
+    fn submit(&self, request: Request) -> BoxFuture<'_, Answer<AnyValue>> {
+        Box::pin(async move {
+            let (sender, receiver) = oneshot::channel();
+            let call: Job = Box::new(move |core, now| {
+                let result = request(core, now);
+                // If the caller has stopped waiting, the send fails and the result is discarded.
+                core.deferred.push(Box::new(move || drop(sender.send(result))));
+            });
+            self.calls.send(call).await.map_err(|_| stopping())?;
+            receiver.await.map_err(|_| stopping())?.ok_or_else(no_cluster)
+        })
     }
 }

@@ -70,6 +70,10 @@ where
 /// A message and its flags beyond `NLM_F_REQUEST`.
 pub(crate) type Request<T> = (T, u16);
 
+/// Builds a request's error from the request's description. Passing the description's closure to
+/// the request instead would compile the request's code again for each caller.
+type Failure = Box<dyn FnOnce(String) -> NetlinkError + Send>;
+
 impl Channel<RouteNetlinkMessage> {
     /// Opens a socket in a namespace. The open socket keeps the namespace alive. Needs a tokio
     /// runtime.
@@ -133,7 +137,7 @@ where
         doing: impl FnOnce() -> String,
         (message, flags): Request<T>,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.send_and_collect(doing, message, flags | NLM_F_ACK).await
+        self.send_and_collect(message, flags | NLM_F_ACK).await.map_err(|fail| fail(doing()))
     }
 
     /// Sends one request and discards the response.
@@ -151,19 +155,14 @@ where
         doing: impl FnOnce() -> String,
         message: T,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.send_and_collect(doing, message, NLM_F_DUMP).await
+        self.send_and_collect(message, NLM_F_DUMP).await.map_err(|fail| fail(doing()))
     }
 
-    async fn send_and_collect(
-        &mut self,
-        doing: impl FnOnce() -> String,
-        message: T,
-        flags: u16,
-    ) -> Result<Vec<T>, NetlinkError> {
+    async fn send_and_collect(&mut self, message: T, flags: u16) -> Result<Vec<T>, Failure> {
         let message = (message_of(message, flags), ReplyExpectation::Expected);
         let answers = match self.exchange(vec![message]).await {
             Ok(answers) => answers,
-            Err(lost) => return Err(lost.into_error(doing())),
+            Err(lost) => return Err(Box::new(|doing| lost.into_error(doing))),
         };
         let mut received = Vec::new();
         for answer in answers {
@@ -171,11 +170,11 @@ where
                 NetlinkPayload::InnerMessage(inner) => received.push(inner),
                 NetlinkPayload::Error(error) => {
                     if let Some(refusal) = Refusal::decode(&error) {
-                        return Err(NetlinkError::Refused { doing: doing(), refusal });
+                        return Err(Box::new(|doing| NetlinkError::Refused { doing, refusal }));
                     }
                 }
                 NetlinkPayload::Overrun(_) => {
-                    return Err(NetlinkError::Overrun { doing: doing() });
+                    return Err(Box::new(|doing| NetlinkError::Overrun { doing }));
                 }
                 _ => {}
             }

@@ -141,6 +141,13 @@ pub(crate) fn visit<R: Send>(
 
 /// Runs a closure on a new thread, so that it can change namespace, and waits for it.
 pub(crate) fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
+    let (mut closure, mut result) = (Some(closure), None);
+    run_on_thread(&mut || result = closure.take().map(|closure| closure()))?;
+    Ok(result.expect("the thread has run the closure"))
+}
+
+/// This is not generic, so that the code that starts a thread is compiled once.
+fn run_on_thread(closure: &mut (dyn FnMut() + Send)) -> io::Result<()> {
     thread::scope(|scope| {
         let thread =
             thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, closure)?;

@@ -1,0 +1,43 @@
+//! Passes results through channels and tasks whose code does not depend on the result's type.
+//!
+//! A generic channel or task is compiled again for each of its hundreds of callers (ADR 64).
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use weft_agent_client::Answer;
+
+/// A result of any type.
+pub(crate) type AnyValue = Box<dyn Any + Send>;
+
+/// A future that restores the type of an [`AnyValue`].
+#[must_use = "a future does nothing unless it is awaited"]
+pub(crate) struct Typed<'a, T> {
+    future: BoxFuture<'a, Answer<AnyValue>>,
+    output: PhantomData<fn() -> T>,
+}
+
+impl<'a, T> Typed<'a, T> {
+    /// Wraps a future whose value must have the type `T`.
+    pub(crate) const fn new(future: BoxFuture<'a, Answer<AnyValue>>) -> Self {
+        Self { future, output: PhantomData }
+    }
+}
+
+impl<T: 'static> Future for Typed<'_, T> {
+    type Output = Answer<T>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer<T>> {
+        match self.get_mut().future.as_mut().poll(context) {
+            Poll::Ready(Ok(value)) => match value.downcast() {
+                Ok(value) => Poll::Ready(Ok(*value)),
+                Err(_) => unreachable!("the value has the type that the caller boxed"),
+            },
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+}
