@@ -20,6 +20,7 @@ pub use weft_node as node;
 /// function, so their build omits it.
 #[cfg(not(test))]
 pub fn program() -> std::process::ExitCode {
+    weft_agent_daemon::panics::install_hook();
     if weft_agent_cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {
         return weft_agent_cni_plugin::run();
     }

@@ -1,31 +1,67 @@
 //! Ends the process when any task or thread panics, so that its supervisor restarts it.
 //!
-//! Tokio catches a task's panic, which would leave the daemon running without that task. Exiting
-//! without cleanup is safe: the state file and the data path survive a crash at any point.
+//! Release builds do not unwind, and would end with SIGABRT. Other builds would keep running
+//! without the task. The panic hook makes both exit with a code. Exiting without cleanup is safe:
+//! the state file and the data path survive a crash at any point.
 
 use std::cell::Cell;
-use std::panic::{self, UnwindSafe};
+use std::sync::{Once, OnceLock, mpsc};
+use std::{io, panic, thread};
+
+/// The exit code of a Rust program whose main thread panics.
+const COMMAND_EXIT_CODE: i32 = 101;
+
+type Report = Box<dyn Fn(&str) + Send + Sync>;
+
+static REPORT: OnceLock<Report> = OnceLock::new();
 
 thread_local! {
-    static EXPECTED: Cell<bool> = const { Cell::new(false) };
+    /// Notifies the caller of [`catch_expected`] that this thread has panicked.
+    static ON_EXPECTED: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
 }
 
-/// Makes every later panic call `report` with its description and exit with code 1.
-pub fn exit_on_panic(report: impl Fn(&str) + Send + Sync + 'static) {
-    let print = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        print(info);
-        if !EXPECTED.get() {
+/// Makes every later panic exit with code 101, until [`exit_on_panic`] is called.
+pub fn install_hook() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            print(info);
+            if let Some(notify) = ON_EXPECTED.take() {
+                notify();
+                // Returning from the hook would abort a release build.
+                loop {
+                    thread::park();
+                }
+            }
+            let Some(report) = REPORT.get() else { std::process::exit(COMMAND_EXIT_CODE) };
             report(&format!("a task {info}").replace('\n', " "));
             std::process::exit(1);
-        }
-    }));
+        }));
+    });
 }
 
-/// Runs code that is known to panic on bad input, without ending the process.
-pub(crate) fn catch_expected<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T> {
-    let before = EXPECTED.replace(true);
-    let result = panic::catch_unwind(work);
-    EXPECTED.set(before);
-    result
+/// Makes every later panic call `report` with its description and exit with code 1. A process
+/// keeps its first `report`.
+pub fn exit_on_panic(report: impl Fn(&str) + Send + Sync + 'static) {
+    REPORT.get_or_init(|| Box::new(report));
+    install_hook();
+}
+
+/// Runs code that is known to panic on bad input, and returns `None` if it panics. The thread and
+/// the memory of `work` may then stay allocated until the process exits.
+///
+/// # Errors
+/// No thread can be started.
+pub(crate) fn catch_expected<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<Option<T>> {
+    let (sender, result) = mpsc::sync_channel(1);
+    thread::Builder::new().spawn(move || {
+        let on_panic = sender.clone();
+        ON_EXPECTED.set(Some(Box::new(move || drop(on_panic.send(None)))));
+        drop(sender.send(Some(work())));
+    })?;
+    // In a program without the hook, the thread unwinds and drops its senders.
+    Ok(result.recv().ok().flatten())
 }

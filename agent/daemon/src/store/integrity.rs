@@ -7,7 +7,6 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::panic::AssertUnwindSafe;
 
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
@@ -24,9 +23,9 @@ pub(super) fn examine(file: &File, length: u64) -> io::Result<Result<Database, S
     copy.set_len(length)?;
     copy.write(0, &bytes)?;
     drop(bytes);
-    // A corrupt tree can make redb panic. That only affects the copy, which is dropped.
-    let verified = crate::panics::catch_expected(AssertUnwindSafe(|| verify(copy)));
-    Ok(verified.unwrap_or_else(|_| Err("its pages are inconsistent".to_owned())))
+    // A corrupt tree can make redb panic. That only affects the copy.
+    let verified = crate::panics::catch_expected(|| verify(copy))?;
+    Ok(verified.unwrap_or_else(|| Err("its pages are inconsistent".to_owned())))
 }
 
 fn verify(copy: InMemoryBackend) -> Result<Database, String> {
