@@ -61,8 +61,6 @@
 #[cfg(feature = "netlink")]
 pub mod netlink;
 
-#[doc(hidden)]
-pub use weft_planner::FailedHosts;
 pub use weft_planner::{
     Addresses, Claimant, Conflict, ContainerEnd, Counters, DefaultRoute, Drift, Event, FarEnd,
     HandOver, Host, Kind, Knowledge, PEER_TABLE, PEERS_MAX, PeerRecord, PlanError, Planner,

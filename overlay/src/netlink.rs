@@ -1,8 +1,6 @@
 //! Executes kernel operations and reads the kernel state.
 
 pub use weft_datapath::executor::{self, Executor};
-#[doc(hidden)]
-pub use weft_datapath::filters;
 pub use weft_datapath::firewall as nft;
 pub use weft_datapath::kernel::connection::Connection;
 pub use weft_datapath::kernel::error::NetlinkError;
@@ -12,8 +10,6 @@ pub use weft_datapath::kernel::{
     neighbour_tables, probe, qdisc, route, rule, sandbox, sysctl, traffic, veth, vxlan, wireguard,
 };
 pub use weft_datapath::programs::fast_path;
-#[doc(hidden)]
-pub use weft_datapath::routing::host_paths;
 pub use weft_datapath::routing::{blocking_routes, egress, exempt_addresses, reply_routes, uplink};
 pub use weft_datapath::{observe_network, watch};
 

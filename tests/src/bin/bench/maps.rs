@@ -1,7 +1,7 @@
 //! Measures the memory of the eBPF maps, with the default limits of several host sizes.
 
 use weft_agent_client::views::Views;
-use weft_overlay::netlink::filters::Capacities;
+use weft_datapath::filters::Capacities;
 use weft_tests::testbed::Testbed;
 
 use crate::table::Row;
