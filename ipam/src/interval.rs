@@ -1,11 +1,11 @@
 //! Maps from integer intervals to values. Adjacent intervals with equal values are always merged.
 
-use std::collections::BTreeMap;
+use weft_collections::SortedMap;
 
 /// A map from disjoint, inclusive intervals to values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IntervalMap<V> {
-    spans: BTreeMap<u128, (u128, V)>,
+    spans: SortedMap<u128, (u128, V)>,
 }
 
 /// A set of integers.
@@ -13,7 +13,7 @@ pub(crate) type IntervalSet = IntervalMap<()>;
 
 impl<V> Default for IntervalMap<V> {
     fn default() -> Self {
-        Self { spans: BTreeMap::new() }
+        Self { spans: SortedMap::new() }
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
             ops in prop::collection::vec((0u128..40, 0u128..12, prop::option::of(0u8..3)), 0..40),
         ) {
             let mut map = IntervalMap::default();
-            let mut model: BTreeMap<u128, u8> = BTreeMap::new();
+            let mut model: SortedMap<u128, u8> = SortedMap::new();
             for (low, more, value) in ops {
                 let high = low + more;
                 match value {

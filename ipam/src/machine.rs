@@ -16,10 +16,11 @@ mod reuse;
 mod shares;
 mod transfers;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use weft_api::{Definition, NetworkId, NodeId};
+use weft_collections::SortedMap;
 
 use crate::codec;
 use crate::interval::width;
@@ -146,8 +147,8 @@ pub struct Ipam {
     config: Config,
     node: NodeId,
     phase: Phase,
-    pools: BTreeMap<Space, Pool>,
-    definitions: BTreeMap<NetworkId, Definition>,
+    pools: SortedMap<Space, Pool>,
+    definitions: SortedMap<NetworkId, Definition>,
     deleted: BTreeSet<NetworkId>,
     /// Members removed with `weft forget` whose ranges this node takes over. Stored on disk.
     inherited: BTreeSet<NodeId>,
@@ -162,19 +163,19 @@ pub struct Ipam {
     stamp: u64,
     /// The waiting requests, keyed by arrival order. All requests have the same timeout, so this is
     /// also the order of their deadlines.
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: SortedMap<u64, Waiting>,
     arrivals: u64,
-    asks: BTreeMap<Target, Ask>,
-    donations: BTreeMap<NodeId, BTreeMap<TransferId, Donation>>,
-    transfers: BTreeMap<TransferId, Transfer>,
+    asks: SortedMap<Target, Ask>,
+    donations: SortedMap<NodeId, SortedMap<TransferId, Donation>>,
+    transfers: SortedMap<TransferId, Transfer>,
     /// Members that failed while this node was leaving the cluster, before they acknowledged the
     /// handover of this node's ranges.
     unacknowledged: BTreeSet<NodeId>,
     /// Peers to which this departing node has sent its final `Leave`.
     final_leave_sent: BTreeSet<NodeId>,
     /// Peers that are leaving.
-    departing: BTreeMap<NodeId, DepartingPeer>,
-    releases: BTreeMap<(Space, u128), Release>,
+    departing: SortedMap<NodeId, DepartingPeer>,
+    releases: SortedMap<(Space, u128), Release>,
     /// The running reuse delays: expiry, space, and first and last value. All delays have the same
     /// length, so appending keeps the queue sorted by expiry.
     reuse_delays: VecDeque<(Instant, Space, u128, u128)>,
@@ -262,7 +263,7 @@ impl Ipam {
     pub fn holdings(&self) -> Vec<Holding> {
         let mut holdings = Vec::new();
         for pool in self.pools.values() {
-            let mut owners: BTreeMap<NodeId, (u128, usize)> = BTreeMap::new();
+            let mut owners: SortedMap<NodeId, (u128, usize)> = SortedMap::new();
             for (low, high, mark) in pool.marks.iter() {
                 let entry = owners.entry(mark.owner).or_default();
                 *entry = (entry.0.saturating_add(width(low, high)), entry.1 + 1);

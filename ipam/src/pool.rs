@@ -1,10 +1,11 @@
 //! This node's view of one address space: which node owns each range, and which of this node's own
 //! values are free.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 
 use crate::allocation::{Allocation, Kind};
 use crate::interval::{IntervalMap, IntervalSet, width};
@@ -43,9 +44,9 @@ pub(crate) struct Pool {
     spent: IntervalSet,
     /// The VNIs or default pools that active networks use, regardless of which node allocated them.
     blocked: IntervalSet,
-    endpoints: BTreeMap<u128, Bound>,
-    by_endpoint: BTreeMap<EndpointId, u128>,
-    allocations: BTreeMap<u128, Allocation>,
+    endpoints: SortedMap<u128, Bound>,
+    by_endpoint: SortedMap<EndpointId, u128>,
+    allocations: SortedMap<u128, Allocation>,
     rest: IntervalMap<ReuseDelay>,
     /// The values that can be allocated now: those that this node owns, that are allocatable and
     /// not in use, and whose reuse delay has passed (`settled`).
@@ -77,9 +78,9 @@ impl Pool {
             settled: IntervalSet::default(),
             spent: IntervalSet::default(),
             blocked: IntervalSet::default(),
-            endpoints: BTreeMap::new(),
-            by_endpoint: BTreeMap::new(),
-            allocations: BTreeMap::new(),
+            endpoints: SortedMap::new(),
+            by_endpoint: SortedMap::new(),
+            allocations: SortedMap::new(),
             rest: IntervalMap::default(),
             free: IntervalSet::default(),
             cursor: None,
@@ -542,11 +543,11 @@ impl Pool {
             Set::Settled => Key::Settled(self.space, at),
             Set::Spent => Key::Spent(self.space, at),
         };
-        let before: BTreeMap<_, _> = set.touching(low, high).into_iter().collect();
+        let before: SortedMap<_, _> = set.touching(low, high).into_iter().collect();
         change(set, low, high);
         let first = before.first_key_value().map_or(low, |(&l, _)| l.min(low));
         let last = before.last_key_value().map_or(high, |(_, &h)| h.max(high));
-        let after: BTreeMap<_, _> = set.touching(first, last).into_iter().collect();
+        let after: SortedMap<_, _> = set.touching(first, last).into_iter().collect();
         out.extend(before.keys().filter(|&l| !after.contains_key(l)).map(|&l| key(l).remove()));
         let changed = after.iter().filter(|&(l, h)| before.get(l) != Some(h));
         out.extend(changed.map(|(&l, h)| key(l).put(h)));

@@ -280,6 +280,7 @@ fn shuffle(addresses: &mut [IpAddr], mut seed: u64) {
 #[cfg(test)]
 mod tests {
     use weft_api::{EndpointId, NetworkId};
+    use weft_collections::SortedSet;
 
     use super::*;
     use crate::zone::ContainerRecord;
@@ -389,7 +390,7 @@ mod tests {
             .map(|seed: u64| {
                 let mut addresses: Vec<IpAddr> = (1..=4).map(|n| [10, 0, 0, n].into()).collect();
                 shuffle(&mut addresses, seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-                assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 4);
+                assert_eq!(addresses.iter().collect::<SortedSet<_>>().len(), 4);
                 addresses[0]
             })
             .collect();

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 
 use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond};
 use crate::clients::{Host, Sandbox};
@@ -20,8 +21,8 @@ use crate::zone::{InNetwork, Zone};
 #[derive(Debug, Default)]
 pub struct Directory {
     zone: Zone,
-    sandboxes: BTreeMap<String, Sandbox>,
-    views: BTreeMap<String, View>,
+    sandboxes: SortedMap<String, Sandbox>,
+    views: SortedMap<String, View>,
     identities: Identities,
     host: Host,
     egress_filters: Vec<EgressFilter>,
@@ -29,7 +30,7 @@ pub struct Directory {
     /// The networks that had load balancing rules when the current full synchronisation started.
     /// They keep their rules until it ends, because the agent's load balancer may lack backends.
     keeping_rules: BTreeSet<NetworkId>,
-    others: BTreeMap<String, BTreeSet<String>>,
+    others: SortedMap<String, BTreeSet<String>>,
     /// The sandboxes that were known before the current full synchronisation with the agent, and
     /// that the agent has not sent again yet. They are removed when the synchronisation ends.
     unconfirmed: BTreeSet<String>,
@@ -365,7 +366,7 @@ impl Directory {
     pub fn qualify(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
         let name = asked_name(query)?;
         let found = self.search(view).find(&name).filter(|found| found.addresses.is_none())?;
-        Search { engine_sets: &BTreeMap::new(), ..self.search(view) }.find(&name)?;
+        Search { engine_sets: &SortedMap::new(), ..self.search(view) }.find(&name)?;
         let network = view.networks[found.position].names.first()?;
         crate::query::renamed(query, &format!("{name}.{network}"))
     }

@@ -1,12 +1,12 @@
 //! The verdicts of network policies for the DNS queries that the host forwards. Such queries do
 //! not pass the container's interface, so the resolver enforces the verdicts.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_policy::Verdict;
 
 /// The name servers that some containers of one network may query.
@@ -15,7 +15,7 @@ pub struct EgressFilter {
     /// The network whose policies apply.
     pub network: NetworkId,
     /// The containers' addresses, by sandbox path.
-    pub clients: BTreeMap<String, (IpAddr, Mac)>,
+    pub clients: SortedMap<String, (IpAddr, Mac)>,
     /// The host's address, which stands for servers on its loopback interface.
     pub host: IpAddr,
     /// The verdicts for UDP and for TCP. The longest prefix applies.

@@ -1,10 +1,11 @@
 //! Resolves a name in a container's ordered list of networks (its view): which network has the
 //! name, and with which addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::view::View;
 use crate::zone::swarm::service_of_task;
@@ -15,8 +16,8 @@ type Endpoint = (NetworkId, EndpointId);
 /// Which endpoints belong to the same container.
 #[derive(Debug, Default)]
 pub(crate) struct Identities {
-    by_endpoint: BTreeMap<Endpoint, String>,
-    by_container: BTreeMap<String, BTreeSet<Endpoint>>,
+    by_endpoint: SortedMap<Endpoint, String>,
+    by_container: SortedMap<String, SortedSet<Endpoint>>,
 }
 
 impl Identities {
@@ -48,7 +49,7 @@ pub(crate) struct Search<'s> {
     pub(crate) view: &'s View,
     pub(crate) zone: &'s Zone,
     pub(crate) identities: &'s Identities,
-    pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
+    pub(crate) engine_sets: &'s SortedMap<String, BTreeSet<String>>,
 }
 
 /// The result of a DNS name search: the first network in the search order that contains the name.
@@ -111,7 +112,7 @@ impl Search<'_> {
                 .flat_map(|other| self.identities.siblings(own, other).map(move |id| (other, id)));
             siblings.find(|(other, id)| self.zone.get(*other, *id).is_some()).unwrap_or(own)
         };
-        let endpoints: BTreeSet<Endpoint> =
+        let endpoints: SortedSet<Endpoint> =
             selected.endpoints.iter().map(|id| preferred((network, *id))).collect();
         if endpoints.iter().all(|one| one.0 == network) {
             return None;
@@ -125,7 +126,7 @@ impl Search<'_> {
             same.then_some(there.addresses)
         });
         equivalent.or_else(|| {
-            let (mut addresses, mut services) = (BTreeSet::new(), BTreeSet::new());
+            let (mut addresses, mut services) = (BTreeSet::new(), SortedSet::new());
             for id in &selected.endpoints {
                 let (own, (other, sibling)) =
                     (self.zone.get(network, *id)?, preferred((network, *id)));

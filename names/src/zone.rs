@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::search::{Identities, Search};
 use crate::view::View;
@@ -49,12 +50,12 @@ impl InNetwork {
 /// DNS records by network. One network's names are not visible in another.
 #[derive(Debug, Default)]
 pub struct Zone {
-    networks: BTreeMap<NetworkId, Names>,
+    networks: SortedMap<NetworkId, Names>,
     /// Incremented whenever the set of backend containers of a service's virtual IP may have
     /// changed.
     revision: u64,
     /// The virtual IPs of services, by network and lower-case name.
-    services: BTreeMap<(NetworkId, String), Vec<IpAddr>>,
+    services: SortedMap<(NetworkId, String), Vec<IpAddr>>,
     pub(crate) swarm: swarm::Swarm,
 }
 
@@ -71,18 +72,18 @@ pub struct ServiceRecord {
 
 /// The containers that match a DNS name in one network.
 pub(crate) struct Selection {
-    pub(crate) endpoints: BTreeSet<EndpointId>,
+    pub(crate) endpoints: SortedSet<EndpointId>,
     /// The selected containers' addresses, or the virtual IPs if the name is a service's.
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Default)]
 struct Names {
-    entries: BTreeMap<EndpointId, Entry>,
+    entries: SortedMap<EndpointId, Entry>,
     /// The endpoints that have each name. The names are in lower case.
-    by_name: BTreeMap<String, BTreeSet<EndpointId>>,
-    by_address: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
-    by_virtual: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
+    by_name: SortedMap<String, SortedSet<EndpointId>>,
+    by_address: SortedMap<IpAddr, SortedSet<EndpointId>>,
+    by_virtual: SortedMap<IpAddr, SortedSet<EndpointId>>,
 }
 
 #[derive(Debug)]
@@ -232,7 +233,7 @@ impl Zone {
     /// with backends resolves to its virtual IPs, and `tasks.SERVICE` to its containers.
     pub fn resolve(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
-        let search = Search { view, zone: self, identities, engine_sets: &BTreeMap::new() };
+        let search = Search { view, zone: self, identities, engine_sets: &SortedMap::new() };
         search.find(name)?.addresses
     }
 
@@ -308,8 +309,8 @@ impl Names {
     fn prefer_reachable<'e>(
         &self,
         all: impl Iterator<Item = &'e EndpointId>,
-    ) -> BTreeSet<EndpointId> {
-        let (sure, unsure): (BTreeSet<EndpointId>, _) = all.copied().partition(|endpoint| {
+    ) -> SortedSet<EndpointId> {
+        let (sure, unsure): (SortedSet<EndpointId>, _) = all.copied().partition(|endpoint| {
             self.entries
                 .get(endpoint)
                 .is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
@@ -317,7 +318,7 @@ impl Names {
         if sure.is_empty() { unsure } else { sure }
     }
 
-    fn addresses(&self, endpoints: &BTreeSet<EndpointId>) -> BTreeSet<IpAddr> {
+    fn addresses(&self, endpoints: &SortedSet<EndpointId>) -> BTreeSet<IpAddr> {
         endpoints.iter().flat_map(|id| &self.entries[id].record.addresses).copied().collect()
     }
 
@@ -328,7 +329,7 @@ impl Names {
 }
 
 pub(crate) fn remove_from_index<K: Ord, E: Ord>(
-    index: &mut BTreeMap<K, BTreeSet<E>>,
+    index: &mut SortedMap<K, SortedSet<E>>,
     key: &K,
     endpoint: E,
 ) {

@@ -5,12 +5,13 @@
 //! claim for each subject (a name, overlapping pools, a network to delete, a node to forget), and
 //! refuses conflicting claims until the claimant reports the outcome.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use weft_api::{Definition, NetworkId, NodeId, Write};
+use weft_collections::SortedMap;
 
 use crate::facts::FactKind;
 use crate::keys::Fingerprint;
@@ -111,10 +112,10 @@ pub(crate) struct Claims {
     rng: ChaCha8Rng,
     meta: Meta,
     leaving: bool,
-    own: BTreeMap<u64, Own>,
+    own: SortedMap<u64, Own>,
     /// This node's proposals that have succeeded, but whose resulting cluster-wide records are not
     /// visible through `View` yet.
-    finished: BTreeMap<ClaimId, ClaimBody>,
+    finished: SortedMap<ClaimId, ClaimBody>,
     held: HeldClaims,
     outputs: VecDeque<Output>,
 }
@@ -141,8 +142,8 @@ impl Claims {
             rng: ChaCha8Rng::from_seed(seed),
             meta: Meta::default(),
             leaving: false,
-            own: BTreeMap::new(),
-            finished: BTreeMap::new(),
+            own: SortedMap::new(),
+            finished: SortedMap::new(),
             held: HeldClaims::new(),
             outputs: VecDeque::new(),
         };

@@ -20,6 +20,7 @@ use std::time::Instant;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{NetworkId, NodeId, Space, Write};
+use weft_collections::SortedMap;
 
 pub use keys::{KeyRole, KeyStatus, RetireError};
 
@@ -61,7 +62,7 @@ pub struct NetworkDb {
     voters: BTreeSet<NodeId>,
     has_older_member: bool,
     streams: Streams,
-    channels: BTreeMap<NodeId, Channel>,
+    channels: SortedMap<NodeId, Channel>,
     outbox: Outbox,
     sync: Sync,
     claims: Claims,
@@ -191,7 +192,7 @@ impl NetworkDb {
                 timing.stream_idle,
                 limits.stream_queue_bytes,
             ),
-            channels: BTreeMap::new(),
+            channels: SortedMap::new(),
             outbox: Outbox::default(),
             sync,
             claims,

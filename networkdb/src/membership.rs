@@ -18,13 +18,14 @@ mod swim;
 pub(crate) mod timers;
 mod update_filter;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use foca::{Foca, NoCustomBroadcast, OwnedNotification, Timer};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use weft_api::{Boot, NodeId, Write};
+use weft_collections::SortedMap;
 
 use crate::config::{Limits, Timing};
 use crate::membership::failure_confirmation::{ASK_PERIOD, Confirmations, Decision};
@@ -102,7 +103,7 @@ impl Membership {
         seed: [u8; 32],
         limits: &Limits,
         timing: &Timing,
-        restored: BTreeMap<NodeId, Member>,
+        restored: SortedMap<NodeId, Member>,
     ) -> Self {
         let packet = limits.datagram_bytes.saturating_sub(crate::wire::envelope::OVERHEAD + 8);
         let settings = swim::settings(timing, packet, restored.len() + 1);

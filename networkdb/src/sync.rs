@@ -36,10 +36,11 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId, Space};
+use weft_collections::SortedMap;
 
 use crate::facts::store::Store;
 use crate::table::Cause;
@@ -70,27 +71,27 @@ pub struct Sync {
     peers: Peers,
     /// The logs that this node stores, by network: all nodes' attachment logs, all logs of attached
     /// networks, and this node's own logs of networks that it has detached from.
-    replicas: BTreeMap<NetworkId, Replica>,
-    attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
+    replicas: SortedMap<NetworkId, Replica>,
+    attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
     facts: Store,
     watches: Watches,
     queue: push::Queue,
     /// The networks whose logs are being compared with a peer. Each has that peer, and the time
     /// until which no other peer is asked.
-    exchanges: BTreeMap<NetworkId, (NodeId, Instant)>,
+    exchanges: SortedMap<NetworkId, (NodeId, Instant)>,
     /// The networks whose logs have been compared with a peer's since this process started.
     compared: BTreeSet<NetworkId>,
     fact_exchange: Option<(NodeId, Instant)>,
     /// Logs for which a peer announced new records that have not arrived yet, by network and owner.
-    pulls: BTreeMap<(NetworkId, NodeId), delta::Awaited>,
+    pulls: SortedMap<(NetworkId, NodeId), delta::Awaited>,
     /// By network and peer: the sequence number up to which the peer has acknowledged this node's
     /// log.
-    confirmed: BTreeMap<(NetworkId, NodeId), u64>,
-    ack_states: BTreeMap<NetworkId, confirm::AckState>,
+    confirmed: SortedMap<(NetworkId, NodeId), u64>,
+    ack_states: SortedMap<NetworkId, confirm::AckState>,
     write_spread: DurationHistogram,
     /// The networks that this node wrote to within the last anti-entropy interval, with the time of
     /// the last write.
-    written: BTreeMap<NetworkId, Instant>,
+    written: SortedMap<NetworkId, Instant>,
     /// Peers that missed a recent write to a network, because this node learned of their attachment
     /// only after the write.
     late: Vec<(NetworkId, NodeId)>,
@@ -117,19 +118,19 @@ impl Sync {
         let mut sync = Self {
             node,
             peers: Peers::new(seed),
-            replicas: BTreeMap::from([(ATTACHMENTS, Replica::new(ATTACHMENTS))]),
-            attached: BTreeMap::new(),
+            replicas: SortedMap::from([(ATTACHMENTS, Replica::new(ATTACHMENTS))]),
+            attached: SortedMap::new(),
             facts: Store::new(joins),
             watches: Watches::default(),
             queue: push::Queue::default(),
-            exchanges: BTreeMap::new(),
+            exchanges: SortedMap::new(),
             compared: BTreeSet::new(),
             fact_exchange: None,
-            pulls: BTreeMap::new(),
-            confirmed: BTreeMap::new(),
-            ack_states: BTreeMap::new(),
+            pulls: SortedMap::new(),
+            confirmed: SortedMap::new(),
+            ack_states: SortedMap::new(),
             write_spread: DurationHistogram::new(confirm::SPREAD_BOUNDS),
-            written: BTreeMap::new(),
+            written: SortedMap::new(),
             late: Vec::new(),
             next_round: now + timing.soon,
             next_collection: now + timing.keep_tombstones / COLLECTIONS,

@@ -1,8 +1,7 @@
 //! Watches: subscriptions to changes of table entries.
 
-use std::collections::BTreeMap;
-
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 
 /// Identifies a watch; never reused in a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +30,7 @@ impl WatchFilter {
 /// The open watches.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    open: BTreeMap<WatchId, WatchFilter>,
+    open: SortedMap<WatchId, WatchFilter>,
     last: u64,
 }
 

@@ -17,7 +17,6 @@ pub mod stopping;
 pub mod swarm_services;
 pub mod waiting;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -25,6 +24,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 
 use crate::{Node, release};
@@ -166,7 +166,7 @@ pub(crate) fn next_version<T: Serialize>(
 }
 
 /// Lists which members expose which networks.
-pub fn exposures(node: &Node) -> BTreeMap<(NetworkId, NodeId), Exposure> {
+pub fn exposures(node: &Node) -> SortedMap<(NetworkId, NodeId), Exposure> {
     let all = records(node, EXPOSURE).filter_map(|(network, key, exposure)| {
         let host = node.db().member(NodeId::from_bytes(key.try_into().ok()?))?;
         let is_active = !host.state.is_gone() && !waiting::is_removed(node, network);
@@ -176,7 +176,7 @@ pub fn exposures(node: &Node) -> BTreeMap<(NetworkId, NodeId), Exposure> {
 }
 
 /// Lists the published services, by network and name.
-pub fn published(node: &Node) -> BTreeMap<(NetworkId, String), Published> {
+pub fn published(node: &Node) -> SortedMap<(NetworkId, String), Published> {
     let all = records::<Published>(node, SERVICE).filter_map(|(network, key, published)| {
         published.publication.check().ok()?;
         Some(((network, std::str::from_utf8(key).ok()?.to_owned()), published))

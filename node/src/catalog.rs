@@ -8,12 +8,13 @@ mod duplicates;
 mod storage;
 mod tracker;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, Mac, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_names::{ContainerRecord, Update};
 use weft_policy::Labels;
 
@@ -68,7 +69,7 @@ impl Container {
 /// The containers and services of one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
-    containers: BTreeMap<EndpointId, Arc<Container>>,
+    containers: SortedMap<EndpointId, Arc<Container>>,
     services: Arc<[Service]>,
     /// The names of the services that prefer local backends, in lower case.
     local_first: Arc<BTreeSet<String>>,
@@ -91,12 +92,12 @@ impl Network {
     }
 
     /// Returns the containers that receive the new connections of each virtual IP.
-    pub fn backends(&self) -> BTreeMap<IpAddr, Vec<&Container>> {
+    pub fn backends(&self) -> SortedMap<IpAddr, Vec<&Container>> {
         select_backends(self.containers().map(|(_, container)| container))
     }
 
     /// Like [`Self::backends`], for the clients on one node.
-    pub fn backends_for(&self, node: NodeId) -> BTreeMap<IpAddr, Vec<&Container>> {
+    pub fn backends_for(&self, node: NodeId) -> SortedMap<IpAddr, Vec<&Container>> {
         let mut backends = self.backends();
         for (address, all) in backends.iter_mut().filter(|_| !self.local_first.is_empty()) {
             let Some(local) = all.iter().find(|one| one.node == node) else { continue };
@@ -120,8 +121,8 @@ impl Network {
 /// a container has as its own is no virtual IP.
 pub(crate) fn select_backends<'c>(
     containers: impl Iterator<Item = &'c Container> + Clone,
-) -> BTreeMap<IpAddr, Vec<&'c Container>> {
-    let mut backends: BTreeMap<IpAddr, Vec<&Container>> = BTreeMap::new();
+) -> SortedMap<IpAddr, Vec<&'c Container>> {
+    let mut backends: SortedMap<IpAddr, Vec<&Container>> = SortedMap::new();
     for container in containers.clone() {
         for address in &container.serves {
             backends.entry(*address).or_default().push(container);
@@ -142,7 +143,7 @@ pub type Change<'c> = (NetworkId, EndpointId, Option<&'c Container>);
 /// The containers of the networks that this node is attached to, and the services of all networks.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
-    networks: Arc<BTreeMap<NetworkId, Arc<Network>>>,
+    networks: Arc<SortedMap<NetworkId, Arc<Network>>>,
     is_complete: bool,
 }
 
@@ -247,7 +248,7 @@ impl Catalog {
 }
 
 /// Returns the keys whose values two maps do not share, in one pass over both.
-fn differences<K: Ord + Copy, V>(old: &BTreeMap<K, Arc<V>>, new: &BTreeMap<K, Arc<V>>) -> Vec<K> {
+fn differences<K: Ord + Copy, V>(old: &SortedMap<K, Arc<V>>, new: &SortedMap<K, Arc<V>>) -> Vec<K> {
     let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
     for (key, value) in new {
         while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {

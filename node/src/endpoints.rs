@@ -13,11 +13,12 @@ mod network;
 mod operation;
 mod record;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_api::{EndpointId, Mac, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::Ticket;
 
 #[cfg(not(weft_program_only))]
@@ -77,21 +78,21 @@ pub(crate) enum Due {
 /// operations in progress.
 #[derive(Debug, Default)]
 pub struct Endpoints {
-    by_id: BTreeMap<EndpointId, Lifecycle>,
+    by_id: SortedMap<EndpointId, Lifecycle>,
     /// The network and name of every endpoint.
-    names: BTreeSet<(NetworkId, String, EndpointId)>,
+    names: SortedSet<(NetworkId, String, EndpointId)>,
     /// The cluster networks that local container engines use, keyed by the engine's own network id.
-    holds: BTreeMap<String, Hold>,
-    bookings: BTreeMap<(NetworkId, IpAddr), Reservation>,
-    pub(crate) usages: BTreeMap<NetworkId, Usage>,
+    holds: SortedMap<String, Hold>,
+    bookings: SortedMap<(NetworkId, IpAddr), Reservation>,
+    pub(crate) usages: SortedMap<NetworkId, Usage>,
     /// The networks that this host forwards traffic into. The set is derived from the replicated
     /// records of exposed networks and published services.
     pub(crate) forwarded: BTreeSet<NetworkId>,
     /// Endpoints that can take their next lifecycle step.
     pub(crate) runnable: VecDeque<EndpointId>,
-    pub(crate) due: BTreeSet<(Instant, Due)>,
-    pub(crate) operations: BTreeMap<OperationId, Subject>,
-    pub(crate) asked: BTreeMap<Ticket, Requester>,
+    pub(crate) due: SortedSet<(Instant, Due)>,
+    pub(crate) operations: SortedMap<OperationId, Subject>,
+    pub(crate) asked: SortedMap<Ticket, Requester>,
     serial: u64,
     /// The highest revision of any endpoint so far.
     revision: u64,

@@ -1,11 +1,12 @@
 //! Connects the replicated database (networkdb), the address allocator (ipam) and the local
 //! endpoints. The records, messages and responses that they exchange never leave this crate.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
+use weft_collections::SortedMap;
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
     ClaimId, Entry, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
@@ -69,7 +70,7 @@ pub struct Node {
     pub(crate) endpoints: Endpoints,
     /// The new networks that this node has proposed to the cluster and that await a decision, by
     /// proposal id.
-    pub(crate) drafts: BTreeMap<ClaimId, Box<Draft>>,
+    pub(crate) drafts: SortedMap<ClaimId, Box<Draft>>,
     pub(crate) outputs: VecDeque<Effect>,
     /// False once this host is known to lack eBPF, which network policies need.
     pub(crate) can_enforce: bool,
@@ -84,7 +85,7 @@ pub struct Node {
     can_repair_policies: bool,
     /// The local endpoints that lost their sandbox while the agent was down, and whose table
     /// entries are not deleted yet.
-    pub(crate) lost: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
+    pub(crate) lost: SortedMap<NetworkId, BTreeSet<EndpointId>>,
 }
 
 impl Node {
@@ -117,7 +118,7 @@ impl Node {
             })
             .collect();
         let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
-        let (drafts, outputs) = (BTreeMap::new(), VecDeque::new());
+        let (drafts, outputs) = (SortedMap::new(), VecDeque::new());
         let tracker = Tracker::new(&db, id);
         let mut node = Self {
             id,
@@ -133,7 +134,7 @@ impl Node {
             is_locality_outdated: true,
             are_policies_outdated: true,
             can_repair_policies: false,
-            lost: BTreeMap::new(),
+            lost: SortedMap::new(),
         };
         let definitions: Vec<_> = node.db.definitions().cloned().collect();
         for definition in &definitions {

@@ -9,10 +9,10 @@ pub mod perimeter;
 mod record;
 pub mod waiting;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{FactError, FactKind, MemberState};
 use weft_policy::{Policy, ScopedPolicy};
 
@@ -39,7 +39,7 @@ pub struct Version {
 }
 
 /// The versions of each network's policies, by name.
-pub type Versions = BTreeMap<NetworkId, BTreeMap<String, Version>>;
+pub type Versions = SortedMap<NetworkId, SortedMap<String, Version>>;
 
 fn subject(network: NetworkId, name: &str) -> Vec<u8> {
     [network.as_bytes(), name.as_bytes()].concat()
@@ -67,7 +67,7 @@ pub fn versions(node: &Node) -> Versions {
     let inherited = waiting::copies(node).flat_map(|(network, name, _)| {
         waiting::targets(node, network).map(move |one| (one.id, name))
     });
-    let keys: BTreeSet<_> = own.chain(inherited).collect();
+    let keys: SortedSet<_> = own.chain(inherited).collect();
     let stored = keys.into_iter().filter_map(|(network, name)| {
         Some((network, name, waiting::effective(node, network, name)?.version()))
     });

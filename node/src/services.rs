@@ -5,11 +5,11 @@
 //! If two nodes create the same service concurrently, each may reserve an address, and both
 //! addresses work.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedMap;
 use weft_ipam::{Purpose, Space};
 
 use crate::access::declarations;
@@ -111,7 +111,7 @@ fn group(
     definition: &Definition,
     key: impl Fn(ServiceName) -> ServiceName,
 ) -> Vec<Service> {
-    let mut services: BTreeMap<ServiceName, Vec<IpAddr>> = BTreeMap::new();
+    let mut services: SortedMap<ServiceName, Vec<IpAddr>> = SortedMap::new();
     for subnet in &definition.subnets {
         let space = Space::Subnet { network: definition.id, pool: subnet.pool };
         for (address, purpose) in node.ipam().allocations(space) {

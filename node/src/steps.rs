@@ -12,10 +12,10 @@ mod down;
 mod up;
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{Definition, EndpointId, Stamp};
+use weft_collections::SortedMap;
 
 use crate::effect::Effect;
 use crate::endpoints::{
@@ -103,7 +103,7 @@ impl Node {
             definition.mtu.is_none() && Definition::is_built_in(&definition.driver)
         };
         let networks = self.db.definitions().filter(follows);
-        let networks: BTreeMap<_, _> = networks.map(|one| (one.id, of(one))).collect();
+        let networks: SortedMap<_, _> = networks.map(|one| (one.id, of(one))).collect();
         for id in self.endpoints.ids() {
             let Some(life) = self.endpoints.life_mut(id) else { continue };
             let mtu = networks.get(&life.endpoint.network).copied();

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState, NetworkDb};
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
@@ -149,7 +150,7 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     };
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
     let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
-    let mut ends: BTreeMap<IpAddr, (u8, EncryptedEnd)> = BTreeMap::new();
+    let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd)> = SortedMap::new();
     let rank = |(absence, end): &(u8, EncryptedEnd)| (*absence, Reverse(end.told));
     for member in node.db().members().filter(|member| Some(member.addr.ip()) != own) {
         let fact = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes());

@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 
 use self::classes::Classes;
 pub(crate) use self::published::{Derivation, boundaries};
@@ -141,8 +142,8 @@ pub(crate) struct Draft<'a> {
     /// Each rule's ports and flags.
     numbered: Vec<(Cow<'a, [Ports]>, u8)>,
     /// The numbers of the rules that no policy contains.
-    derived: BTreeMap<(Option<Ports>, u8), usize>,
-    matching: BTreeMap<(u64, u64), Vec<usize>>,
+    derived: SortedMap<(Option<Ports>, u8), usize>,
+    matching: SortedMap<(u64, u64), Vec<usize>>,
     matches: usize,
 }
 
@@ -171,7 +172,7 @@ impl Draft<'_> {
 
     pub(crate) fn rules(&self) -> Result<Rules, Exceeded> {
         let mut rules = Rules::default();
-        let mut known: BTreeMap<&[usize], Pair> = BTreeMap::new();
+        let mut known: SortedMap<&[usize], Pair> = SortedMap::new();
         for (ends, numbers) in &self.matching {
             let pair = known.entry(numbers).or_insert_with(|| {
                 let all = numbers.iter().map(|number| &self.numbered[*number]);

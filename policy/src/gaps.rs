@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use weft_collections::SortedSet;
+
 use crate::compile::{TooLarge, boundaries};
 use crate::perimeter::Publisher;
 use crate::policy::Policy;
@@ -84,7 +86,7 @@ impl Gaps {
             policy.deny.iter().flat_map(|rule| &rule.from).chain(excepted)
         });
         let denied = denied.filter(|it| matches!(it, Selector::Host | Selector::Cidr(_)));
-        let sources: BTreeSet<_> = denied.take(SOURCES_MAX).chain([&Selector::Outside]).collect();
+        let sources: SortedSet<_> = denied.take(SOURCES_MAX).chain([&Selector::Outside]).collect();
         let (boundaries, mut servers) = (boundaries(policies), Vec::new());
         for member in &site.topology.members {
             let interfaces = site.interfaces_of(member.endpoint);

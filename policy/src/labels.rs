@@ -1,11 +1,11 @@
 //! Container labels as digests. Labels can hold secrets, so their text never leaves the host.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use weft_collections::SortedSet;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The length of one digest in the text form.
@@ -15,7 +15,7 @@ const DIGITS: usize = 16;
 /// digests are replicated, so the hash function must never change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Labels(BTreeSet<u64>);
+pub struct Labels(SortedSet<u64>);
 
 impl Labels {
     /// The number of labels that fit into a replicated entry.
@@ -24,7 +24,7 @@ impl Labels {
     /// Computes the digests of `KEY=VALUE` pairs. Returns `None` for more than [`Self::MAX`],
     /// because a missing label could exempt a container from a deny rule.
     pub fn of<'a>(labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Option<Self> {
-        let digests: BTreeSet<u64> = labels.into_iter().map(|(k, v)| digest(k, v)).collect();
+        let digests: SortedSet<u64> = labels.into_iter().map(|(k, v)| digest(k, v)).collect();
         (digests.len() <= Self::MAX).then_some(Self(digests))
     }
 

@@ -1,6 +1,6 @@
 //! Writes a policy that allows exactly the observed flows.
 
-use std::collections::{BTreeMap, BTreeSet};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::policy::{Isolation, Policy, Rule};
 use crate::ports::{Port, Ports};
@@ -23,7 +23,7 @@ pub fn learn(
         };
         topology.zone_of(*range) != Zone::Container
     };
-    let mut ports: BTreeMap<(Selector, Selector), BTreeSet<Ports>> = BTreeMap::new();
+    let mut ports: SortedMap<(Selector, Selector), SortedSet<Ports>> = SortedMap::new();
     for (from, to, port) in flows {
         if !is_external(&to) || !isolate.egress.is_empty() {
             let is_outside = from != Selector::Host && is_external(&from);
@@ -31,7 +31,7 @@ pub fn learn(
             ports.entry((from, to)).or_default().insert(port.into());
         }
     }
-    let rule = |((from, to), ports): (_, BTreeSet<_>)| Rule {
+    let rule = |((from, to), ports): (_, SortedSet<_>)| Rule {
         from: vec![from],
         to: vec![to],
         ports: ports.into_iter().collect(),

@@ -1,11 +1,12 @@
 //! The host addresses and published ports through which connections enter and leave a network.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::ports::{Port, Ports};
 use crate::topology::{Party, Zone, covers};
@@ -45,7 +46,7 @@ impl Binding {
 
     /// Joins consecutive ports into ranges.
     pub fn merged(all: impl IntoIterator<Item = Self>) -> Vec<Self> {
-        let mut all = Vec::from_iter(BTreeSet::from_iter(all));
+        let mut all = Vec::from_iter(SortedSet::from_iter(all));
         all.dedup_by(|next, range| {
             let ports = Ports { last: next.ports.last, ..range.ports };
             let joined = Self { ports, ..*range };
@@ -83,7 +84,7 @@ impl Binding {
 
     /// Splits the host's ports at these ports of the container. Returns each part with the
     /// container's first port.
-    pub(crate) fn split(&self, boundaries: &BTreeSet<Port>) -> Vec<(Ports, Port)> {
+    pub(crate) fn split(&self, boundaries: &SortedSet<Port>) -> Vec<(Ports, Port)> {
         let first = Port { number: self.target, ..self.first() };
         let mut parts = Vec::new();
         let mut rest = (self.ports, first);
@@ -114,7 +115,7 @@ pub struct PublishedPort {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Perimeter {
     /// The nodes that have each host address. Floating and host-local addresses can have several.
-    pub owners: BTreeMap<IpAddr, BTreeSet<NodeId>>,
+    pub owners: SortedMap<IpAddr, BTreeSet<NodeId>>,
     /// The host addresses that release 0.3.0 counted as `outside`.
     pub secondary: BTreeSet<IpAddr>,
     /// The subnets of `docker_gwbridge`.

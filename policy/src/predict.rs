@@ -4,9 +4,10 @@ mod ends;
 mod paths;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_collections::{SortedMap, SortedSet};
 
 use self::ends::{End, Ends};
 use self::paths::{Cause, Outcome};
@@ -130,7 +131,7 @@ impl<'a> Predictor<'a> {
         port: Port,
         is_wanted: impl Fn(&Summary) -> bool,
     ) -> impl Iterator<Item = Prediction> {
-        let mut rows = BTreeMap::<_, [BTreeSet<&String>; 2]>::new();
+        let mut rows = SortedMap::<_, [SortedSet<&String>; 2]>::new();
         let backends = self.balanced_backends(ends.1);
         for (from, to) in self.pairs(ends, port) {
             let outcome = self.direct(from, to, port);
@@ -150,7 +151,7 @@ impl<'a> Predictor<'a> {
             }
         }
         // Hosts have several classes under one name.
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         rows.into_iter().filter_map(move |((outcome, summary), names)| {
             let row = self.describe(&outcome, summary, &names);
             seen.insert((names, row.checked.decision.reason.clone())).then_some(row)
@@ -158,7 +159,7 @@ impl<'a> Predictor<'a> {
     }
 
     /// Returns the backends' names, if a selector names a load-balanced service.
-    fn balanced_backends(&self, selector: &Selector) -> BTreeSet<&String> {
+    fn balanced_backends(&self, selector: &Selector) -> SortedSet<&String> {
         let Site { topology, virtual_ips, .. } = &*self.site;
         let services = &topology.services;
         let is_balanced = matches!(selector, Selector::Service(it) if services.contains(it))
@@ -192,7 +193,7 @@ impl<'a> Predictor<'a> {
         &self,
         outcome: &Outcome,
         Summary { overall, bypass, doubt, .. }: Summary,
-        names: &[BTreeSet<&String>; 2],
+        names: &[SortedSet<&String>; 2],
     ) -> Prediction {
         let mut reason = match outcome.cause {
             Cause::Fixed(text) => text.to_owned(),

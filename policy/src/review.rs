@@ -1,7 +1,8 @@
 //! Reviews a policy before it is applied: runs its tests, and finds selectors that match nothing.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+
+use weft_collections::SortedSet;
 
 use crate::check::Checked;
 use crate::compile::TooLarge;
@@ -101,6 +102,6 @@ pub fn unmatched<'a>(
 ) -> Vec<&'a Selector> {
     let parties: Vec<Party> = topology.members.iter().map(Member::party).collect();
     let is_used = |one: &Selector| parties.iter().any(|party| party.matches(one) == Match::Yes);
-    let selectors: BTreeSet<_> = selectors.into_iter().filter(|one| one.is_identity()).collect();
+    let selectors: SortedSet<_> = selectors.into_iter().filter(|one| one.is_identity()).collect();
     selectors.into_iter().filter(|one| !is_used(one)).take(FINDINGS_MAX).collect()
 }

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
+use weft_collections::SortedSet;
 
 const BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 253;
@@ -110,10 +111,10 @@ fn name(text: &str) -> Result<String, SelectorError> {
 fn label(text: &str) -> Option<Selector> {
     let is_key_character = |c: char| c.is_alphanumeric() || "-_./".contains(c);
     let (key, rest) = text.split_at(text.find(|c| !is_key_character(c)).unwrap_or(text.len()));
-    let values: BTreeSet<&str> = match rest.trim_start() {
-        "" => BTreeSet::new(),
+    let values: SortedSet<&str> = match rest.trim_start() {
+        "" => SortedSet::new(),
         rest => match rest.strip_prefix('=') {
-            Some(value) => BTreeSet::from([value.trim()]),
+            Some(value) => SortedSet::from([value.trim()]),
             None => {
                 let list = rest.strip_prefix("in")?.trim_start().strip_prefix('(')?;
                 list.strip_suffix(')')?.split(',').map(str::trim).collect()

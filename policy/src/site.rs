@@ -1,11 +1,12 @@
 //! A network as all its nodes report it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 
 use crate::perimeter::{Perimeter, Publisher};
 use crate::topology::Topology;
@@ -54,15 +55,15 @@ pub struct Site {
     /// The published ports.
     pub perimeter: Perimeter,
     /// The containers' other interfaces.
-    pub interfaces: BTreeMap<EndpointId, Vec<Interface>>,
+    pub interfaces: SortedMap<EndpointId, Vec<Interface>>,
     /// The backends of each virtual IP.
-    pub virtual_ips: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
+    pub virtual_ips: SortedMap<IpAddr, BTreeSet<EndpointId>>,
     /// The host addresses that only their own host and its containers reach.
     pub host_local: BTreeSet<IpAddr>,
     /// The addresses of the hosts that expose the network. Containers route UDP to them through it.
     pub exposed: BTreeSet<IpAddr>,
     /// For some nodes, why a verdict may not hold for their containers.
-    pub doubts: BTreeMap<NodeId, String>,
+    pub doubts: SortedMap<NodeId, String>,
 }
 
 impl Site {

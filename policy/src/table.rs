@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
+use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::compile::{
@@ -53,7 +54,7 @@ pub struct PreferredTable {
     /// Its [`Table::version`].
     pub version: u32,
     /// The containers that keep their class. All others become unidentified.
-    pub members: BTreeSet<Mac>,
+    pub members: SortedSet<Mac>,
 }
 
 impl Table {
@@ -97,7 +98,7 @@ impl Table {
         }
         let ends = of_ranges.iter().map(|class| End { class: *class, owner: None });
         let mut addresses: BTreeMap<_, _> = ranges.into_iter().zip(ends).collect();
-        let (mut macs, mut allocated) = (BTreeMap::new(), BTreeMap::new());
+        let (mut macs, mut allocated) = (BTreeMap::new(), SortedMap::new());
         let merge =
             |known: &mut Class, class| *known = if *known == class { class } else { unknown };
         for (member, &class) in topology.members.iter().zip(of_members) {
@@ -154,7 +155,7 @@ impl Table {
     /// Makes this table a fallback for a data path that has no table of `policies`, unless it was
     /// itself compiled from them.
     #[doc(hidden)]
-    pub fn prefer_installed(&mut self, policies: &PolicySet<'_>, members: BTreeSet<Mac>) {
+    pub fn prefer_installed(&mut self, policies: &PolicySet<'_>, members: SortedSet<Mac>) {
         let version = version(policies);
         self.preferred = (version != self.version).then_some(PreferredTable { version, members });
     }

@@ -16,7 +16,7 @@ class Crate:
 
     def is_internal(self) -> bool:
         match self.directory.parts:
-            case ("agent" | "overlay", _, *_) | ("tests", *_):
+            case ("agent" | "overlay", _, *_) | ("collections" | "tests", *_):
                 return True
         return False
 

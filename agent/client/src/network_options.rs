@@ -213,6 +213,7 @@ pub(super) fn is_false(value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn checked(key: &str, value: &str) -> Answer<()> {

@@ -4,7 +4,7 @@
 //! received. Operations therefore lock their attachment key. Different keys do not block each
 //! other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use weft_api::control::{
     NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
+use weft_collections::SortedSet;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
 
@@ -238,7 +239,7 @@ impl Attachments {
     /// Endpoints created by Docker or by hand are not affected.
     pub(crate) async fn collect_garbage(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
         let unused = self.core.with_endpoints(move |all| {
-            let valid: BTreeSet<&AttachmentKey> = request.valid.iter().collect();
+            let valid: SortedSet<&AttachmentKey> = request.valid.iter().collect();
             // If the CNI configuration has a name, search all networks for its attachments, because
             // the configuration may have used another network earlier. Otherwise, search only the
             // requested network.

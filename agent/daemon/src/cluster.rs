@@ -1,6 +1,5 @@
 //! Cluster operations: init, join, leave and status.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use weft_api::control::{
     LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
 use weft_api::{Definition, EndpointId, NodeId};
+use weft_collections::SortedMap;
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_node::endpoints::{End, EndpointCommand};
 
@@ -273,7 +273,7 @@ impl Cluster {
                 (node.ipam().holdings(), networks, node.id())
             })
             .await?;
-        let mut pools: BTreeMap<Space, IpamPool> = BTreeMap::new();
+        let mut pools: SortedMap<Space, IpamPool> = SortedMap::new();
         for holding in holdings {
             let pool =
                 pools.entry(holding.space).or_insert_with(|| empty_pool(&holding.space, &networks));

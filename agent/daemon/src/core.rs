@@ -15,6 +15,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
+use weft_collections::SortedMap;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
@@ -128,15 +129,15 @@ pub struct Core {
     /// `CoreEvent::Ended` was among the dropped events.
     events_missed: Option<bool>,
     next_ticket: u64,
-    tickets: BTreeMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
-    claims: BTreeMap<ClaimId, oneshot::Sender<Decision>>,
+    tickets: SortedMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
+    claims: SortedMap<ClaimId, oneshot::Sender<Decision>>,
     /// Callers that wait for the node's reply to an endpoint request.
-    answers: BTreeMap<Call, oneshot::Sender<Answer>>,
+    answers: SortedMap<Call, oneshot::Sender<Answer>>,
     operations: OperationQueue,
     /// Identifies the node's current cluster membership. Incremented when a membership ends, so
     /// that late results of that membership's driver operations are ignored.
     membership: u64,
-    watches: BTreeMap<WatchId, mpsc::Sender<TableEvent>>,
+    watches: SortedMap<WatchId, mpsc::Sender<TableEvent>>,
     /// `None` until [`Core::open_catalog`].
     catalog: Option<Publisher>,
     /// Forwards messages from peer agents to their subscriber.
@@ -220,12 +221,12 @@ impl Core {
             event_sender,
             events_missed: None,
             next_ticket: 0,
-            tickets: BTreeMap::new(),
-            claims: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            tickets: SortedMap::new(),
+            claims: SortedMap::new(),
+            answers: SortedMap::new(),
             operations: queue,
             membership: 0,
-            watches: BTreeMap::new(),
+            watches: SortedMap::new(),
             catalog: None,
             peer_message_sender: None,
             joining: None,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weft_agent_dns::Report;
+use weft_collections::SortedMap;
 
 use crate::engine_api::Containers;
 
@@ -27,7 +28,7 @@ pub(crate) struct DnsState {
     /// Notified when the engine sends a signal to a container.
     pub(crate) signalled: Notify,
     /// On a Swarm manager, the `weft.*` labels of the services without a Weft network, by name.
-    pub(crate) unattached_services: watch::Sender<BTreeMap<String, BTreeMap<String, String>>>,
+    pub(crate) unattached_services: watch::Sender<SortedMap<String, BTreeMap<String, String>>>,
     containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,

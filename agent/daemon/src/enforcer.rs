@@ -7,7 +7,6 @@ mod flow_log;
 mod network;
 mod own_perimeter;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_api::{NetworkId, Stamp};
+use weft_collections::SortedMap;
 use weft_datapath::watch::Changes;
 use weft_node::Node;
 use weft_node::access::BY_NAME;
@@ -50,7 +50,7 @@ const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The networks that have a policy.
-pub(crate) type Networks = BTreeMap<NetworkId, Arc<Enforced>>;
+pub(crate) type Networks = SortedMap<NetworkId, Arc<Enforced>>;
 
 /// What the data path was last given.
 #[derive(Debug, Clone, Default)]
@@ -77,7 +77,7 @@ pub(crate) struct Enforcer {
 struct State {
     cache: Cache,
     /// What the previous agent left, until the first update.
-    inherited: BTreeMap<NetworkId, Inherited>,
+    inherited: SortedMap<NetworkId, Inherited>,
     flows: FlowLog,
 }
 
@@ -98,7 +98,8 @@ impl Enforcer {
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
-        let state = State { inherited: BTreeMap::new(), flows: FlowLog::new(cache.flows()), cache };
+        let state =
+            State { inherited: SortedMap::new(), flows: FlowLog::new(cache.flows()), cache };
         let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), dns);
         Self {
             core,

@@ -13,6 +13,7 @@ use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_agent_client::engine::{Engine, EngineError};
+use weft_collections::SortedMap;
 use weft_names::TASKS;
 
 pub(crate) use containers::{ContainerNetwork, Containers};
@@ -36,7 +37,7 @@ const STACK: &str = "com.docker.stack.namespace";
 pub(crate) struct EngineApi {
     pub(crate) client: Engine,
     /// The properties of networks, by id. They never change.
-    networks: Arc<Mutex<BTreeMap<String, Network>>>,
+    networks: Arc<Mutex<SortedMap<String, Network>>>,
 }
 
 /// A container as the engine reports it. All fields are empty if the container is deleted.
@@ -102,9 +103,9 @@ struct ContainerConfig {
 #[serde(rename_all = "PascalCase")]
 struct NetworkSettings {
     #[serde(default)]
-    networks: Option<BTreeMap<String, EndpointSettings>>,
+    networks: Option<SortedMap<String, EndpointSettings>>,
     /// The bindings of each container port, such as `53/udp`.
-    ports: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
+    ports: Option<SortedMap<String, Option<Vec<PortBinding>>>>,
 }
 
 #[derive(Deserialize, Default)]

@@ -1,11 +1,10 @@
 //! Converts the errors of drivers, tables and the core into errors of the control API.
 
-use std::collections::BTreeMap;
-
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};
+use weft_collections::SortedMap;
 
 pub(crate) fn stopping() -> ControlError {
     ControlError::unavailable("the agent is stopping")
@@ -83,7 +82,7 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
 }
 
 /// Member names by node id.
-pub(crate) type Names = BTreeMap<NodeId, String>;
+pub(crate) type Names = SortedMap<NodeId, String>;
 
 /// Returns a member's name, or its short id if the name is unknown.
 pub(crate) fn name(node: NodeId, names: &Names) -> String {

@@ -1,10 +1,9 @@
 //! Counts the addresses, default subnets and VNIs that failed nodes hold.
 
-use std::collections::BTreeMap;
-
 use weft_agent_client::failed_nodes::{self, Capacity, FailedNode, FailedNodes};
 use weft_agent_client::quorum::RECONNECT;
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_ipam::{BlockWant, Error, Holding, Space};
 use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
@@ -76,11 +75,11 @@ fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
         let (id, name, address) = (member.id, member.name.clone(), member.addr);
         (id, FailedNode { id, name, address, holds: Capacity::default() })
     });
-    let mut nodes: BTreeMap<NodeId, FailedNode> = failed.collect();
+    let mut nodes: SortedMap<NodeId, FailedNode> = failed.collect();
     if nodes.is_empty() {
         return FailedNodes::default();
     }
-    let (mut total, mut pools) = (Capacity::default(), BTreeMap::<Space, (u128, u128)>::new());
+    let (mut total, mut pools) = (Capacity::default(), SortedMap::<Space, (u128, u128)>::new());
     for holding in node.ipam().holdings().iter().filter(|one| is_counted(one.space)) {
         let (held, size) = pools.entry(holding.space).or_default();
         *size = size.saturating_add(holding.owned);

@@ -1,7 +1,5 @@
 //! The invitations that this node has issued (ADR 55). This module does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::Answer;
@@ -11,6 +9,7 @@ use weft_agent_client::invitations::{
 use weft_agent_client::token::{Invitation, InvitationId};
 use weft_api::control::ControlError;
 use weft_api::{Space, Write};
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Fingerprint, Key};
 
 /// Inactive invitations stay until this limit is reached, so that their errors give the reason.
@@ -67,7 +66,7 @@ struct Record {
     created_s: u64,
     expires_s: u64,
     uses: usize,
-    nonces: BTreeSet<Nonce>,
+    nonces: SortedSet<Nonce>,
     /// Stored, so that setting the clock back cannot revive an invitation that was seen to expire.
     state: InvitationState,
 }
@@ -92,8 +91,8 @@ impl Record {
 /// The issued invitations. Commit [`Ledger::take_writes`] before acting on any result.
 #[derive(Default)]
 pub struct Ledger {
-    records: BTreeMap<InvitationId, Record>,
-    changed: BTreeSet<InvitationId>,
+    records: SortedMap<InvitationId, Record>,
+    changed: SortedSet<InvitationId>,
 }
 
 impl Ledger {
@@ -105,7 +104,7 @@ impl Ledger {
                 bincode::serde::decode_from_slice(&value, standard()).ok()?;
             Some((record.id, record))
         });
-        Self { records: records.collect(), changed: BTreeSet::new() }
+        Self { records: records.collect(), changed: SortedSet::new() }
     }
 
     /// Adds an invitation.
@@ -136,7 +135,7 @@ impl Ledger {
             created_s: conditions.now_s,
             expires_s: conditions.now_s + request.ttl_seconds,
             uses: request.uses.into(),
-            nonces: BTreeSet::new(),
+            nonces: SortedSet::new(),
             state: InvitationState::Active,
         };
         let resource = record.resource(conditions.now_s);

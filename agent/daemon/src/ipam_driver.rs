@@ -17,6 +17,7 @@ use weft_api::ipam::{
     ALLOC_SERIAL_PREFIX, AllocatedPool, GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE,
 };
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_ipam::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Space, Want};
 
 use crate::core::{CoreHandle, Stopped};
@@ -280,7 +281,7 @@ pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamE
     }
     let names = core.call(|core, _| {
         let members = core.node().into_iter().flat_map(|node| node.db().members());
-        members.map(|member| (member.id, member.name.clone())).collect::<BTreeMap<_, _>>()
+        members.map(|member| (member.id, member.name.clone())).collect::<SortedMap<_, _>>()
     });
     let names = names.await.unwrap_or_default();
     let name =

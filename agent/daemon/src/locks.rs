@@ -1,11 +1,11 @@
 //! Keyed locks for operations that span several calls.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::OwnedMutexGuard;
 use weft_api::control::AttachmentKey;
+use weft_collections::SortedMap;
 
 /// The locks of resources outside the node's state machine, which itself needs none. Attachments
 /// and endpoints share one set, so that the order of their locks is checked.
@@ -41,14 +41,14 @@ pub(crate) struct KeyedLocks<K>(Arc<Mutex<State<K>>>);
 
 #[derive(Debug)]
 struct State<K> {
-    locks: BTreeMap<K, Weak<tokio::sync::Mutex<()>>>,
+    locks: SortedMap<K, Weak<tokio::sync::Mutex<()>>>,
     /// The locks that each task holds, to check their order.
     taken: Vec<(tokio::task::Id, K)>,
 }
 
 impl<K> Default for KeyedLocks<K> {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(State { locks: BTreeMap::new(), taken: Vec::new() })))
+        Self(Arc::new(Mutex::new(State { locks: SortedMap::new(), taken: Vec::new() })))
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::PolicyStatus;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
@@ -76,7 +77,7 @@ enum Request {
     },
     TunnelTraffic {
         networks: Vec<(NetworkId, Vec<Vni>)>,
-        answer: Reply<BTreeMap<NetworkId, TunnelTraffic>>,
+        answer: Reply<SortedMap<NetworkId, TunnelTraffic>>,
     },
 }
 
@@ -172,7 +173,7 @@ impl OverlayDriver {
     }
 
     /// Sets the hosts whose packets for these VNIs the next [`Self::guard_bridges`] blocks.
-    pub(crate) async fn set_removed_hosts(&self, hosts: BTreeSet<IpAddr>, vnis: BTreeSet<Vni>) {
+    pub(crate) async fn set_removed_hosts(&self, hosts: BTreeSet<IpAddr>, vnis: SortedSet<Vni>) {
         self.submit(move |task| task.executor.set_removed_hosts(hosts, vnis)).await;
     }
 
@@ -200,7 +201,7 @@ impl OverlayDriver {
     pub async fn tunnel_traffic(
         &self,
         networks: Vec<(NetworkId, Vec<Vni>)>,
-    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, DriverError> {
+    ) -> Result<SortedMap<NetworkId, TunnelTraffic>, DriverError> {
         self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
     }
 

@@ -1,6 +1,5 @@
 //! The registry of built-in and remote drivers.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 
 use weft_api::Kind;
@@ -12,6 +11,7 @@ use weft_api::error::Error;
 use weft_api::ipam::{
     Capability as IpamCapability, Ipam, IpamError, PLUGIN_ENDPOINT_TYPE, Registerer,
 };
+use weft_collections::SortedMap;
 
 use crate::plugins::{Plugins, RemoteDriver, RemoteIpam};
 
@@ -42,8 +42,8 @@ pub struct IpamDriver {
 /// Network and IPAM drivers by name. Each lookup of an unregistered name searches the plugins.
 #[derive(Default)]
 pub struct Registry {
-    networks: RwLock<BTreeMap<String, NetworkDriver>>,
-    ipams: RwLock<BTreeMap<String, IpamDriver>>,
+    networks: RwLock<SortedMap<String, NetworkDriver>>,
+    ipams: RwLock<SortedMap<String, IpamDriver>>,
     plugins: Option<Plugins>,
 }
 

@@ -218,6 +218,7 @@ async fn is_lost(
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
     use crate::boot::host_boot;
 

@@ -1,10 +1,11 @@
 //! Delivers the entries of replicated tables to the drivers that subscribed to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use weft_api::NetworkId;
 use weft_api::driver::{Driver, EventType};
+use weft_collections::SortedMap;
 use weft_networkdb::Entry;
 use weft_node::Node;
 use weft_planner::PEER_TABLE;
@@ -15,7 +16,7 @@ use crate::core::CoreHandle;
 /// The tables that drivers subscribe to, and the keys that each driver has received.
 pub(crate) struct Subscriptions {
     core: CoreHandle,
-    all: Mutex<BTreeMap<(NetworkId, String), Subscription>>,
+    all: Mutex<SortedMap<(NetworkId, String), Subscription>>,
     /// Held while a replay or a single event is delivered to a driver. Otherwise a replay could
     /// overwrite a newer event with older data.
     delivery: tokio::sync::Mutex<()>,
@@ -39,7 +40,7 @@ impl Subscriptions {
 
     fn with<T>(
         &self,
-        work: impl FnOnce(&mut BTreeMap<(NetworkId, String), Subscription>) -> T,
+        work: impl FnOnce(&mut SortedMap<(NetworkId, String), Subscription>) -> T,
     ) -> T {
         work(&mut self.all.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -56,7 +57,7 @@ impl Subscriptions {
     }
 
     pub(crate) fn clear(&self) {
-        self.with(BTreeMap::clear);
+        self.with(SortedMap::clear);
     }
 
     fn all(&self) -> Vec<(NetworkId, String)> {

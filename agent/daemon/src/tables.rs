@@ -11,6 +11,7 @@ use weft_api::control::{
     TableResource, TableValue, WatchLine, WatchQuery,
 };
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedMap;
 use weft_networkdb::{Entry, WatchFilter};
 use weft_node::Node;
 
@@ -58,10 +59,10 @@ impl Tables {
                 db.tables(id)
                     .into_iter()
                     .map(|table| (table.to_string(), db.walk(id, &table).count() as u64))
-                    .collect::<BTreeMap<_, _>>()
+                    .collect::<SortedMap<_, _>>()
             })
             .await?;
-        let mut rows: BTreeMap<_, _> = tables
+        let mut rows: SortedMap<_, _> = tables
             .into_iter()
             .map(|(name, entries)| (name.clone(), TableResource { name, entries, driver: None }))
             .collect();

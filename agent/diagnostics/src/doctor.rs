@@ -26,7 +26,7 @@ pub use endpoints::{
 pub use endpoints::{load_balancer, reached_by};
 pub use host::{firewalld, neighbour_tables, open_forwarding};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -35,6 +35,7 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
+use weft_collections::SortedSet;
 use weft_datapath::routing::egress::stands_for_default;
 use weft_planner::mtu::overhead;
 
@@ -450,7 +451,7 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
     for network in networks {
         for subnet in &network.subnets {
             let meets = |to: IpNetwork| !stands_for_default(to) && overlap(to, subnet.pool);
-            let mut reported = BTreeSet::new();
+            let mut reported = SortedSet::new();
             for (node, route) in
                 routes.iter().filter(|(node, to)| meets(*to) && reported.insert(node))
             {

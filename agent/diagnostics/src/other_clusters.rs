@@ -1,12 +1,12 @@
 //! Tracks hosts that recently failed a gossip handshake because they belong to another cluster.
 //! This information is unauthenticated, so use it only for diagnostics.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use weft_api::ClusterId;
+use weft_collections::SortedMap;
 
 const HOSTS_MAX: usize = 16;
 /// How long a host stays in the list. This is several times the longest interval between a node's
@@ -24,7 +24,7 @@ pub struct ForeignHost {
 
 /// A bounded list of recently seen hosts in other clusters.
 #[derive(Debug, Default)]
-pub struct ForeignHosts(Mutex<BTreeMap<ForeignHost, Instant>>);
+pub struct ForeignHosts(Mutex<SortedMap<ForeignHost, Instant>>);
 
 impl ForeignHosts {
     /// Adds or refreshes a host.

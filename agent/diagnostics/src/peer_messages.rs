@@ -3,7 +3,6 @@
 
 mod call;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::de::DeserializeOwned;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Event;
 use weft_api::control::EventQuery;
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 use weft_node::policies::perimeter::{ContainerPorts, HostAddresses};
 use weft_policy::{Interface, Member, Port, Via};
 
@@ -221,7 +221,7 @@ pub fn chunks(request_id: u64, answer: &impl Serialize) -> Vec<PeerMessage> {
 #[derive(Debug, Default)]
 pub struct Reassembler {
     parts: usize,
-    texts: BTreeMap<usize, String>,
+    texts: SortedMap<usize, String>,
 }
 
 impl Reassembler {
@@ -236,7 +236,7 @@ impl Reassembler {
         // earlier response. Discard them.
         let is_new = self.texts.get(&part).is_some_and(|before| *before != text);
         if parts != self.parts || is_new {
-            *self = Self { parts, texts: BTreeMap::new() };
+            *self = Self { parts, texts: SortedMap::new() };
         }
         if part < parts && parts <= CHUNKS_MAX {
             self.texts.insert(part, text);

@@ -20,6 +20,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::probe;
 
@@ -43,7 +44,7 @@ const FRAME_MAX: usize = 65_536;
 pub struct Tunnels {
     local: IpAddr,
     port: u16,
-    pending: Mutex<BTreeMap<u64, oneshot::Sender<Instant>>>,
+    pending: Mutex<SortedMap<u64, oneshot::Sender<Instant>>>,
     /// Why probes cannot be received. `None` while the device is up.
     broken: Mutex<Option<String>>,
 }

@@ -1,10 +1,10 @@
 //! Applies network policies to forwarded queries, and counts the queries for `weft flows`.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
+use weft_collections::SortedMap;
 use weft_names::{QueryFlow, Transport};
 use weft_policy::Verdict;
 
@@ -16,12 +16,12 @@ const FLOWS_MAX: usize = 10_000;
 /// The queries that the agent has not received yet.
 #[derive(Debug, Default)]
 pub(super) struct QueryCounts {
-    counts: Mutex<BTreeMap<QueryFlow, u64>>,
+    counts: Mutex<SortedMap<QueryFlow, u64>>,
     pub(super) added: Notify,
 }
 
 impl QueryCounts {
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<QueryFlow, u64>> {
+    fn counts(&self) -> MutexGuard<'_, SortedMap<QueryFlow, u64>> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,7 +55,7 @@ impl Shared {
     /// Whether any policy applies to a namespace's forwarded queries.
     pub(super) fn is_filtered(&self, namespace: u64) -> bool {
         let (places, directory) = (self.places(), self.read());
-        let mut paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
+        let mut paths = places.get(&namespace).into_iter().flat_map(SortedMap::keys);
         paths.any(|path| directory.egress_filters().iter().any(|it| it.clients.contains_key(path)))
     }
 
@@ -67,7 +67,7 @@ impl Shared {
         transport: Transport,
     ) -> Vec<QueryFlow> {
         let (places, directory) = (self.places(), self.read());
-        let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
+        let paths = places.get(&namespace).into_iter().flat_map(SortedMap::keys);
         let flows = paths.flat_map(|path| {
             let filters = directory.egress_filters().iter();
             filters.filter_map(move |it| it.evaluate(path, server, transport == Transport::Tcp))

@@ -24,7 +24,6 @@ mod socket_pool;
 mod sockets;
 mod upstream;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
@@ -42,6 +41,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::firewall::services::ServiceBackends;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Directory, QueryFlow, Transport, Update, View};
@@ -93,7 +93,7 @@ pub fn command(socket: &Path) -> Command {
 /// Removes the `resolv.conf` files that earlier resolvers with this handover socket wrote. Call
 /// this only if none of those resolvers is still running.
 pub fn sweep(socket: &Path) {
-    resolv_conf::sweep(socket, &BTreeSet::new());
+    resolv_conf::sweep(socket, &SortedSet::new());
 }
 
 /// Opens a sandbox's namespace, which a containerised agent may see at another path.
@@ -155,7 +155,7 @@ struct Shared {
     /// A namespace can have several paths, because a container can be attached under a different
     /// path than Docker uses. A path can have several tasks, because a new task may start before
     /// the previous task exits.
-    places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
+    places: Mutex<SortedMap<u64, SortedMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
     queries: egress::QueryCounts,
@@ -211,11 +211,11 @@ impl Shared {
     /// while the resolver has not received all records, so that backends may be missing.
     fn backends(&self, namespace: u64) -> (ServiceBackends, bool) {
         let (places, directory) = (self.places(), self.read());
-        let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
+        let paths = places.get(&namespace).into_iter().flat_map(SortedMap::keys);
         (paths.flat_map(|path| directory.backends(path)).collect(), directory.is_complete())
     }
 
-    fn places(&self) -> MutexGuard<'_, BTreeMap<u64, BTreeMap<String, usize>>> {
+    fn places(&self) -> MutexGuard<'_, SortedMap<u64, SortedMap<String, usize>>> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

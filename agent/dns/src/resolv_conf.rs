@@ -1,10 +1,11 @@
 //! Writes `resolv.conf` for namespaces created with `ip netns add`. `ip netns exec` mounts the
 //! files in /etc/netns/NAME over those in /etc.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+
+use weft_collections::SortedSet;
 
 use super::sockets::SERVER;
 
@@ -79,7 +80,7 @@ impl Drop for ResolvConf {
 
 /// Removes the `resolv.conf` files that earlier resolvers with this handover socket wrote, except
 /// those of the `served` namespaces.
-pub(super) fn sweep(socket: &Path, served: &BTreeSet<&str>) {
+pub(super) fn sweep(socket: &Path, served: &SortedSet<&str>) {
     for directory in fs::read_dir(NAMESPACES).into_iter().flatten().flatten() {
         let Ok(netns) = directory.file_name().into_string() else { continue };
         let path = directory.path().join(RESOLV);

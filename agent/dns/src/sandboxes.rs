@@ -1,7 +1,7 @@
 //! Runs one task per sandbox (a container's network namespace) that serves DNS and load balancing
 //! there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use weft_collections::SortedMap;
 use weft_names::Update;
 
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
@@ -23,7 +24,7 @@ pub(super) struct Sandboxes {
     shared: Arc<Shared>,
     socket: PathBuf,
     /// The settings and the task of each sandbox, keyed by namespace path.
-    all: BTreeMap<String, (SandboxConfig, JoinSet<()>)>,
+    all: SortedMap<String, (SandboxConfig, JoinSet<()>)>,
     event_sender: mpsc::Sender<SandboxEvent>,
     events: mpsc::Receiver<SandboxEvent>,
     /// The paths of the sandboxes whose first setup attempt has finished, successfully or not.
@@ -42,7 +43,7 @@ impl Sandboxes {
         Self {
             shared,
             socket: socket.to_owned(),
-            all: BTreeMap::new(),
+            all: SortedMap::new(),
             event_sender,
             events,
             settled: BTreeSet::new(),

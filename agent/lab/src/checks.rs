@@ -1,6 +1,5 @@
 //! Runs the checks on a test cluster and builds the report.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use weft_agent_client::failure::Failure;
 use weft_agent_diagnostics::ping::{PingTiming, Probe, Source, Stream};
 use weft_api::control::{DetachRequest, EndpointResource, EndpointState, ListFilter};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::unpin;
 
 use super::Options;
@@ -54,8 +54,8 @@ struct TestRun {
 
 #[derive(Default)]
 struct Findings {
-    silent: BTreeSet<Pair>,
-    leaked: BTreeSet<Pair>,
+    silent: SortedSet<Pair>,
+    leaked: SortedSet<Pair>,
     first_pings: Vec<Duration>,
     first_pings_missed: usize,
     round_trips: Vec<Duration>,
@@ -92,7 +92,7 @@ impl TestRun {
         self.found.leaked.extend(leaked);
     }
 
-    fn note_silent(&mut self, silent: &BTreeMap<Pair, Vec<Probe>>) {
+    fn note_silent(&mut self, silent: &SortedMap<Pair, Vec<Probe>>) {
         for (&(from, to), probes) in silent {
             let (from_name, to_name) = (self.name(from), self.name(to));
             let tried: Vec<_> = probes.iter().map(describe).collect();
@@ -234,7 +234,7 @@ impl TestRun {
     async fn expect_adopted(&mut self, victim: usize) -> Result<(), Failure> {
         let client = &self.lab.host(victim).client;
         let found = client.endpoints(None, &ListFilter::default()).await?;
-        let joined: BTreeSet<_> = found
+        let joined: SortedSet<_> = found
             .iter()
             .filter(|endpoint| endpoint.state == EndpointState::Joined)
             .map(|endpoint| endpoint.name.as_str())

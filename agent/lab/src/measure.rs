@@ -1,11 +1,11 @@
 //! Measures reachability and latency between a test cluster's endpoints.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use weft_agent_diagnostics::ping::{PingTiming, Probe};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::endpoint::Endpoint;
 
@@ -47,13 +47,13 @@ fn pairs(endpoints: &[Endpoint], wanted: impl Fn(&Endpoint, &Endpoint) -> bool) 
 pub(super) async fn unreachable(
     endpoints: &[Endpoint],
     pairs: &[Pair],
-) -> BTreeMap<Pair, Vec<Probe>> {
+) -> SortedMap<Pair, Vec<Probe>> {
     let probes = |from: &Endpoint, to: &Endpoint| {
         let mtu = from.mtu.min(to.mtu);
         let both = |&address: &IpAddr| [Probe::small(address), Probe::full(address, mtu)];
         to.addresses.iter().flat_map(both).collect::<Vec<_>>()
     };
-    let mut silent = BTreeMap::new();
+    let mut silent = SortedMap::new();
     for (pair, probe, answered) in ping_pairs(endpoints, pairs, probes, EXPECT_REPLY).await {
         if !answered {
             silent.entry(pair).or_insert_with(Vec::new).push(probe);
@@ -63,7 +63,7 @@ pub(super) async fn unreachable(
 }
 
 /// Pings all pairs concurrently, and returns those with any reply.
-pub(super) async fn leaked(endpoints: &[Endpoint], pairs: &[Pair]) -> BTreeSet<Pair> {
+pub(super) async fn leaked(endpoints: &[Endpoint], pairs: &[Pair]) -> SortedSet<Pair> {
     let probes = |_: &Endpoint, to: &Endpoint| {
         to.addresses.iter().map(|&address| Probe::small(address)).collect::<Vec<_>>()
     };
@@ -77,7 +77,7 @@ async fn ping_pairs(
     probes: impl Fn(&Endpoint, &Endpoint) -> Vec<Probe>,
     pace: PingTiming,
 ) -> Vec<(Pair, Probe, bool)> {
-    let mut rounds: BTreeMap<usize, Vec<(Pair, Probe)>> = BTreeMap::new();
+    let mut rounds: SortedMap<usize, Vec<(Pair, Probe)>> = SortedMap::new();
     for &(from, to) in pairs {
         let asked = probes(&endpoints[from], &endpoints[to]);
         rounds.entry(from).or_default().extend(asked.into_iter().map(|probe| ((from, to), probe)));
@@ -113,7 +113,7 @@ pub(super) fn duplicates(endpoints: &[Endpoint]) -> Vec<String> {
         let addresses = endpoint.addresses.iter().map(ToString::to_string);
         addresses.chain(endpoint.mac.map(|mac| mac.to_string()))
     });
-    let mut seen: BTreeMap<String, usize> = BTreeMap::new();
+    let mut seen: SortedMap<String, usize> = SortedMap::new();
     for text in texts {
         *seen.entry(text).or_default() += 1;
     }

@@ -274,7 +274,8 @@ fn network_name(index: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use weft_collections::SortedSet;
 
     use super::*;
 
@@ -288,9 +289,9 @@ mod tests {
         paths.extend(hosts.clone().flat_map(|h| [h.data.clone(), h.socket.clone(), h.log.clone()]));
         paths.extend(plan.endpoints.iter().map(|e| e.namespace.clone()));
         paths.push(plan.bridge_namespace.clone());
-        let unique: BTreeSet<_> = paths.iter().collect();
+        let unique: SortedSet<_> = paths.iter().collect();
         assert_eq!(unique.len(), paths.len());
-        let addresses: BTreeSet<_> = hosts.map(|h| h.address).collect();
+        let addresses: SortedSet<_> = hosts.map(|h| h.address).collect();
         assert_eq!(addresses.len(), 20);
         assert_eq!(plan.networks[9], "net10");
     }

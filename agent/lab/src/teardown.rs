@@ -4,7 +4,6 @@
 //! process runs in one of those namespaces. Teardown therefore also works after the `weft lab`
 //! process was killed.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use weft_collections::SortedSet;
 use weft_datapath::kernel::namespace::Namespace;
 
 /// Timeout for killed processes to exit.
@@ -27,7 +27,7 @@ const ROUNDS_MAX: usize = 100;
 pub(super) fn clear(directory: &Path) -> Vec<String> {
     let mut errors = Vec::new();
     let Ok(directory) = directory.canonicalize() else { return errors };
-    let inodes: BTreeSet<u64> = mounts_below(&directory)
+    let inodes: SortedSet<u64> = mounts_below(&directory)
         .iter()
         .filter_map(|path| Namespace::open(path).ok())
         .map(|namespace| namespace.inode())
@@ -43,7 +43,7 @@ pub(super) fn clear(directory: &Path) -> Vec<String> {
 }
 
 /// Kills every process in the namespaces, and waits until all have exited.
-fn kill_processes(inodes: &BTreeSet<u64>) -> Vec<String> {
+fn kill_processes(inodes: &SortedSet<u64>) -> Vec<String> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
         let found = processes_in(inodes);
@@ -62,7 +62,7 @@ fn kill_processes(inodes: &BTreeSet<u64>) -> Vec<String> {
     }
 }
 
-fn processes_in(inodes: &BTreeSet<u64>) -> Vec<i32> {
+fn processes_in(inodes: &SortedSet<u64>) -> Vec<i32> {
     if inodes.is_empty() {
         return Vec::new();
     }
@@ -144,7 +144,7 @@ mod tests {
         let namespace = make_pinned(lab.join("h1/run/ns")).expect("root");
         let mut process =
             run_in(&namespace, || Command::new("sleep").arg("1000").spawn()).unwrap().unwrap();
-        let inodes = BTreeSet::from([namespace.inode()]);
+        let inodes = SortedSet::from([namespace.inode()]);
         assert_eq!(processes_in(&inodes), [process.id() as i32]);
         drop(namespace);
         let reaper = thread::spawn(move || process.wait().unwrap());

@@ -1,11 +1,11 @@
 //! `weft flows`.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
+use weft_collections::SortedMap;
 
 use crate::cli::FlowsArgs;
 use crate::commands::output::{self, printable};
@@ -31,7 +31,7 @@ pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
     if !args.follow {
         return if args.output.json { output::json(&flows.items) } else { table(&flows.items) };
     }
-    let mut printed = BTreeMap::new();
+    let mut printed = SortedMap::new();
     loop {
         flows.items.sort_by_key(|flow| flow.last_ms);
         for flow in flows.items.iter().filter(|it| printed.get(&it.key) < Some(&it.last_ms)) {

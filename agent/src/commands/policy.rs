@@ -9,6 +9,7 @@ use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
 };
 use weft_agent_client::text;
+use weft_collections::SortedSet;
 use weft_policy::{Mode, Policy, Prediction, ScopedPolicy, Verdict};
 
 use crate::cli::{
@@ -94,7 +95,7 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
         all.retain(|policy| policy.network == name);
     }
     let errors = all.iter().filter_map(|one| Some((&one.network, one.error.as_ref()?)));
-    for (network, error) in errors.collect::<BTreeSet<_>>() {
+    for (network, error) in errors.collect::<SortedSet<_>>() {
         let warning = format!("the policy table of network `{network}` is outdated: {error}");
         output::say(&format!("warning: {}", printable(&warning)));
     }

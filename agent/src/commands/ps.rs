@@ -1,12 +1,11 @@
 //! `weft ps`.
 
-use std::collections::BTreeMap;
-
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{ContainerView, Views};
 use weft_api::NodeId;
 use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_collections::SortedMap;
 
 use crate::cli::PsArgs;
 use crate::commands::{listing, output};
@@ -33,9 +32,9 @@ pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
 /// Returns each node's name, followed by its short id if another listed node has the same name.
 fn host_labels<'a>(
     containers: impl IntoIterator<Item = &'a ContainerResource>,
-) -> BTreeMap<NodeId, String> {
-    let names: BTreeMap<_, _> = containers.into_iter().map(|c| (c.node, &c.host)).collect();
-    let mut uses = BTreeMap::<_, usize>::new();
+) -> SortedMap<NodeId, String> {
+    let names: SortedMap<_, _> = containers.into_iter().map(|c| (c.node, &c.host)).collect();
+    let mut uses = SortedMap::<_, usize>::new();
     for name in names.values() {
         *uses.entry(*name).or_default() += 1;
     }

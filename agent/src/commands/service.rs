@@ -1,6 +1,5 @@
 //! `weft service`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -11,6 +10,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{ServiceView, Views};
 use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_collections::SortedSet;
 
 use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
@@ -103,7 +103,7 @@ async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
 
 fn row(view: &ServiceView) -> Vec<String> {
     let service = &view.service;
-    let hosts: BTreeSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
+    let hosts: SortedSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
     let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
     vec![
         service.name.clone(),

@@ -1,10 +1,11 @@
 //! Requests to peers for address ranges that they own, called asks. At most one ask is in progress
 //! for each `Target`, and all local requests that wait for that target share the same ask.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use super::Ipam;
 use super::requests::{Job, Wait};
@@ -203,8 +204,8 @@ impl Ipam {
         &self,
         space: Space,
         ranges: &[(u128, u128)],
-    ) -> BTreeMap<NodeId, u128> {
-        let mut owned: BTreeMap<NodeId, u128> = BTreeMap::new();
+    ) -> SortedMap<NodeId, u128> {
+        let mut owned: SortedMap<NodeId, u128> = SortedMap::new();
         let Some(pool) = self.pools.get(&space) else { return owned };
         let (first, last) = space.usable();
         for &(low, high) in ranges {

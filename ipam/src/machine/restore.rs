@@ -1,7 +1,9 @@
 //! Restoration of durable state.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
+
+use weft_collections::SortedMap;
 
 use super::releases::Release;
 use super::{Config, Counters, Ipam, Phase};
@@ -30,25 +32,25 @@ impl Ipam {
             node: config.node,
             config,
             phase: Phase::Starting,
-            pools: BTreeMap::new(),
-            definitions: BTreeMap::new(),
+            pools: SortedMap::new(),
+            definitions: SortedMap::new(),
             deleted: BTreeSet::new(),
             inherited: BTreeSet::new(),
             takeover_version: 1 + super::inherit::LEAP,
             is_paused: false,
             alive: BTreeSet::new(),
             final_leave_sent: BTreeSet::new(),
-            departing: BTreeMap::new(),
+            departing: SortedMap::new(),
             boot: 0,
             serial: 0,
             stamp: 0,
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
             arrivals: 0,
-            asks: BTreeMap::new(),
-            donations: BTreeMap::new(),
-            transfers: BTreeMap::new(),
+            asks: SortedMap::new(),
+            donations: SortedMap::new(),
+            transfers: SortedMap::new(),
             unacknowledged: BTreeSet::new(),
-            releases: BTreeMap::new(),
+            releases: SortedMap::new(),
             reuse_delays: VecDeque::new(),
             next_top_up: None,
             counters: Counters::default(),
@@ -174,7 +176,7 @@ impl Ipam {
     /// survived.
     fn repeat_donations(&mut self) {
         let donations: Vec<_> =
-            self.donations.values().flat_map(BTreeMap::values).cloned().collect();
+            self.donations.values().flat_map(SortedMap::values).cloned().collect();
         for donation in donations {
             let Some(space) = Space::from_subject(&donation.subject) else { continue };
             let Ok(Ranges::Marked(delta)) = Ranges::decode(&donation.delta) else { continue };

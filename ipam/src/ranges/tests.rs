@@ -1,10 +1,9 @@
-use std::collections::BTreeMap;
-
 use proptest::prelude::*;
+use weft_collections::SortedMap;
 
 use super::*;
 
-type Model = BTreeMap<u128, Mark>;
+type Model = SortedMap<u128, Mark>;
 
 fn node(n: u8) -> NodeId {
     NodeId::from_bytes([n; 16])

@@ -1,10 +1,11 @@
 //! Resolves the names of Swarm services and tasks as a Docker Engine does (ADR 52).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::{Names, Selection, TASKS, Zone};
 
@@ -33,11 +34,11 @@ type Key = (NetworkId, String);
 
 #[derive(Debug, Default)]
 pub(crate) struct Swarm {
-    services: BTreeMap<Key, SwarmRecord>,
+    services: SortedMap<Key, SwarmRecord>,
     /// The lower-case names of the services that have each alias.
-    by_alias: BTreeMap<Key, Vec<String>>,
+    by_alias: SortedMap<Key, Vec<String>>,
     /// Whether each task is ready. Release 0.3.0 does not report this for its tasks.
-    pub(crate) readiness: BTreeMap<(NetworkId, EndpointId), bool>,
+    pub(crate) readiness: SortedMap<(NetworkId, EndpointId), bool>,
 }
 
 impl Zone {
@@ -79,7 +80,7 @@ impl Swarm {
         let bare = name.strip_prefix(TASKS).unwrap_or(name);
         let aliased = self.by_alias.get(&(network, bare.to_owned())).into_iter().flatten();
         let mut services: BTreeSet<String> = aliased.cloned().collect();
-        let (mut containers, tasks_name) = (BTreeSet::new(), format!("{TASKS}{bare}"));
+        let (mut containers, tasks_name) = (SortedSet::new(), format!("{TASKS}{bare}"));
         for id in all.by_name.get(name).into_iter().flatten() {
             let names = &all.entries[id].record.names;
             let is_of_service = || names.iter().any(|one| one.eq_ignore_ascii_case(&tasks_name));
@@ -103,7 +104,7 @@ impl Swarm {
         (!endpoints.is_empty()).then_some(Selection { endpoints, addresses })
     }
 
-    fn ready_tasks(&self, network: NetworkId, all: &Names, service: &str) -> BTreeSet<EndpointId> {
+    fn ready_tasks(&self, network: NetworkId, all: &Names, service: &str) -> SortedSet<EndpointId> {
         let named = all.by_name.get(&format!("{TASKS}{service}")).into_iter().flatten();
         let tasks = named.filter(|id| {
             let own = service_of_task(&all.entries[*id].record.names);
@@ -127,7 +128,7 @@ impl Swarm {
         &self,
         key: &Key,
         all: &Names,
-        tasks: &BTreeSet<EndpointId>,
+        tasks: &SortedSet<EndpointId>,
     ) -> BTreeSet<IpAddr> {
         let published = match self.services.get(key).map(|service| &service.addresses) {
             Some(None) => return BTreeSet::new(),

@@ -1,10 +1,10 @@
 //! The accepting side of the protocol: how this node answers the cluster-wide changes (claims) that
 //! peers propose, and stores them until their outcome is known.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::{Definition, NetworkId, NodeId};
+use weft_collections::SortedMap;
 
 use super::message::{ClaimBody, ClaimId, Message, Refusal, Subject, Verdict};
 use super::record::{self, HeldRecord, Promise};
@@ -28,7 +28,7 @@ pub(super) struct Held {
 }
 
 /// The peers' pending proposals that this node stores, by proposing node and attempt number.
-pub(super) type HeldClaims = BTreeMap<ClaimId, Held>;
+pub(super) type HeldClaims = SortedMap<ClaimId, Held>;
 
 impl Claims {
     pub(super) fn on_propose(

@@ -1,10 +1,11 @@
 //! The proposing side of the protocol: the cluster-wide changes (claims) that this node proposes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
+use weft_collections::SortedMap;
 
 use super::acceptor::is_done;
 use super::conflict::{self, Clash};
@@ -49,10 +50,10 @@ pub(super) struct Proposed {
     asked: BTreeSet<NodeId>,
     /// For each peer that accepted: the retransmission round that the peer answered, and the nodes
     /// that the peer considered alive.
-    accepted: BTreeMap<NodeId, (u32, Vec<NodeId>)>,
+    accepted: SortedMap<NodeId, (u32, Vec<NodeId>)>,
     /// For a proposal to remove nodes: which parts of each accepting peer's address ownership
     /// records have arrived.
-    ceded: BTreeMap<NodeId, Ceded>,
+    ceded: SortedMap<NodeId, Ceded>,
 }
 
 impl Proposed {
@@ -186,8 +187,8 @@ impl Claims {
             resend_at: now + self.timing.retransmit,
             backoff: self.timing.retransmit,
             asked: BTreeSet::new(),
-            accepted: BTreeMap::new(),
-            ceded: BTreeMap::new(),
+            accepted: SortedMap::new(),
+            ceded: SortedMap::new(),
         };
         if let Some(own) = self.own.get_mut(&ticket) {
             own.phase = Phase::Proposed(proposed);

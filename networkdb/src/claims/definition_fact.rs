@@ -1,9 +1,8 @@
 //! The cluster-wide records that define and delete networks: their merge rules, and conflicts after
 //! a partition.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use weft_api::{Definition, NetworkId, Vni};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::{conflict, record};
 use crate::facts::{FactKind, Join, JoinError, Joined};
@@ -14,12 +13,12 @@ use crate::facts::{FactKind, Join, JoinError, Joined};
 /// big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
-fn tombstone(vnis: &BTreeSet<Vni>) -> Vec<u8> {
+fn tombstone(vnis: &SortedSet<Vni>) -> Vec<u8> {
     let vnis = vnis.iter().flat_map(|vni| vni.get().to_be_bytes());
     TOMBSTONE.into_iter().chain(vnis).collect()
 }
 
-fn vnis_of(tombstone: &[u8]) -> Result<BTreeSet<Vni>, JoinError> {
+fn vnis_of(tombstone: &[u8]) -> Result<SortedSet<Vni>, JoinError> {
     let malformed = || JoinError("not a tombstone".to_owned());
     let bytes = tombstone.strip_prefix(&TOMBSTONE).ok_or_else(malformed)?;
     let (vnis, []) = bytes.as_chunks::<4>() else { return Err(malformed()) };
@@ -94,11 +93,11 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
 /// The networks of the cluster, read from the cluster-wide records.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
-    defined: BTreeMap<NetworkId, Definition>,
+    defined: SortedMap<NetworkId, Definition>,
     /// The deleted networks. Only their VNIs are kept.
-    deleted: BTreeMap<NetworkId, BTreeSet<Vni>>,
+    deleted: SortedMap<NetworkId, SortedSet<Vni>>,
     /// The VNIs of all deleted networks.
-    spent: BTreeSet<Vni>,
+    spent: SortedSet<Vni>,
 }
 
 /// The effect of a cluster-wide record on [`Definitions`].

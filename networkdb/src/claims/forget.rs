@@ -5,10 +5,9 @@
 //! have accepted, the proposing node knows every address range that a target gave to another node,
 //! and can take over the targets' remaining ranges.
 
-use std::collections::BTreeSet;
-
 use rand::Rng;
 use weft_api::{NodeId, Stamp};
+use weft_collections::SortedSet;
 
 use super::acceptor::is_done;
 use super::conflict::MAX_VICTIMS;
@@ -67,7 +66,7 @@ pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
 pub(super) struct Ceded {
     answer: u64,
     parts: u32,
-    taken: BTreeSet<u32>,
+    taken: SortedSet<u32>,
     whole: bool,
 }
 

@@ -6,11 +6,11 @@
 //! newcomer may be unable to reach the original. Peers do not gossip about the newcomer until the
 //! check passes, so the original never learns of a clone.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use crate::db::NetworkDb;
 use crate::membership::dialer::Target;
@@ -48,7 +48,7 @@ enum Probe {
 pub(super) struct Admission {
     /// The running address probes. Each has a stream in [`Phase::Probing`], so the stream limit
     /// also limits this map.
-    probes: BTreeMap<StreamId, Probe>,
+    probes: SortedMap<StreamId, Probe>,
     /// This node's address before the last restart, if the address has changed.
     moved_from: Option<SocketAddr>,
     /// Whether this node may still be a clone of another node. While true, this node neither dials

@@ -2,7 +2,7 @@
 //! `weft forget`. These facts accumulate for the lifetime of the cluster and carry no data, so each
 //! is stored as just the node id.
 
-use std::collections::BTreeSet;
+use weft_collections::SortedSet;
 
 use super::FactKind;
 use crate::claims::TOMBSTONE;
@@ -16,8 +16,8 @@ type Id = [u8; 16];
 /// The nodes that left the cluster or were removed with `weft forget`.
 #[derive(Debug, Default)]
 pub(crate) struct Gone {
-    left: BTreeSet<Id>,
-    forgotten: BTreeSet<Id>,
+    left: SortedSet<Id>,
+    forgotten: SortedSet<Id>,
 }
 
 impl Gone {
@@ -28,7 +28,7 @@ impl Gone {
         of_gone && subject.len() == size_of::<Id>() && state == TOMBSTONE
     }
 
-    fn of(&self, kind: FactKind) -> Option<&BTreeSet<Id>> {
+    fn of(&self, kind: FactKind) -> Option<&SortedSet<Id>> {
         match kind {
             FactKind::LEFT => Some(&self.left),
             FactKind::FORGOTTEN => Some(&self.forgotten),

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use weft_api::{NetworkId, NodeId, Space, Write};
+use weft_collections::SortedMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::removed_nodes::{GONE_MAX, Gone};
@@ -19,14 +20,14 @@ type Key = (FactKind, Box<[u8]>);
 /// All cluster-wide records (facts), with incrementally updated hashes.
 pub(crate) struct Store {
     joins: BTreeMap<FactKind, Box<dyn Join>>,
-    facts: BTreeMap<Key, Box<[u8]>>,
+    facts: SortedMap<Key, Box<[u8]>>,
     gone: Gone,
     buckets: [u64; BUCKETS],
 }
 
 impl Store {
     pub(crate) fn new(joins: BTreeMap<FactKind, Box<dyn Join>>) -> Self {
-        Self { joins, facts: BTreeMap::new(), gone: Gone::default(), buckets: [0; BUCKETS] }
+        Self { joins, facts: SortedMap::new(), gone: Gone::default(), buckets: [0; BUCKETS] }
     }
 
     /// Returns the hash of all cluster-wide records, which is the sum of the bucket hashes.

@@ -1,9 +1,10 @@
 //! The keys that this node holds: active keys and those of pending rotations.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use weft_api::{Space, Write};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::{Fingerprint, Key, KeyRing, KeysMessage, NamedKey, RingState, Slot};
 use crate::output::RestoreError;
@@ -34,11 +35,11 @@ pub(crate) struct Keyring {
     state: RingState,
     is_fact: bool,
     /// The active keys whose bytes are known.
-    held: BTreeMap<Fingerprint, NamedKey>,
+    held: SortedMap<Fingerprint, NamedKey>,
     /// The keys of pending rotations.
-    pending: BTreeMap<Fingerprint, NamedKey>,
+    pending: SortedMap<Fingerprint, NamedKey>,
     /// Keys that pending rotations need, but whose bytes this node has not received.
-    wanted: BTreeSet<Fingerprint>,
+    wanted: SortedSet<Fingerprint>,
     /// The key of the last rotation that this node requested.
     candidate: Option<NamedKey>,
     /// Received keys that are neither active nor part of a pending rotation yet. When the queue is
@@ -46,7 +47,7 @@ pub(crate) struct Keyring {
     offers: VecDeque<NamedKey>,
     /// An unverified key that an operator supplied.
     spare: Option<Key>,
-    persisted: BTreeSet<Fingerprint>,
+    persisted: SortedSet<Fingerprint>,
     ring: KeyRing,
     sealing: (u64, Fingerprint),
     min_interval: Duration,
@@ -58,8 +59,8 @@ impl std::fmt::Debug for Keyring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keyring")
             .field("state", &self.state)
-            .field("held", &self.held.keys())
-            .field("pending", &self.pending.keys())
+            .field("held", &Vec::from_iter(self.held.keys()))
+            .field("pending", &Vec::from_iter(self.pending.keys()))
             .finish_non_exhaustive()
     }
 }
@@ -88,13 +89,13 @@ impl Keyring {
             sealing: state.primary(),
             state,
             is_fact,
-            held: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            wanted: BTreeSet::new(),
+            held: SortedMap::new(),
+            pending: SortedMap::new(),
+            wanted: SortedSet::new(),
             candidate: None,
             offers: VecDeque::new(),
             spare: None,
-            persisted: BTreeSet::new(),
+            persisted: SortedSet::new(),
             ring: ring.clone(),
             min_interval,
             // Delay the first rotation after a restart, because messages that the previous process
@@ -152,7 +153,7 @@ impl Keyring {
     }
 
     /// Returns whether this node has an active key that is not in `keys`.
-    pub(crate) fn has_more_than(&self, keys: &BTreeSet<Fingerprint>) -> bool {
+    pub(crate) fn has_more_than(&self, keys: &SortedSet<Fingerprint>) -> bool {
         self.is_fact && self.held.keys().any(|key| !keys.contains(key))
     }
 
@@ -176,7 +177,7 @@ impl Keyring {
 
     /// Assigns a new key an id that no other local key has.
     pub(crate) fn name(&self, key: Key) -> NamedKey {
-        let used: BTreeSet<u8> =
+        let used: SortedSet<u8> =
             self.held.values().chain(self.pending.values()).map(|named| named.id).collect();
         let [first, ..] = *key.fingerprint().as_bytes();
         let ids = (0..=u8::MAX).map(|step| first.wrapping_add(step));
@@ -334,7 +335,7 @@ impl Keyring {
     }
 
     fn write(&mut self) {
-        let mut wanted: BTreeMap<Fingerprint, &NamedKey> = BTreeMap::new();
+        let mut wanted: SortedMap<Fingerprint, &NamedKey> = SortedMap::new();
         if !self.is_unrotated() {
             wanted.extend(self.held.iter().map(|(key, named)| (*key, named)));
         }

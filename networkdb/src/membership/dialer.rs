@@ -4,11 +4,11 @@
 //! A target is retried indefinitely with a bounded exponential backoff, so a partition heals
 //! without an operator.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum number of concurrent attempts.
@@ -48,7 +48,7 @@ struct Attempt {
 /// The connection attempts that wait to start, sorted by deadline to avoid scanning all targets.
 #[derive(Debug)]
 struct Queue {
-    waiting: BTreeSet<(Instant, Option<u64>, Target)>,
+    waiting: SortedSet<(Instant, Option<u64>, Target)>,
     /// Number of additional attempts that may start now.
     room: usize,
 }
@@ -64,7 +64,7 @@ impl Queue {
 pub(crate) struct Dialer {
     /// The random seed that gives each node a different dialling order.
     seed: u64,
-    attempts: BTreeMap<Target, Attempt>,
+    attempts: SortedMap<Target, Attempt>,
     /// The queue for seeds and peers, and the queue for nodes removed with `weft forget`.
     queues: [Queue; 2],
     first: Duration,
@@ -75,8 +75,8 @@ impl Dialer {
     pub(crate) fn new(own: NodeId, first: Duration, longest: Duration) -> Self {
         let seed = xxh3_64_with_seed(own.as_bytes(), 0);
         let queues =
-            [MAX_CONCURRENT, MAX_FORGOTTEN].map(|room| Queue { waiting: BTreeSet::new(), room });
-        Self { seed, attempts: BTreeMap::new(), queues, first, longest }
+            [MAX_CONCURRENT, MAX_FORGOTTEN].map(|room| Queue { waiting: SortedSet::new(), room });
+        Self { seed, attempts: SortedMap::new(), queues, first, longest }
     }
 
     /// Starts dialling a target.
@@ -272,7 +272,7 @@ mod tests {
     fn members_that_start_together_do_not_all_dial_the_same_few() {
         let now = Instant::now();
         let nodes: Vec<NodeId> = (0..200).map(|byte| NodeId::from_bytes([byte; 16])).collect();
-        let mut dialled: BTreeMap<Target, usize> = BTreeMap::new();
+        let mut dialled: SortedMap<Target, usize> = SortedMap::new();
         for own in &nodes {
             let mut dialer = Dialer::new(*own, SECOND, SECOND * 8);
             for node in nodes.iter().filter(|node| *node != own) {

@@ -6,10 +6,10 @@
 //! down. A suspicion lasts at most eight times its timeout, which is also the longest extension
 //! that the local health score (`health.rs`) can cause.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use crate::membership::health::Health;
 use crate::membership::identity::Record;
@@ -39,7 +39,7 @@ struct Confirmation {
 /// Expired suspicions that await confirmation.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {
-    confirmations: BTreeMap<NodeId, Confirmation>,
+    confirmations: SortedMap<NodeId, Confirmation>,
     /// Round-robin position among the peers to ask.
     cursor: usize,
 }

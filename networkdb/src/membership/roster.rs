@@ -1,10 +1,11 @@
 //! The member table, which combines foca's state, the stored nodes and the removed nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId, Space, Write};
+use weft_collections::SortedMap;
 
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::membership::removed_nodes::Gone;
@@ -55,10 +56,10 @@ struct Stored {
 /// most recently removed ones keep their records.
 #[derive(Debug)]
 pub(crate) struct Roster {
-    members: BTreeMap<NodeId, Member>,
+    members: SortedMap<NodeId, Member>,
     /// All removed nodes, whether or not their name and address are still kept. The removals are
     /// also stored as cluster-wide records.
-    gone: BTreeMap<NodeId, Gone>,
+    gone: SortedMap<NodeId, Gone>,
     /// Removed nodes that still have a record, oldest first.
     last_gone: VecDeque<NodeId>,
     /// The maximum number of nodes. The same limit applies separately to the records of removed
@@ -67,16 +68,16 @@ pub(crate) struct Roster {
     /// Nodes loaded from disk and not seen since startup. Proposals of cluster-wide changes and the
     /// readiness check wait for them as for live nodes, until the first attempt to contact them
     /// fails.
-    unheard: BTreeMap<NodeId, ()>,
+    unheard: SortedMap<NodeId, ()>,
     /// The last identities of nodes that a peer reported as removed with `weft forget`. Each is
     /// kept here until the cluster-wide `Forgotten` record confirms the removal.
-    former: BTreeMap<NodeId, Identity>,
+    former: SortedMap<NodeId, Identity>,
 }
 
 impl Roster {
     pub(crate) fn new(
         own: &Identity,
-        mut restored: BTreeMap<NodeId, Member>,
+        mut restored: SortedMap<NodeId, Member>,
         limit: usize,
     ) -> Self {
         restored.remove(&own.node);
@@ -85,12 +86,12 @@ impl Roster {
             .filter(|member| member.state == MemberState::Failed)
             .map(|member| (member.id, ()))
             .collect();
-        let gone: BTreeMap<NodeId, Gone> = restored
+        let gone: SortedMap<NodeId, Gone> = restored
             .values()
             .filter_map(|member| Some((member.id, Gone::of(member.state)?)))
             .collect();
         let last_gone = gone.keys().copied().collect();
-        let former = BTreeMap::new();
+        let former = SortedMap::new();
         let mut roster = Self { members: restored, gone, last_gone, limit, unheard, former };
         roster.set_own(own);
         roster
@@ -100,9 +101,9 @@ impl Roster {
     /// seen again.
     pub(crate) fn restore(
         records: &[(Space, Vec<u8>, Vec<u8>)],
-    ) -> Result<BTreeMap<NodeId, Member>, RestoreError> {
+    ) -> Result<SortedMap<NodeId, Member>, RestoreError> {
         let damaged = RestoreError::Undecodable { what: "member" };
-        let mut members = BTreeMap::new();
+        let mut members = SortedMap::new();
         for (space, key, value) in records {
             if *space != Space::Members {
                 continue;

@@ -1,16 +1,16 @@
 //! The timer queue of the membership protocol.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use foca::Timer;
+use weft_collections::SortedMap;
 
 use crate::membership::identity::Identity;
 
 /// Pending timers, sorted by deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    queue: BTreeMap<(Instant, u64), Timer<Identity>>,
+    queue: SortedMap<(Instant, u64), Timer<Identity>>,
     serial: u64,
 }
 

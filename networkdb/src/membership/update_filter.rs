@@ -3,14 +3,13 @@
 //! foca searches its whole list for each record that it is given, and most records of a long list
 //! are already known.
 
-use std::collections::BTreeMap;
-
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use crate::membership::identity::{Identity, Record, Standing};
 
 /// foca's records, indexed by node.
-pub(crate) struct Known<'a>(BTreeMap<NodeId, &'a foca::Member<Identity>>);
+pub(crate) struct Known<'a>(SortedMap<NodeId, &'a foca::Member<Identity>>);
 
 impl<'a> Known<'a> {
     pub(crate) fn new(members: impl Iterator<Item = &'a foca::Member<Identity>>) -> Self {

@@ -1,8 +1,9 @@
 //! The decisions that a node keeps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use super::{Decision, Epoch};
 
@@ -12,7 +13,7 @@ pub struct History {
     /// Sorted by epoch.
     decisions: Vec<Decision>,
     /// The author and the number of each node's removal.
-    removed_by: BTreeMap<NodeId, (NodeId, u64)>,
+    removed_by: SortedMap<NodeId, (NodeId, u64)>,
 }
 
 impl History {

@@ -1,10 +1,11 @@
 //! Selects and checks changes according to the local failure detector. Once the quorum is enabled,
 //! a wrong member list can cause an unnecessary change, but never two conflicting decisions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use super::{Change, Evidence, History, TARGETS_MAX, rules};
 
@@ -35,7 +36,7 @@ pub struct Member {
 
 /// The local member list, including this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members(pub BTreeMap<NodeId, Member>);
+pub struct Members(pub SortedMap<NodeId, Member>);
 
 impl Members {
     /// Returns the most urgent change that `author` can propose without an operator.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedSet;
 
 use super::message::{Message, ReplyMode};
 use super::output::Carrier;
@@ -26,8 +27,8 @@ impl Sync {
         self.written.retain(|_, at| now.saturating_duration_since(*at) < self.timing.round);
         let up: Vec<NodeId> = self.peers.up().collect();
         let walk = self.peers.pick(up, usize::MAX);
-        let mut covered = BTreeSet::new();
-        let mut checked = BTreeSet::new();
+        let mut covered = SortedSet::new();
+        let mut checked = SortedSet::new();
         for peer in walk {
             let shared = self.shared(peer);
             if shared.iter().all(|network| covered.contains(network)) {

@@ -1,12 +1,12 @@
 //! The replication state of peers: which are up, hidden or removed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use crdts::GSet;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NodeId;
+use weft_collections::{SortedMap, SortedSet};
 
 /// One member.
 #[derive(Debug, Clone)]
@@ -22,11 +22,11 @@ pub(crate) struct Peer {
 /// All members but this node.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    known: BTreeMap<NodeId, Peer>,
+    known: SortedMap<NodeId, Peer>,
     /// Failed members that are to be hidden, and when.
-    to_hide: BTreeMap<NodeId, Instant>,
+    to_hide: SortedMap<NodeId, Instant>,
     /// The items of `to_hide`, sorted by time, because the next deadline is read after every input.
-    by_time: BTreeSet<(Instant, NodeId)>,
+    by_time: SortedSet<(Instant, NodeId)>,
     /// Nodes that left or were removed with `weft forget`. The set only grows, and converges on all
     /// nodes.
     ///
@@ -39,9 +39,9 @@ pub(crate) struct Peers {
 impl Peers {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
         Self {
-            known: BTreeMap::new(),
-            to_hide: BTreeMap::new(),
-            by_time: BTreeSet::new(),
+            known: SortedMap::new(),
+            to_hide: SortedMap::new(),
+            by_time: SortedSet::new(),
             gone: GSet::new(),
             rng: ChaCha8Rng::from_seed(seed),
         }

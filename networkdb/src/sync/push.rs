@@ -1,9 +1,9 @@
 //! Pushing changes: batching, and the choice of recipients and transport.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 
 use super::message::{Message, Pushed, Relay, ReplyMode, WireFact};
 use super::output::{Bound, Carrier, Output};
@@ -16,11 +16,11 @@ const RELAYS: usize = 2;
 /// Changes that wait to be sent in a batch.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    records: BTreeMap<(NetworkId, NodeId), Vec<Record>>,
+    records: SortedMap<(NetworkId, NodeId), Vec<Record>>,
     /// Table records to forward in a network with many nodes. They are keyed by the network, the
     /// node that wrote them, and the last node (in id order) that they must reach.
-    pub(crate) record_arcs: BTreeMap<(NetworkId, NodeId, NodeId), Vec<Record>>,
-    pub(crate) fact_arcs: BTreeMap<NodeId, Vec<WireFact>>,
+    pub(crate) record_arcs: SortedMap<(NetworkId, NodeId, NodeId), Vec<Record>>,
+    pub(crate) fact_arcs: SortedMap<NodeId, Vec<WireFact>>,
     own_facts: Vec<WireFact>,
     relayed_facts: Vec<WireFact>,
     bytes: usize,

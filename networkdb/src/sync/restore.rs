@@ -1,9 +1,9 @@
 //! Restores the cluster-wide records, this node's logs and all nodes' attachments from disk.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId, Space};
+use weft_collections::SortedMap;
 
 use super::fact_exchange::member_gone;
 use super::output::{Output, RestoreError};
@@ -14,7 +14,7 @@ use crate::table::log::Log;
 use crate::table::record::Record;
 use crate::table::replica::{Effect, Replica};
 
-type Restored = BTreeMap<(NetworkId, NodeId), (Option<Coverage>, Vec<Record>)>;
+type Restored = SortedMap<(NetworkId, NodeId), (Option<Coverage>, Vec<Record>)>;
 
 impl Sync {
     pub(crate) fn restore(

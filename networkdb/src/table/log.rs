@@ -6,12 +6,12 @@
 //! `floor`). All numbers up to `head` have been received, so a record with such a number that is
 //! not stored is obsolete.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use super::ranges::Ranges;
 use super::record::{EntryKey, Record};
@@ -82,8 +82,8 @@ struct Series {
 pub(crate) struct Log {
     extent: Extent,
     floor: u64,
-    live: BTreeMap<EntryKey, Held>,
-    tombstones: BTreeMap<u64, (EntryKey, Instant)>,
+    live: SortedMap<EntryKey, Held>,
+    tombstones: SortedMap<u64, (EntryKey, Instant)>,
     bytes: usize,
     series: Option<Series>,
 }

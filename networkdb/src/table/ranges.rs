@@ -72,9 +72,9 @@ impl Ranges {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use weft_collections::SortedSet;
 
     use super::*;
 
@@ -84,7 +84,7 @@ mod tests {
             spans in proptest::collection::vec((1u64..60, 0u64..6), 0..20),
         ) {
             let mut ranges = Ranges::default();
-            let mut model = BTreeSet::new();
+            let mut model = SortedSet::new();
             for (first, more) in spans {
                 ranges.insert(first, first + more);
                 model.extend(first..=first + more);

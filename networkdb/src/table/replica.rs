@@ -1,10 +1,10 @@
 //! All logs of one network, and the winning record for each key.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Cause;
@@ -46,11 +46,11 @@ pub(crate) struct Applied {
 #[derive(Debug)]
 pub(crate) struct Replica {
     network: NetworkId,
-    logs: BTreeMap<NodeId, Log>,
+    logs: SortedMap<NodeId, Log>,
     /// For each key, the Lamport time and owner of every undeleted record, in ascending order. The
     /// last one wins.
-    owners: BTreeMap<EntryKey, Vec<(u64, NodeId)>>,
-    names: BTreeSet<Arc<str>>,
+    owners: SortedMap<EntryKey, Vec<(u64, NodeId)>>,
+    names: SortedSet<Arc<str>>,
     hash: u64,
 }
 
@@ -58,9 +58,9 @@ impl Replica {
     pub(crate) fn new(network: NetworkId) -> Self {
         Self {
             network,
-            logs: BTreeMap::new(),
-            owners: BTreeMap::new(),
-            names: BTreeSet::new(),
+            logs: SortedMap::new(),
+            owners: SortedMap::new(),
+            names: SortedSet::new(),
             hash: 0,
         }
     }

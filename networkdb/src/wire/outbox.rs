@@ -1,14 +1,13 @@
 //! Queues outgoing messages until the end of a batch of outputs, so that messages for the same peer
 //! can share a datagram.
 
-use std::collections::BTreeMap;
-
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 /// Encoded messages by receiver, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    waiting: BTreeMap<NodeId, Vec<Vec<u8>>>,
+    waiting: SortedMap<NodeId, Vec<Vec<u8>>>,
 }
 
 impl Outbox {

@@ -63,9 +63,9 @@ enum Received {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use weft_collections::SortedSet;
 
     use super::*;
 
@@ -106,7 +106,7 @@ mod tests {
         #[test]
         fn no_counter_is_accepted_twice(counters in prop::collection::vec(0_u64..4000, 0..500)) {
             let mut window = Window::default();
-            let mut taken = BTreeSet::new();
+            let mut taken = SortedSet::new();
             for counter in counters {
                 if window.take(BOOT, counter) {
                     prop_assert!(taken.insert(counter));

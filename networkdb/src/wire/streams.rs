@@ -1,10 +1,11 @@
 //! The streams to peers. At most one stream per peer is used for sending. Streams are opened on
 //! demand and closed when idle.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::membership::dialer::Target;
 use crate::output::StreamId;
@@ -44,12 +45,12 @@ struct Queue {
 /// All streams, and the frames that wait for one.
 #[derive(Debug)]
 pub(crate) struct Streams {
-    streams: BTreeMap<StreamId, Stream>,
+    streams: SortedMap<StreamId, Stream>,
     /// Each stream's idle or handshake deadline.
-    deadlines: BTreeSet<(Instant, StreamId)>,
+    deadlines: SortedSet<(Instant, StreamId)>,
     /// The established streams, by peer.
-    peers: BTreeSet<(NodeId, StreamId)>,
-    queues: BTreeMap<NodeId, Queue>,
+    peers: SortedSet<(NodeId, StreamId)>,
+    queues: SortedMap<NodeId, Queue>,
     opened: u64,
     open_timeout: Duration,
     idle: Duration,
@@ -59,10 +60,10 @@ pub(crate) struct Streams {
 impl Streams {
     pub(crate) fn new(open_timeout: Duration, idle: Duration, queue_max: usize) -> Self {
         Self {
-            streams: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            peers: BTreeSet::new(),
-            queues: BTreeMap::new(),
+            streams: SortedMap::new(),
+            deadlines: SortedSet::new(),
+            peers: SortedSet::new(),
+            queues: SortedMap::new(),
             opened: 0,
             open_timeout,
             idle,

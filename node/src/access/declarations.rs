@@ -3,13 +3,13 @@
 //! Each declaration is a table entry of its endpoint, so it ends when the container leaves the
 //! network. All nodes rank the declarations in the same order.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, TableError};
 
 use super::entries::set_entry;
@@ -88,7 +88,7 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
         let declarer = Declarer { endpoint, is_local, is_reachable, declaration };
         Some(((is_reachable, was_healthy, rank, endpoint), declarer))
     });
-    ranked.collect::<BTreeMap<_, _>>().into_values().rev().collect()
+    ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()
 }
 
 /// Lists the service of each declaration that has `prefer_local`.
@@ -163,8 +163,8 @@ pub fn set_settings(
 }
 
 /// Returns the service and the health check port of each local container whose labels set its port.
-pub fn health_check_ports(node: &Node) -> BTreeMap<EndpointId, (String, Option<u16>)> {
-    let mut ports = BTreeMap::new();
+pub fn health_check_ports(node: &Node) -> SortedMap<EndpointId, (String, Option<u16>)> {
+    let mut ports = SortedMap::new();
     for network in node.db().own_attachments() {
         for one in of_network(node, network).into_iter().filter(|one| one.is_local) {
             let Declaration { service, port, .. } = one.declaration;

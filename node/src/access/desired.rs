@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{NetworkId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
@@ -29,7 +30,7 @@ pub fn desired(node: &Node) -> Access {
     }
     let mut services = published(node);
     let exposed = networks.iter().filter(|(_, access)| access.is_exposed).map(|(id, _)| *id);
-    let wanted: BTreeSet<_> = exposed.chain(services.keys().map(|(id, _)| *id)).collect();
+    let wanted: SortedSet<_> = exposed.chain(services.keys().map(|(id, _)| *id)).collect();
     for network in &wanted {
         if !conflicts::can_forward(node, *network, |id| wanted.contains(&id)) {
             networks.remove(network);
@@ -55,7 +56,7 @@ pub fn desired(node: &Node) -> Access {
 
 fn add_backends(own: NodeId, network: &Network, access: &mut NetworkAccess) {
     let backends = backends_by_virtual_ip(own, network);
-    let mut virtual_ips: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+    let mut virtual_ips: SortedMap<String, BTreeSet<IpAddr>> = SortedMap::new();
     for service in network.services() {
         virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
@@ -91,7 +92,7 @@ fn skip_other_targets(node: &Node, network: NetworkId, access: &mut NetworkAcces
                 && own.is_some_and(|own| !own.ports.iter().any(|port| is_target(port.target)))
         });
         let others = others.filter_map(|one| node.catalog().container(network, one.endpoint));
-        let skipped: BTreeSet<_> = others.flat_map(|one| &one.addresses).collect();
+        let skipped: SortedSet<_> = others.flat_map(|one| &one.addresses).collect();
         if backends.keys().any(|ip| !skipped.contains(ip)) {
             backends.retain(|ip, _| !skipped.contains(ip));
         }
@@ -102,7 +103,7 @@ fn skip_other_targets(node: &Node, network: NetworkId, access: &mut NetworkAcces
 fn backends_by_virtual_ip(
     own: NodeId,
     network: &Network,
-) -> BTreeMap<IpAddr, BTreeMap<IpAddr, bool>> {
+) -> SortedMap<IpAddr, BTreeMap<IpAddr, bool>> {
     let addresses = |(virtual_ip, all): (IpAddr, Vec<&Container>)| {
         let backends = all.into_iter().filter_map(|one| {
             let address = one.addresses.iter().find(|ip| ip.is_ipv4() == virtual_ip.is_ipv4())?;

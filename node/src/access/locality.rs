@@ -1,9 +1,10 @@
 //! The services whose virtual IPs prefer the backends on the client's host.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 use weft_networkdb::FactError;
 
 use super::{declarations, read, records, write};
@@ -14,9 +15,9 @@ const TAG: u8 = b'n';
 
 /// Lists the services' names by network. One container's label suffices, and a command's setting
 /// overrides the labels.
-pub(crate) fn all(node: &Node) -> BTreeMap<NetworkId, BTreeSet<String>> {
+pub(crate) fn all(node: &Node) -> SortedMap<NetworkId, BTreeSet<String>> {
     let labelled = |id| (id, declarations::preferring_local(node, id).collect::<BTreeSet<_>>());
-    let mut all: BTreeMap<_, _> = node.db().own_attachments().into_iter().map(labelled).collect();
+    let mut all: SortedMap<_, _> = node.db().own_attachments().into_iter().map(labelled).collect();
     for (network, name, prefers_local) in records::<bool>(node, TAG) {
         let (names, name) = (all.entry(network).or_default(), String::from_utf8_lossy(name));
         if prefers_local {

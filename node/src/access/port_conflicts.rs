@@ -1,9 +1,8 @@
 //! Selects one service for a port that both sides of a partition have published.
 
-use std::collections::BTreeMap;
-
 use weft_api::NetworkId;
 use weft_api::access::PortMapping;
+use weft_collections::SortedMap;
 
 use super::Published;
 
@@ -22,8 +21,8 @@ pub struct LostPort {
 }
 
 /// Removes and returns each port that overlaps a port of an earlier service.
-pub fn remove_losers(published: &mut BTreeMap<ServiceKey, Published>) -> Vec<LostPort> {
-    let mut holders = BTreeMap::<u16, Vec<(PortMapping, &ServiceKey)>>::new();
+pub fn remove_losers(published: &mut SortedMap<ServiceKey, Published>) -> Vec<LostPort> {
+    let mut holders = SortedMap::<u16, Vec<(PortMapping, &ServiceKey)>>::new();
     let mut lost = Vec::new();
     for (service, record) in published {
         record.publication.ports.retain(|port| {

@@ -3,12 +3,12 @@
 //! The service's record keeps only the winner. Each node therefore also records its last edit, with
 //! a version vector. Labels need none, because all nodes rank them in the same way.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_networkdb::FactError;
 
 use super::{Published, SERVICE, read, records, write};
@@ -20,7 +20,7 @@ const EDIT: u8 = b'e';
 #[derive(Serialize, Deserialize)]
 struct Edit {
     /// The number of edits by each member that the author knew, including this edit.
-    clock: BTreeMap<NodeId, u64>,
+    clock: SortedMap<NodeId, u64>,
     /// `None` for a removal.
     publication: Option<Publication>,
 }
@@ -38,8 +38,8 @@ pub struct Overruled {
     pub loser: NodeId,
 }
 
-fn by_service(node: &Node) -> BTreeMap<(NetworkId, &[u8]), BTreeMap<NodeId, Edit>> {
-    let mut all = BTreeMap::<_, BTreeMap<_, _>>::new();
+fn by_service(node: &Node) -> SortedMap<(NetworkId, &[u8]), SortedMap<NodeId, Edit>> {
+    let mut all = SortedMap::<_, SortedMap<_, _>>::new();
     for (network, key, edit) in records::<Edit>(node, EDIT) {
         let Some((author, name)) = key.split_first_chunk() else { continue };
         let author = NodeId::from_bytes(*author);
@@ -62,7 +62,7 @@ pub(super) fn record(
         return Ok(());
     }
     let known = by_service(node).remove(&(network, name)).into_iter().flatten();
-    let mut clock: BTreeMap<_, _> =
+    let mut clock: SortedMap<_, _> =
         known.filter_map(|(author, edit)| Some((author, *edit.clock.get(&author)?))).collect();
     let own = node.id();
     let count = clock.entry(own).or_default();

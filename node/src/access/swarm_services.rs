@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 use weft_names::{TASKS, service_of_task};
 use weft_networkdb::FactError;
 use weft_policy::Binding;
@@ -48,7 +49,7 @@ pub struct SwarmService {
 }
 
 /// Services by network and name.
-pub type SwarmServices = BTreeMap<(NetworkId, String), SwarmService>;
+pub type SwarmServices = SortedMap<(NetworkId, String), SwarmService>;
 
 /// Lists the services as a manager last published them.
 pub fn all(node: &Node) -> SwarmServices {
@@ -96,13 +97,13 @@ pub fn replace(
     now: Instant,
 ) -> Result<(), FactError> {
     services.sort_by(|one, other| one.name.cmp(&other.name));
-    let mut wanted = BTreeMap::<u8, Vec<SwarmService>>::new();
+    let mut wanted = SortedMap::<u8, Vec<SwarmService>>::new();
     for service in services {
         let bucket = xxh3_64(service.name.as_bytes()).to_le_bytes()[0] % BUCKETS;
         wanted.entry(bucket).or_default().push(service);
     }
     let stored = records(node, TAG).filter(|(of, ..)| *of == network);
-    let stored: BTreeMap<u8, Vec<SwarmService>> =
+    let stored: SortedMap<u8, Vec<SwarmService>> =
         stored.filter_map(|(_, key, services)| Some((*key.first()?, services))).collect();
     let mut result = Ok(());
     for bucket in (0..BUCKETS).filter(|bucket| wanted.get(bucket) != stored.get(bucket)) {

@@ -4,12 +4,12 @@
 //! exposure attaches the host to the network, so it is withdrawn when the engines have removed the
 //! network, which could otherwise not be deleted.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId, NodeId};
+use weft_collections::SortedSet;
 use weft_networkdb::FactError;
 
 use super::{BY_NAME, EXPOSURE, Exposure, exposures, is_docker_id, read, records, write};
@@ -179,7 +179,7 @@ pub fn reconcile(
     let own = node.id();
     let declared = declarations(node).filter(|(host, ..)| *host == own).map(|it| it.1.to_owned());
     let exposed = records::<Exposure>(node, EXPOSURE).filter(|(_, key, _)| *key == own.as_bytes());
-    let names: BTreeSet<_> =
+    let names: SortedSet<_> =
         declared.chain(exposed.map(|(id, ..)| node.network_name(id))).collect();
     let mut is_changed = false;
     for name in names {

@@ -4,10 +4,11 @@
 //! the address wins. The others get no forwarding entry, name or policy identity on this host, so
 //! it does not matter how long their nodes take to detach them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_networkdb::{Cause, Change, Entry, SWARM_NETWORK_OPTION, TableEvent};
 use weft_planner::PEER_TABLE;
 
@@ -17,10 +18,10 @@ use crate::{Effect, Node};
 #[derive(Debug, Default)]
 pub(super) struct Duplicates {
     /// The records that are kept out of the catalog.
-    pub(super) excluded: BTreeMap<NetworkId, Vec<(EndpointId, Container)>>,
+    pub(super) excluded: SortedMap<NetworkId, Vec<(EndpointId, Container)>>,
     /// The endpoints whose forwarding entries the network driver does not have.
-    withheld: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
-    unchecked: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
+    withheld: SortedMap<NetworkId, BTreeSet<EndpointId>>,
+    unchecked: SortedMap<NetworkId, BTreeSet<IpAddr>>,
 }
 
 impl Duplicates {
@@ -67,7 +68,7 @@ impl Node {
         if !has_owners || !self.voting.is_enabled() {
             return losers;
         }
-        let mut holders: BTreeMap<IpAddr, Vec<(EndpointId, NodeId)>> = BTreeMap::new();
+        let mut holders: SortedMap<IpAddr, Vec<(EndpointId, NodeId)>> = SortedMap::new();
         for (id, container) in self.catalog().network(network).containers() {
             for address in container.addresses.iter().filter(|one| among.contains(one)) {
                 holders.entry(*address).or_default().push((id, container.node));

@@ -2,10 +2,10 @@
 //! Services are not stored, because the state file has them.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_policy::Member;
 
 use super::{Catalog, Container};
@@ -59,7 +59,7 @@ impl Catalog {
     pub fn decode_legacy(members: &[u8], backends: &[u8]) -> Self {
         let mut catalog = Self::default();
         let partial = |node| Container { node, seq: 1, is_partial: true, ..Container::default() };
-        let members: BTreeMap<NetworkId, Vec<Member>> =
+        let members: SortedMap<NetworkId, Vec<Member>> =
             serde_json::from_slice(members).unwrap_or_default();
         for (network, members) in members {
             for Member { endpoint, node, name, mac, addresses, identity } in members {

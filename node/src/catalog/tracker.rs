@@ -1,9 +1,10 @@
 //! Keeps the catalog up to date with the replicated tables and the members' reachability.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, EndpointId, NetworkId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
 
@@ -27,11 +28,11 @@ pub(crate) struct Tracker {
     pub(super) duplicates: Duplicates,
     /// The peers whose records come from the stored catalog, each with the sequence number up to
     /// which its log must arrive to replace them.
-    restored: BTreeMap<(NetworkId, NodeId), u64>,
+    restored: SortedMap<(NetworkId, NodeId), u64>,
     /// The unreachable peers, each with its last agent process if that is known.
-    unreachable: BTreeMap<NodeId, Option<Boot>>,
+    unreachable: SortedMap<NodeId, Option<Boot>>,
     /// When `RETURN_DELAY` ends for each peer.
-    returning: BTreeMap<NodeId, Instant>,
+    returning: SortedMap<NodeId, Instant>,
     sync_deadline: Option<Instant>,
 }
 
@@ -70,7 +71,7 @@ impl Tracker {
     pub(crate) fn entries(&self, db: &NetworkDb, network: NetworkId, table: &str) -> Vec<Entry> {
         let mut entries = db.walk_counting(network, table);
         if table == PEER_TABLE && !self.restored.is_empty() {
-            let keys: BTreeSet<_> = entries.iter().map(|entry| entry.key.clone()).collect();
+            let keys: SortedSet<_> = entries.iter().map(|entry| entry.key.clone()).collect();
             let known = self.catalog.network(network);
             let stored = known.records().filter(|(_, one)| self.is_restored(network, one.node));
             let stored = stored.filter_map(|(id, one)| one.forwarding_entry(network, id));
@@ -109,7 +110,7 @@ impl Tracker {
         self.reinstate(db, network);
         let known = self.catalog.network(network);
         let known = known.records().filter(|(endpoint, one)| selects(*endpoint, one.node));
-        let mut all: BTreeMap<_, _> = known.map(|(id, _)| (id, Container::default())).collect();
+        let mut all: SortedMap<_, _> = known.map(|(id, _)| (id, Container::default())).collect();
         for entry in TABLES.into_iter().flat_map(|table| db.walk_counting(network, table)) {
             if let Some(id) = entry.key.parse().ok().filter(|id| selects(*id, entry.owner)) {
                 let container = all.entry(id).or_default();
@@ -156,7 +157,7 @@ impl Tracker {
     }
 
     /// Replaces the services that prefer local backends, in all networks.
-    pub(crate) fn set_local_first(&mut self, mut all: BTreeMap<NetworkId, BTreeSet<String>>) {
+    pub(crate) fn set_local_first(&mut self, mut all: SortedMap<NetworkId, BTreeSet<String>>) {
         for (id, _) in self.catalog.networks() {
             all.entry(id).or_default();
         }
@@ -218,7 +219,7 @@ impl Tracker {
     /// Returns the deletions of the stored forwarding entries that turned out to be withdrawn.
     pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) -> Vec<TableEvent> {
         let peers = self.restored.keys().map(|(_, node)| node).chain(self.returning.keys());
-        for node in peers.copied().collect::<BTreeSet<_>>() {
+        for node in peers.copied().collect::<SortedSet<_>>() {
             self.update_reachability(db, node, now);
         }
         if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
@@ -235,7 +236,7 @@ impl Tracker {
 
     /// Replaces a peer's stored records once its log has arrived, or can no longer arrive.
     fn replace_restored(&mut self, db: &NetworkDb, now: Instant) -> Vec<TableEvent> {
-        let mut replaced: BTreeMap<NetworkId, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut replaced: SortedMap<NetworkId, BTreeSet<NodeId>> = SortedMap::new();
         let is_outdated = |&(network, node): &(NetworkId, NodeId), seq: &mut u64| {
             let (head, highest) = db.log_progress(network, node);
             (head >= highest.max(*seq) && !db.is_fetching(network, now))

@@ -199,6 +199,7 @@ fn segments(definition: &Definition) -> VecDeque<Vec<Subnet>> {
 
 #[cfg(test)]
 mod tests {
+
     use std::collections::BTreeMap;
 
     use weft_api::{NetworkId, Stamp, Vni};

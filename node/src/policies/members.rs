@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, EndpointId, NodeId};
+use weft_collections::SortedSet;
 use weft_planner::access::HOST_LINK_ADDRESSES;
 use weft_policy::{Identity, Member, Topology};
 
@@ -53,8 +54,8 @@ impl TopologySource {
             group.extend(member(endpoint, container, &self.suffix));
         }
         for mut group in [reachable, unreachable].into_iter().filter(|group| !group.is_empty()) {
-            let macs: BTreeSet<_> = members.iter().map(|one| one.mac).collect();
-            let taken: BTreeSet<_> = members.iter().flat_map(|one| &one.addresses).collect();
+            let macs: SortedSet<_> = members.iter().map(|one| one.mac).collect();
+            let taken: SortedSet<_> = members.iter().flat_map(|one| &one.addresses).collect();
             group.retain(|one| {
                 !macs.contains(&one.mac) && !one.addresses.iter().any(|ip| taken.contains(ip))
             });

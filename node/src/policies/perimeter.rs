@@ -8,6 +8,7 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_networkdb::FactError;
 use weft_policy::{Binding, Member, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
@@ -110,9 +111,9 @@ pub fn set_ports(
 pub struct PerimeterSource {
     advertised: BTreeMap<NodeId, IpAddr>,
     /// Each node's addresses.
-    pub addresses: BTreeMap<NodeId, HostAddresses>,
+    pub addresses: SortedMap<NodeId, HostAddresses>,
     /// The ports of each node's containers.
-    pub ports: BTreeMap<NodeId, ContainerPorts>,
+    pub ports: SortedMap<NodeId, ContainerPorts>,
     /// The ports that are open on all nodes, each with the DNS name of its backends.
     services: Vec<(String, Binding)>,
 }
@@ -152,7 +153,7 @@ impl PerimeterSource {
             perimeter.owners.entry(*ip).or_default().insert(*node);
         }
         self.addresses.iter().for_each(|(node, it)| it.add_to(*node, topology, &mut perimeter));
-        let running: BTreeSet<_> = topology.members.iter().map(|member| member.endpoint).collect();
+        let running: SortedSet<_> = topology.members.iter().map(|member| member.endpoint).collect();
         for (node, ports) in &self.ports {
             for &(endpoint, binding) in ports.iter().filter(|it| running.contains(&it.0)) {
                 let (node, backends) = (Some(*node), vec![endpoint]);

@@ -1,14 +1,15 @@
 //! Measures how long each peer has been failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::MemberEvent;
 
 #[derive(Debug, Default)]
 pub(super) struct Failures {
-    failed: BTreeMap<NodeId, Failure>,
+    failed: SortedMap<NodeId, Failure>,
     live: BTreeSet<NodeId>,
 }
 

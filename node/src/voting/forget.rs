@@ -1,10 +1,10 @@
 //! `weft forget`, which is a decision of the voters if it can be, and otherwise a proposal to all
 //! members.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weft_api::NodeId;
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::quorum::{Change, Evidence, Refusal, TARGETS_MAX};
 use weft_networkdb::{ClaimError, ClaimId, MemberState, Outcome, Reach};
 
@@ -14,9 +14,9 @@ use crate::{Effect, Node, release};
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     count: u64,
-    pending: BTreeMap<ClaimId, Request>,
+    pending: SortedMap<ClaimId, Request>,
     /// The pending proposals of `weft forget --force`.
-    forced: BTreeSet<ClaimId>,
+    forced: SortedSet<ClaimId>,
 }
 
 #[derive(Debug)]

@@ -3,10 +3,10 @@
 //! The node pings the voters itself, because an isolated node declares its peers failed much later
 //! than they declare it failed.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::quorum::VOTERS_MIN;
 
 use super::messages::Message;
@@ -20,7 +20,7 @@ const GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     /// When each voter's last reply stops counting.
-    valid_until: BTreeMap<NodeId, Instant>,
+    valid_until: SortedMap<NodeId, Instant>,
     pub(super) is_expired: bool,
     has_started: bool,
 }

@@ -1,9 +1,9 @@
 //! A voter gives up its vote before it leaves, because the others may need it for that decision.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 
 use super::Voting;
 use crate::{Effect, Node};
@@ -18,7 +18,7 @@ pub(super) struct Leaving {
     pub(super) deadline: Option<Instant>,
     /// The content of the pending [`Effect::HandedOver`].
     handed_over: Option<Vec<NodeId>>,
-    resigned_until: BTreeMap<NodeId, Instant>,
+    resigned_until: SortedMap<NodeId, Instant>,
 }
 
 impl Leaving {

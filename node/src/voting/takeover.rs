@@ -3,10 +3,10 @@
 //! The work follows from the decisions and the ownership records alone. So it continues after a
 //! restart, and passes to another node if the successor departs too.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_ipam::{Purpose, Space};
 use weft_networkdb::MemberState;
 
@@ -27,14 +27,14 @@ pub(super) struct Takeover {
     pub(super) is_complete: bool,
     collection: Option<Collection>,
     /// The departed nodes that need a successor, and since when.
-    unassigned: BTreeMap<NodeId, Instant>,
+    unassigned: SortedMap<NodeId, Instant>,
 }
 
 /// The collection of the peers' ownership records, which reveals the removed nodes' last transfers.
 #[derive(Debug)]
 struct Collection {
     /// The removed nodes, by the number of the decision that made this node their successor.
-    nodes: BTreeMap<u64, Vec<NodeId>>,
+    nodes: SortedMap<u64, Vec<NodeId>>,
     round: u32,
     deadline: Instant,
 }
@@ -71,7 +71,7 @@ impl Node {
         owners
             .extend(self.ipam.owners(|space| space == Space::Vni).into_iter().filter(is_forgotten));
         owners.retain(|node| self.is_gone(*node));
-        let (mut nodes, mut unassigned) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let (mut nodes, mut unassigned) = (SortedMap::<_, Vec<_>>::new(), SortedMap::new());
         for &owner in &owners {
             let (responsible, decision) = history.succession(owner).unwrap_or((owner, 0));
             if responsible == self.id {

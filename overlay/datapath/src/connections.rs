@@ -1,11 +1,11 @@
 //! Cached netlink sockets for the host and for each network's namespace.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
 
+use weft_collections::SortedMap;
 use weft_planner::wireguard::NAMESPACE;
 
 use crate::firewall::Firewall;
@@ -24,7 +24,7 @@ pub(crate) struct Connections {
     pins: PathBuf,
     to_host: Option<Connection>,
     firewall: Option<Firewall>,
-    networks: BTreeMap<String, Network>,
+    networks: SortedMap<String, Network>,
     wireguard: Option<Place>,
     /// The notification sockets for the host's nftables ruleset and for its links and routing.
     /// `None` until `subscribe` is called.
@@ -54,7 +54,7 @@ pub(crate) struct HostAndNetwork<'a> {
 
 impl Connections {
     pub(crate) fn new(host: Namespace, pins: PathBuf) -> Self {
-        let networks = BTreeMap::new();
+        let networks = SortedMap::new();
         Self {
             host,
             pins,

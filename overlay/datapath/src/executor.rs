@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use weft_api::EndpointId;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
@@ -183,9 +184,9 @@ impl Executor {
                 Err(error) => failures.extend(entries::unreachable(&ops, &error)),
             }
         }
-        let failed: BTreeSet<_> = failures[before..].iter().map(|(at, _)| at - first).collect();
+        let failed: SortedSet<_> = failures[before..].iter().map(|(at, _)| at - first).collect();
         self.flooding.after_entries(&mut self.connections, ops, &failed).await;
-        let mut done = BTreeMap::<_, Vec<_>>::new();
+        let mut done = SortedMap::<_, Vec<_>>::new();
         for (at, op) in ops.iter().enumerate() {
             if let Some(entry) = Entry::of(op).filter(|_| !failed.contains(&at)) {
                 done.entry(entry.namespace).or_default().push(op);
@@ -522,8 +523,8 @@ fn by_namespace<'a, T>(
     first: usize,
     ops: &'a [KernelOp],
     read: impl Fn(&'a KernelOp) -> Option<(&'a str, T)>,
-) -> BTreeMap<&'a str, Vec<(usize, T)>> {
-    let mut grouped: BTreeMap<&str, Vec<(usize, T)>> = BTreeMap::new();
+) -> SortedMap<&'a str, Vec<(usize, T)>> {
+    let mut grouped: SortedMap<&str, Vec<(usize, T)>> = SortedMap::new();
     for (offset, op) in ops.iter().enumerate() {
         if let Some((namespace, op)) = read(op) {
             grouped.entry(namespace).or_default().push((first + offset, op));

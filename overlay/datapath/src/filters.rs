@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::NetworkId;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::observed::{Observed, ObservedNamespace};
 use weft_planner::op::{FdbEntry, Neighbour, Vxlan};
 use weft_planner::{Planner, names};
@@ -51,9 +52,9 @@ pub struct Filters {
     programs: Vec<Lifecycle>,
     desired: Arc<Desired>,
     /// By namespace.
-    networks: BTreeMap<String, Devices>,
+    networks: SortedMap<String, Devices>,
     /// The addresses behind the ports of the next `EnsureHanded` operations, which lack them.
-    engine_addresses: BTreeMap<(String, String), Vec<IpAddr>>,
+    engine_addresses: SortedMap<(String, String), Vec<IpAddr>>,
     engine_links: EngineLinks,
     /// The previous agent's filters have been read. No program loads before that, because it would
     /// start with empty connection tables.
@@ -77,8 +78,8 @@ impl Filters {
         Self {
             programs: ALL.iter().copied().map(program).collect(),
             desired: Arc::default(),
-            networks: BTreeMap::new(),
-            engine_addresses: BTreeMap::new(),
+            networks: SortedMap::new(),
+            engine_addresses: SortedMap::new(),
             engine_links: EngineLinks::default(),
             has_inherited: false,
             awaiting_planner: BTreeSet::new(),
@@ -189,7 +190,7 @@ impl Filters {
         }
         tracing::trace!(networks = outdated.len(), "updating eBPF programs");
         let built = planner.built_networks().filter(|it| outdated.contains(&it.namespace));
-        let built: BTreeMap<_, _> = built.map(|it| (&it.namespace, it)).collect();
+        let built: SortedMap<_, _> = built.map(|it| (&it.namespace, it)).collect();
         for namespace in outdated {
             let planned = built.get(&namespace).map(|network| Change::Planned(planner, network));
             if !self.awaiting_planner.remove(&namespace) && self.is_settled(&namespace) {
@@ -237,7 +238,7 @@ impl Filters {
         }
         let links = self.list_links((namespace, connection)).await?;
         let changed = self.attach((namespace, connection), &links).await?;
-        for index in changed.iter().collect::<BTreeSet<_>>() {
+        for index in changed.iter().collect::<SortedSet<_>>() {
             let program = &mut self.programs[*index];
             program.repairs += changed.iter().filter(|other| *other == index).count() as u64;
             tracing::warn!(program = program.spec.name, namespace, "eBPF filters repaired");
@@ -304,7 +305,7 @@ impl Filters {
         (namespace, connection): (&str, &mut Connection),
     ) -> Result<Vec<Target>, NetlinkError> {
         let links = Target::list(connection).await?;
-        let indexes: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link.index)).collect();
+        let indexes: SortedMap<_, _> = links.iter().map(|link| (&link.name, link.index)).collect();
         let devices = self.networks.entry(namespace.to_owned()).or_default();
         let first = |role| links.iter().find(|it| it.role == role).map(|it| it.index);
         devices.gateway = first(LinkRole::Gateway);

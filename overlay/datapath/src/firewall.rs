@@ -77,6 +77,7 @@ use ipnetwork::IpNetwork;
 use message::Family;
 pub(crate) use rule::Firewall;
 use rule::{ChainId, Change, Hook, Place, Rule};
+use weft_collections::SortedSet;
 use weft_planner::op::Egress;
 
 #[cfg(not(weft_program_only))]
@@ -303,7 +304,7 @@ impl Firewall {
     /// All masqueraded pools with their links, including links that no longer exist.
     pub(crate) async fn masqueraded(
         &mut self,
-    ) -> Result<BTreeSet<(String, IpNetwork)>, NetlinkError> {
+    ) -> Result<SortedSet<(String, IpNetwork)>, NetlinkError> {
         let comments = self.comments(&ours("postrouting")).await?;
         Ok(comments.iter().filter_map(|comment| masqueraded_pool(comment)).collect())
     }

@@ -1,10 +1,11 @@
 //! Reads Weft's kernel state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::link::{InfoBridge, InfoData};
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::names;
 use weft_planner::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
 use weft_planner::op::{Bridge, Rates};
@@ -32,7 +33,7 @@ pub(crate) struct ObservedHost {
     /// engine to move them into a container.
     pub(crate) handed: BTreeSet<String>,
     /// The egress link name and the pool of each masquerade rule. The link may no longer exist.
-    masqueraded: BTreeSet<(String, IpNetwork)>,
+    masqueraded: SortedSet<(String, IpNetwork)>,
     routes: Vec<Entry>,
     ruled: BTreeSet<IpNetwork>,
     installed: InstalledRules,
@@ -50,14 +51,14 @@ pub(crate) async fn host(
     let handed = links.iter().filter(|link| is_handed(link)).map(|l| l.name.clone()).collect();
     links.retain(|link| link.kind == "veth" && link.group == GROUP);
     let masqueraded = firewall.masqueraded().await?;
-    let settings: BTreeSet<_> =
+    let settings: SortedSet<_> =
         masqueraded.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
     if links.is_empty() {
         return Ok(ObservedHost { handed, masqueraded, ..ObservedHost::default() });
     }
     let mut routes = route::list(connection).await?;
     routes.retain(|entry| TABLES.contains(&entry.table));
-    let present: BTreeSet<Policy> = rule::policies(connection).await?.into_iter().collect();
+    let present: SortedSet<Policy> = rule::policies(connection).await?.into_iter().collect();
     let pools = routes.iter().filter(|entry| entry.table == TABLE).map(|entry| entry.route.to);
     let ruled = pools.filter(|pool| rules::is_complete(&present, *pool));
     let ruled = ruled.collect();
@@ -136,7 +137,7 @@ pub(crate) async fn network(
     let encrypted = vxlan::origin_number(connection, wireguard).await?;
     let addresses = address::list(connection).await?;
     let mut observed = ObservedNamespace::default();
-    let names: BTreeMap<u32, &str> = links.iter().map(|l| (l.index, l.name.as_str())).collect();
+    let names: SortedMap<u32, &str> = links.iter().map(|l| (l.index, l.name.as_str())).collect();
     let master = |link: &Link| {
         let name = link.master.and_then(|index| names.get(&index));
         name.copied().unwrap_or_default().to_owned()

@@ -15,7 +15,10 @@ pub(crate) static ALL: &[&Spec] =
 
 #[cfg(test)]
 mod tests {
+
     use std::collections::BTreeSet;
+
+    use weft_collections::SortedSet;
 
     use super::*;
     use crate::bpf::desired::{Desired, FastPathMode, LocalVtep};
@@ -28,7 +31,7 @@ mod tests {
         let own = LocalVtep { address: [192, 0, 2, 1].into(), port: 4789 };
         let desired = Desired { fast_path: FastPathMode::On(own), ..Desired::default() };
         for spec in ALL {
-            let previous = (&BTreeSet::new(), "unused".as_ref());
+            let previous = (&SortedSet::new(), "unused".as_ref());
             object::load(spec, previous, &desired, &BTreeSet::new()).unwrap();
         }
     }

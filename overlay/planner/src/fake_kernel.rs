@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use weft_api::{EndpointId, Mac, Vni};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::names;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort, ObservedVxlan};
@@ -60,15 +61,15 @@ struct HandedPair {
 pub struct FakeKernel {
     namespaces: BTreeMap<String, ObservedNamespace>,
     /// Endpoints' veth pairs by namespace and port.
-    pairs: BTreeMap<(String, String), EndpointLink>,
+    pairs: SortedMap<(String, String), EndpointLink>,
     /// Handed-over veth pairs by namespace and port.
-    handed: BTreeMap<(String, String), HandedPair>,
+    handed: SortedMap<(String, String), HandedPair>,
     /// Egress links by the name of the host end, with the namespace of the other end.
-    egress_links: BTreeMap<String, (String, Egress)>,
+    egress_links: SortedMap<String, (String, Egress)>,
     published: BTreeMap<EndpointId, BTreeSet<PublishedPort>>,
     wireguard: Option<Wireguard>,
     /// Endpoints' neighbour caches, by namespace and port.
-    neighbour_caches: BTreeMap<(String, String), BTreeMap<IpAddr, Mac>>,
+    neighbour_caches: SortedMap<(String, String), SortedMap<IpAddr, Mac>>,
 }
 
 impl FakeKernel {
@@ -349,7 +350,7 @@ impl FakeKernel {
         ports: &BTreeSet<PublishedPort>,
     ) -> Result<(), FakeError> {
         let others = self.published.iter().filter(|(id, _)| **id != endpoint);
-        let held: BTreeSet<_> = others.flat_map(|(_, ports)| ports).collect();
+        let held: SortedSet<_> = others.flat_map(|(_, ports)| ports).collect();
         if let Some(taken) = ports.iter().find(|port| held.iter().any(|h| clash(h, port))) {
             return Err(FakeError::PortTaken(*taken));
         }

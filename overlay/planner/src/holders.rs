@@ -5,10 +5,10 @@
 //! `replaces`. Node liveness is ignored, so the winner depends only on the endpoint records, and
 //! nodes with the same records agree.
 
-use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId, Stamp};
+use weft_collections::map::Entry;
 
 use crate::peer_db::{Claimant, Conflict, Subject};
 
@@ -129,8 +129,8 @@ impl<T> Holders<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
     use weft_api::NodeId;
+    use weft_collections::SortedMap;
 
     fn claim(lamport: u64, endpoint: u8, replaces: Option<u64>) -> Holder<()> {
         let stamp = |lamport| Stamp { lamport, node: NodeId::default() };
@@ -147,7 +147,7 @@ mod tests {
     /// Adds conflicting endpoints one by one, then removes them in the same order. Returns the
     /// Lamport time of the winning endpoint's allocation after each step.
     fn winners(claims: &[Holder<()>]) -> Vec<u64> {
-        let mut map = BTreeMap::new();
+        let mut map = SortedMap::new();
         let mut seen = Vec::new();
         for claim in claims {
             Holders::enter(map.entry(()), *claim);
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn endpoint_id_breaks_stamp_ties() {
         let (a, b) = (claim(1, 9, None), claim(1, 2, None));
-        let mut map = BTreeMap::new();
+        let mut map = SortedMap::new();
         Holders::enter(map.entry(()), a);
         Holders::enter(map.entry(()), b);
         assert_eq!(map[&()].winner.endpoint, b.endpoint);

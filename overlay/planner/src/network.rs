@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
+use weft_collections::SortedMap;
 
 use crate::endpoint::{Addresses, ContainerEnd, DefaultRoute, Endpoint, Sandbox};
 use crate::error::PlanError;
@@ -32,7 +33,7 @@ pub struct Network {
     pub(crate) segments: Vec<Segment>,
     /// The network's egress (NAT gateway); `None` if the network is internal or has no gateway.
     pub egress: Option<Egress>,
-    pub(crate) endpoints: BTreeMap<EndpointId, Endpoint>,
+    pub(crate) endpoints: SortedMap<EndpointId, Endpoint>,
     pub(crate) joined: usize,
     /// Whether to keep the network's namespace even while no endpoint is joined.
     pub(crate) kept: bool,
@@ -86,7 +87,7 @@ impl Network {
             mtu,
             segments,
             egress,
-            endpoints: BTreeMap::new(),
+            endpoints: SortedMap::new(),
             joined: 0,
             kept: false,
             forwards: false,
@@ -355,7 +356,7 @@ impl Network {
 pub(crate) struct EntryPlanner<'a> {
     namespace: &'a str,
     segments: &'a [Segment],
-    endpoints: &'a BTreeMap<EndpointId, Endpoint>,
+    endpoints: &'a SortedMap<EndpointId, Endpoint>,
 }
 
 impl EntryPlanner<'_> {

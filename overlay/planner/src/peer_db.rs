@@ -8,10 +8,10 @@
 //! cached the old MAC. This also applies if the address was unused for a while before it got the
 //! new MAC: see [`crate::released_addresses`].
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::{EndpointId, Mac, NetworkId, Stamp};
+use weft_collections::SortedMap;
 
 use crate::holders::{Holder, Holders, Origin};
 use crate::op::{FdbEntry, Neighbour};
@@ -92,12 +92,12 @@ pub(crate) enum Change {
 #[derive(Debug, Default)]
 pub(crate) struct PeerDb {
     /// Endpoints of other nodes.
-    peers: BTreeMap<EndpointId, Peer>,
+    peers: SortedMap<EndpointId, Peer>,
     /// Joined endpoints of this node. A local endpoint takes precedence over a remote endpoint with
     /// the same id.
-    local: BTreeMap<EndpointId, Peer>,
-    macs: BTreeMap<(SegmentIndex, Mac), Holders<()>>,
-    addresses: BTreeMap<(SegmentIndex, IpAddr), Holders<Mac>>,
+    local: SortedMap<EndpointId, Peer>,
+    macs: SortedMap<(SegmentIndex, Mac), Holders<()>>,
+    addresses: SortedMap<(SegmentIndex, IpAddr), Holders<Mac>>,
     /// The last MACs of addresses that no endpoint has any more. No address is both here and in
     /// `addresses`.
     released: ReleasedAddresses,

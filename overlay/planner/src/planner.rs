@@ -5,11 +5,12 @@ pub(crate) mod presence;
 mod succession;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Vni};
+use weft_collections::SortedMap;
 
 pub use self::view::LocalEndpoint;
 use crate::access::Access;
@@ -93,10 +94,10 @@ impl Counters {
 #[derive(Debug)]
 pub struct Planner {
     host: Host,
-    networks: BTreeMap<NetworkId, Network>,
-    vnis: BTreeMap<Vni, NetworkId>,
+    networks: SortedMap<NetworkId, Network>,
+    vnis: SortedMap<Vni, NetworkId>,
     /// Interfaces of joined endpoints, by sandbox and name; the host's path is empty.
-    interfaces: BTreeMap<(PathBuf, String), EndpointId>,
+    interfaces: SortedMap<(PathBuf, String), EndpointId>,
     ops: VecDeque<KernelOp>,
     counters: Counters,
     /// The keys for encrypted networks; `None` until they are set.
@@ -109,7 +110,7 @@ pub struct Planner {
     failed_hosts: presence::FailedHosts,
     /// The hosts of the addresses that have kernel entries but no record. `None` until the records
     /// of all reachable hosts have arrived.
-    unrecorded: Option<BTreeMap<(NetworkId, IpAddr), IpAddr>>,
+    unrecorded: Option<SortedMap<(NetworkId, IpAddr), IpAddr>>,
 }
 
 impl Planner {
@@ -117,9 +118,9 @@ impl Planner {
     pub fn new(host: Host) -> Self {
         Self {
             host,
-            networks: BTreeMap::new(),
-            vnis: BTreeMap::new(),
-            interfaces: BTreeMap::new(),
+            networks: SortedMap::new(),
+            vnis: SortedMap::new(),
+            interfaces: SortedMap::new(),
             ops: VecDeque::new(),
             counters: Counters::default(),
             encryption: None,

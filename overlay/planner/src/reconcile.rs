@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::endpoint::{ContainerEnd, Endpoint};
 use crate::names;
@@ -94,12 +95,12 @@ impl Repair {
 }
 
 pub(crate) fn reconcile(
-    networks: &BTreeMap<NetworkId, Network>,
+    networks: &SortedMap<NetworkId, Network>,
     wireguard: Option<Wireguard>,
     observed: &Observed,
     (sync_state, unreachable): (SyncState, &BTreeSet<IpAddr>),
 ) -> Repair {
-    let built: BTreeMap<&str, &Network> =
+    let built: SortedMap<&str, &Network> =
         networks.values().filter(|n| n.is_built()).map(|n| (n.namespace.as_str(), n)).collect();
     let mut repair = Repair::default();
     remove_unpublished(networks, observed, &mut repair);
@@ -154,7 +155,7 @@ fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mu
 
 /// Removes published ports of endpoints that are gone or no longer publish any.
 fn remove_unpublished(
-    networks: &BTreeMap<NetworkId, Network>,
+    networks: &SortedMap<NetworkId, Network>,
     observed: &Observed,
     repair: &mut Repair,
 ) {
@@ -182,7 +183,7 @@ fn published(network: &Network, observed: &Observed, repair: &mut Repair) {
 /// left when the agent or the container engine crashes during a join. Removing one also deletes its
 /// veth peer, the bridge port.
 fn remove_untaken(
-    networks: &BTreeMap<NetworkId, Network>,
+    networks: &SortedMap<NetworkId, Network>,
     observed: &Observed,
     repair: &mut Repair,
 ) {
@@ -198,7 +199,7 @@ fn remove_untaken(
 
 /// Removes Weft's namespaces and egress links that belong to no network. This comes first, because
 /// an orphaned VXLAN device may hold a VNI that is needed again.
-fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repair: &mut Repair) {
+fn remove_leftovers(built: &SortedMap<&str, &Network>, observed: &Observed, repair: &mut Repair) {
     let leftover = |name: &&String| names::is_ours(name) && !built.contains_key(name.as_str());
     for link in observed.host_links.iter().filter(leftover) {
         repair.drift(Kind::WayOut).stray += 1;
@@ -256,8 +257,8 @@ impl Links<'_> {
     fn remove_orphans(&mut self) {
         let (network, there) = (self.network, self.there);
         let segments = &network.segments;
-        let bridges: BTreeSet<&str> = segments.iter().map(|s| s.bridge.name.as_str()).collect();
-        let vxlans: BTreeSet<&str> = segments.iter().map(|s| s.vxlan.name.as_str()).collect();
+        let bridges: SortedSet<&str> = segments.iter().map(|s| s.bridge.name.as_str()).collect();
+        let vxlans: SortedSet<&str> = segments.iter().map(|s| s.vxlan.name.as_str()).collect();
         let ports: BTreeSet<String> = network.joined().map(|(id, ..)| names::port(id)).collect();
         for name in there.ports.keys().filter(|name| !ports.contains(*name)) {
             self.remove(Kind::Port, name);
@@ -290,8 +291,8 @@ impl Links<'_> {
 
     /// Repairs the VXLAN devices. Returns the segments whose device is created anew and therefore
     /// has no FDB or neighbour entries.
-    fn vxlans(&mut self) -> BTreeSet<SegmentIndex> {
-        let mut fresh = BTreeSet::new();
+    fn vxlans(&mut self) -> SortedSet<SegmentIndex> {
+        let mut fresh = SortedSet::new();
         for (index, segment) in self.network.segments.iter().enumerate() {
             let vxlan = &segment.vxlan;
             match self.there.vxlans.get(&vxlan.name) {
@@ -395,7 +396,7 @@ fn can_become(there: &Vxlan, desired: &Vxlan) -> bool {
 fn entries(
     network: &Network,
     there: &ObservedNamespace,
-    fresh: &BTreeSet<SegmentIndex>,
+    fresh: &SortedSet<SegmentIndex>,
     (sync_state, unreachable): (SyncState, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
@@ -417,7 +418,7 @@ fn entries(
         let (namespace, device) = (|| network.namespace.clone(), || device.clone());
         let neighbour_device = || segment.vxlan.neighbours_on().to_owned();
         let kept = fdb.iter().filter(|entry| unheard.contains(&entry.vtep));
-        let kept: BTreeSet<_> = kept.map(|entry| entry.mac).collect();
+        let kept: SortedSet<_> = kept.map(|entry| entry.mac).collect();
         let drift = difference(
             network.peers.fdb(index),
             fdb,

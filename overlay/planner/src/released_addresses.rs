@@ -4,10 +4,10 @@
 //! MAC, as after a container restart, the new MAC must be announced to the endpoints. The planner
 //! has no clock, so entries do not expire: the oldest entry is evicted when the table is full.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 
 use crate::peer_db::SegmentIndex;
 
@@ -19,8 +19,8 @@ pub(crate) const RELEASED_MAX: usize = 1024;
 /// The MACs by address, and the addresses in order of release.
 #[derive(Debug, Default)]
 pub(crate) struct ReleasedAddresses {
-    macs: BTreeMap<(SegmentIndex, IpAddr), (u64, Mac)>,
-    order: BTreeMap<u64, (SegmentIndex, IpAddr)>,
+    macs: SortedMap<(SegmentIndex, IpAddr), (u64, Mac)>,
+    order: SortedMap<u64, (SegmentIndex, IpAddr)>,
     next: u64,
 }
 

@@ -152,6 +152,7 @@ pub(crate) fn moved(before: Option<&Encryption>, now: &Encryption) -> BTreeSet<P
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn encryption(endpoint: &str) -> Encryption {

@@ -1,8 +1,7 @@
 //! Groups parties into classes, and finds the classes that selectors match.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ipnetwork::IpNetwork;
+use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Class;
@@ -15,16 +14,16 @@ use crate::topology::{Identity, Match, Party, Zone};
 /// The selectors by number, with indexes that spare comparing each party with each selector.
 #[derive(Default)]
 struct Index<'a> {
-    numbers: BTreeMap<&'a Selector, usize>,
-    by_label: BTreeMap<u64, Vec<usize>>,
+    numbers: SortedMap<&'a Selector, usize>,
+    by_label: SortedMap<u64, Vec<usize>>,
     /// The prefix lengths of the CIDRs.
-    lengths: BTreeSet<u8>,
+    lengths: SortedSet<u8>,
 }
 
 impl<'a> Index<'a> {
     fn new(policies: &[&'a Policy]) -> Self {
         let mut index = Self::default();
-        let all: BTreeSet<_> = policies.iter().flat_map(|policy| policy.selectors()).collect();
+        let all: SortedSet<_> = policies.iter().flat_map(|policy| policy.selectors()).collect();
         for (number, selector) in all.into_iter().enumerate() {
             index.numbers.insert(selector, number);
             if let Selector::Cidr(range) = selector {
@@ -40,7 +39,7 @@ impl<'a> Index<'a> {
     }
 
     /// Returns the numbers of the selectors that certainly match a party.
-    fn certain(&self, party: &Party) -> BTreeSet<usize> {
+    fn certain(&self, party: &Party) -> SortedSet<usize> {
         let zone = match party.zone {
             Zone::Container => Selector::Containers,
             Zone::Host => Selector::Host,
@@ -65,7 +64,7 @@ impl<'a> Index<'a> {
 /// The classes of a list of parties.
 pub(super) struct Classes<'a> {
     index: Index<'a>,
-    classes: BTreeMap<u64, Class>,
+    classes: SortedMap<u64, Class>,
     /// Each party's class.
     ids: Vec<u64>,
     /// By selector number, the classes that the selector certainly matches.
@@ -119,8 +118,8 @@ impl<'a> Classes<'a> {
         selected: &[Selector],
         excepted: &[Selector],
         needed: Match,
-    ) -> BTreeSet<u64> {
-        let mut ids = BTreeSet::new();
+    ) -> SortedSet<u64> {
+        let mut ids = SortedSet::new();
         for selector in selected {
             match zones(selector).filter(|_| excepted.is_empty()) {
                 Some(zones) => ids.extend(zones.iter().map(|zone| *zone as u64)),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_collections::SortedMap;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Flags, Pair, PortPrefix};
@@ -32,7 +33,7 @@ pub(super) fn add<'a>(
     }
     boundaries.sort_unstable();
     let mut hash = Xxh3::new();
-    let (mut open, mut blocks) = (BTreeMap::<u8, i32>::new(), Vec::new());
+    let (mut open, mut blocks) = (SortedMap::<u8, i32>::new(), Vec::new());
     for (&(protocol, start, flags, step), next) in boundaries.iter().zip(&boundaries[1..]) {
         *open.entry(flags).or_default() += step;
         let flags = open.iter().filter(|(_, count)| **count > 0).fold(0, |all, (one, _)| all | one);

@@ -1,9 +1,8 @@
 //! Derives rules for host ports from the rules for the containers behind them (ADR 53). The data
 //! path then judges a connection through a published port without knowing about NAT.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use weft_api::EndpointId;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::{Class, Draft, Exceeded, Flags, MESH_CLASS, Rules, restriction, shifted};
 use crate::decide::Verdict;
@@ -19,14 +18,14 @@ pub(crate) struct Derivation<'a> {
     pub(crate) perimeter: &'a Perimeter,
     pub(crate) rules: &'a Rules,
     /// One party of each class.
-    pub(crate) samples: BTreeMap<Class, &'a Party>,
-    pub(crate) members: BTreeMap<EndpointId, Class>,
+    pub(crate) samples: SortedMap<Class, &'a Party>,
+    pub(crate) members: SortedMap<EndpointId, Class>,
     /// The class by whose rules the clients of the routing mesh are judged.
     pub(crate) outside: Class,
 }
 
 /// Returns the ports at which a verdict can change.
-pub(crate) fn boundaries(policies: &PolicySet<'_>) -> BTreeSet<Port> {
+pub(crate) fn boundaries(policies: &PolicySet<'_>) -> SortedSet<Port> {
     let rules = policies.all().flat_map(|policy| policy.allow.iter().chain(&policy.deny));
     let ends = rules.flat_map(|rule| &rule.ports).flat_map(|range| {
         let numbers = [range.first, range.last.saturating_add(1)];
@@ -60,7 +59,7 @@ impl Derivation<'_> {
         self.translate_mesh_ports(draft, &boundaries)
     }
 
-    fn classes_of(&self, backends: &[EndpointId]) -> BTreeSet<Class> {
+    fn classes_of(&self, backends: &[EndpointId]) -> SortedSet<Class> {
         backends.iter().filter_map(|id| self.members.get(id)).copied().collect()
     }
 
@@ -69,8 +68,8 @@ impl Derivation<'_> {
     }
 
     /// Denies a container each host port that leads to a backend that it may not reach.
-    fn deny_detours(&self, draft: &mut Draft<'_>, at: &BTreeSet<Port>) -> Result<(), Exceeded> {
-        let mut hosts = BTreeMap::<usize, Vec<u64>>::new();
+    fn deny_detours(&self, draft: &mut Draft<'_>, at: &SortedSet<Port>) -> Result<(), Exceeded> {
+        let mut hosts = SortedMap::<usize, Vec<u64>>::new();
         for (class, party) in &self.samples {
             let ports = party.host_address().into_iter().flat_map(|it| self.perimeter.ports_at(it));
             ports.for_each(|(index, _)| hosts.entry(index).or_default().push(class.id));
@@ -103,11 +102,11 @@ impl Derivation<'_> {
     fn translate_mesh_ports(
         &self,
         draft: &mut Draft<'_>,
-        at: &BTreeSet<Port>,
+        at: &SortedSet<Port>,
     ) -> Result<(), Exceeded> {
         let unidentified = self.samples.iter().filter(|(_, it)| it.is_unidentified());
         let unidentified: Vec<_> = unidentified.map(|(class, _)| *class).collect();
-        let mut known = BTreeMap::<Class, BTreeSet<Ports>>::new();
+        let mut known = SortedMap::<Class, SortedSet<Ports>>::new();
         let all = self.perimeter.ports.iter();
         for port in all.filter(|port| port.binding.publisher == Publisher::Mesh) {
             for server in self.classes_of(&port.backends).iter().chain(&unidentified) {
@@ -135,7 +134,7 @@ impl Derivation<'_> {
 }
 
 /// Returns a protocol's ports that are in none of these ranges.
-fn complement(ranges: &BTreeSet<Ports>, protocol: Protocol) -> Vec<Ports> {
+fn complement(ranges: &SortedSet<Ports>, protocol: Protocol) -> Vec<Ports> {
     let (mut gaps, mut first) = (Vec::new(), 0);
     for range in ranges.iter().filter(|range| range.protocol == protocol) {
         gaps.extend((first < range.first).then(|| Ports {

@@ -1,9 +1,10 @@
 //! Resolves selectors to groups of clients or servers that have the same class and the same paths.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use weft_api::{EndpointId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::compile::{Class, Exceeded, Rules, compile};
 use crate::scoped::PolicySet;
@@ -31,19 +32,19 @@ impl End {
 }
 
 pub(super) struct Ends {
-    groups: BTreeMap<Selector, Vec<End>>,
+    groups: SortedMap<Selector, Vec<End>>,
     /// One party of each class.
-    pub(super) samples: BTreeMap<Class, Party>,
-    pub(super) members: BTreeMap<EndpointId, End>,
-    pub(super) hosts: BTreeMap<IpAddr, End>,
+    pub(super) samples: SortedMap<Class, Party>,
+    pub(super) members: SortedMap<EndpointId, End>,
+    pub(super) hosts: SortedMap<IpAddr, End>,
     /// The class of the routing mesh's clients.
     pub(super) outside: Class,
     /// The outside addresses that rules or routes distinguish, unless there are too many.
     pub(super) outside_variants: Option<Vec<End>>,
     /// The indexes of each container's published ports.
-    pub(super) ports: BTreeMap<EndpointId, Vec<usize>>,
+    pub(super) ports: SortedMap<EndpointId, Vec<usize>>,
     /// The host addresses of each published port that differ in their verdicts or paths.
-    pub(super) entries: BTreeMap<usize, Vec<End>>,
+    pub(super) entries: SortedMap<usize, Vec<End>>,
 }
 
 /// Returns the running containers that a selector names, each with the named interface.
@@ -73,7 +74,7 @@ fn outside_variants(policies: &PolicySet<'_>, topology: &Topology) -> Option<Vec
         if let Selector::Cidr(range) = selector { Some(*range) } else { None }
     });
     let ranges = named.chain(ipv6).filter(|range| topology.zone_of(*range) == Zone::Outside);
-    let ranges = BTreeSet::from_iter(ranges);
+    let ranges = SortedSet::from_iter(ranges);
     (ranges.len() <= OUTSIDE_VARIANTS_MAX)
         .then(|| ranges.into_iter().map(|range| topology.range(range)).collect())
 }
@@ -118,15 +119,15 @@ impl Ends {
             (it.endpoint, end(it.name.clone(), index, Some((it.endpoint, it.node))))
         });
         let mut ends = Self {
-            groups: BTreeMap::new(),
+            groups: SortedMap::new(),
             samples: classes.iter().copied().zip(parties.iter().cloned()).collect(),
             members: members.collect(),
-            hosts: BTreeMap::new(),
+            hosts: SortedMap::new(),
             outside: classes[parties.len() - 1],
             outside_variants: variants
                 .map(|all| all.map(|it| end(String::new(), it, None)).collect()),
-            ports: BTreeMap::new(),
-            entries: BTreeMap::new(),
+            ports: SortedMap::new(),
+            entries: SortedMap::new(),
         };
         for (index, port) in perimeter.ports.iter().enumerate() {
             port.backends.iter().for_each(|id| ends.ports.entry(*id).or_default().push(index));
@@ -150,7 +151,7 @@ impl Ends {
     }
 
     fn grouped(&self, site: &Site, all: Vec<End>) -> Vec<End> {
-        let mut groups = BTreeMap::<_, End>::new();
+        let mut groups = SortedMap::<_, End>::new();
         for end in all {
             let paths = end.container.map(|(id, node)| {
                 let interfaces = site.interfaces_of(id).iter().map(|it| (it.via, &it.routes));

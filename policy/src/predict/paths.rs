@@ -1,7 +1,8 @@
 //! Follows a connection through the filters on its path.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+
+use weft_collections::SortedSet;
 
 use super::ends::End;
 use super::{Predictor, Summary};
@@ -195,7 +196,7 @@ impl Predictor<'_> {
             return Some(last);
         }
         let via = self.egress(from, host, port);
-        let classes: BTreeSet<_> = self.backends_of(published).map(|it| it.class).collect();
+        let classes: SortedSet<_> = self.backends_of(published).map(|it| it.class).collect();
         let to_backends = classes.into_iter().map(|server| {
             let ends = (from.class, server);
             let mut outcome = self.filter((from, via), ends, target);
@@ -238,7 +239,7 @@ impl Predictor<'_> {
     }
 
     /// Returns the classes of the host addresses that a backend can see as a client's source.
-    fn sources(&self, from: &End, dialled: IpAddr, is_proxied: bool) -> BTreeSet<Class> {
+    fn sources(&self, from: &End, dialled: IpAddr, is_proxied: bool) -> SortedSet<Class> {
         let owners = &self.site.perimeter.owners;
         let servers = owners.get(&dialled).cloned().unwrap_or_default();
         let clients = match from.container {

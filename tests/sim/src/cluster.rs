@@ -10,13 +10,13 @@ pub(crate) mod network;
 mod restored;
 mod step;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{ClusterId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Key, Limits, NetworkDb, Output, Reason, StreamInput, Timing};
 
 pub use disk::Disk;
@@ -51,7 +51,7 @@ pub struct Cluster {
     seed: u64,
     start: Instant,
     now: Instant,
-    events: BTreeMap<(Instant, u64), Event>,
+    events: SortedMap<(Instant, u64), Event>,
     serial: u64,
     hosts: Vec<Host>,
     /// The network's settings, which may be changed at any time.
@@ -63,7 +63,7 @@ pub struct Cluster {
     /// ended. Set this to `None` before ending a partition.
     pub contact: Option<Instant>,
     /// The kinds of timer that have fired so far in any host's database.
-    pub woken: BTreeSet<Reason>,
+    pub woken: SortedSet<Reason>,
     rng: ChaCha8Rng,
     cluster: ClusterId,
     /// The database limits for hosts that are started after this field is set.
@@ -85,14 +85,14 @@ impl Cluster {
             seed,
             start,
             now: start,
-            events: BTreeMap::new(),
+            events: SortedMap::new(),
             serial: 0,
             hosts: Vec::new(),
             network: Network::default(),
             connections: Connections::default(),
             refused: 0,
             contact: None,
-            woken: BTreeSet::new(),
+            woken: SortedSet::new(),
             rng,
             cluster: ClusterId::from_bytes(cluster),
             limits: Limits::default(),

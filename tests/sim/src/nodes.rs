@@ -34,13 +34,14 @@ mod tally;
 mod trace;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::ClusterId;
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{MemberState, StreamInput};
 use weft_node::Node;
 use weft_node::endpoints::{Operation, OperationId};
@@ -81,7 +82,7 @@ pub struct Nodes {
     seed: u64,
     start: Instant,
     now: Instant,
-    events: BTreeMap<(Instant, u64), Event>,
+    events: SortedMap<(Instant, u64), Event>,
     serial: u64,
     hosts: Vec<Host>,
     /// The network's settings, which may be changed at any time.
@@ -95,9 +96,9 @@ pub struct Nodes {
     diagram: Diagram,
     planted: Planted,
     /// What each host must keep while agents restart. It is empty at other times.
-    baselines: BTreeMap<usize, restarts::Baseline>,
+    baselines: SortedMap<usize, restarts::Baseline>,
     /// Flapping hosts that are currently disconnected.
-    off: BTreeSet<usize>,
+    off: SortedSet<usize>,
     /// The sides of the current partition.
     sides: Vec<Vec<usize>>,
     /// Maximum clock drift, in parts per million.
@@ -130,7 +131,7 @@ impl Nodes {
             seed,
             start,
             now: start,
-            events: BTreeMap::new(),
+            events: SortedMap::new(),
             serial: 0,
             hosts: (0..hosts).map(Host::new).collect(),
             network: Network::default(),
@@ -142,8 +143,8 @@ impl Nodes {
             history: VecDeque::new(),
             diagram: Diagram::default(),
             planted: Planted::default(),
-            baselines: BTreeMap::new(),
-            off: BTreeSet::new(),
+            baselines: SortedMap::new(),
+            off: SortedSet::new(),
             sides: Vec::new(),
             drift_ppm: 0,
             odd_drivers: false,

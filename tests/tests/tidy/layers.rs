@@ -6,7 +6,7 @@ use super::{metadata, text, texts};
 
 /// A crate may depend only on crates in earlier rows. The names omit the prefix `weft-`.
 const LAYERS: [&[&str]; 9] = [
-    &["api", "cni"],
+    &["collections", "api", "cni"],
     &["policy", "planner"],
     &["datapath"],
     &["networkdb", "ipam", "overlay", "names"],

@@ -23,7 +23,8 @@ const COLUMNS_MAX: usize = 100;
 /// Forbidden file names, which say nothing about a file's contents.
 const DRAWERS: [&str; 4] = ["utils", "common", "helpers", "manager"];
 /// Crates that must do no I/O, each with an optional directory that is exempt from this rule.
-const PURE: [(&str, Option<&str>); 6] = [
+const PURE: [(&str, Option<&str>); 7] = [
+    ("collections", None),
     ("api", None),
     ("networkdb", None),
     ("ipam", None),
@@ -195,6 +196,7 @@ fn pure_crates_have_no_io_and_no_clock() {
 #[test]
 fn bytes_are_made_in_one_file_of_a_crate() {
     let codecs = [
+        "collections/src/tests.rs",
         "networkdb/src/wire/codec.rs",
         "ipam/src/codec.rs",
         "overlay/planner/src/record.rs",

@@ -1,9 +1,9 @@
 //! Parses the configuration file. Each key may appear once, and sections are not allowed.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
+use weft_collections::SortedMap;
 
 use super::layer;
 use super::raw_value::RawValue;
@@ -35,7 +35,7 @@ pub(super) fn read(path: &Path, text: &str) -> Result<(Layer, Limits), ConfigErr
         place.refused(at, syntax(text, at, error.message()))
     })?;
     let (mut layer, mut limits) = (Layer::default(), Limits::default());
-    let mut seen = BTreeMap::new();
+    let mut seen = SortedMap::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {

@@ -1,6 +1,5 @@
-use std::collections::{BTreeMap, BTreeSet};
-
 use weft_api::Vni;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::*;
 
@@ -29,7 +28,7 @@ fn resolve(text: &str) -> Result<Config, ConfigError> {
 }
 
 fn env(pairs: &[(&str, &str)]) -> Result<Layer, ConfigError> {
-    let pairs: BTreeMap<String, OsString> =
+    let pairs: SortedMap<String, OsString> =
         pairs.iter().map(|(key, value)| ((*key).to_owned(), value.into())).collect();
     Layer::from_env(|key| pairs.get(key).cloned())
 }
@@ -56,8 +55,8 @@ fn example_uncommented() -> String {
 #[test]
 fn the_example_documents_every_key_and_no_other() {
     let table: toml::Table = example_uncommented().parse().unwrap();
-    let documented: BTreeSet<&str> = table.keys().map(String::as_str).collect();
-    let known: BTreeSet<&str> = Layer::KEYS.iter().chain(Limits::KEYS).copied().collect();
+    let documented: SortedSet<&str> = table.keys().map(String::as_str).collect();
+    let known: SortedSet<&str> = Layer::KEYS.iter().chain(Limits::KEYS).copied().collect();
     assert_eq!(documented, known);
     assert!(parse(EXAMPLE).is_ok_and(|layer| layer == Layer::default()));
     parse(&example_uncommented()).unwrap();

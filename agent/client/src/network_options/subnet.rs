@@ -1,9 +1,9 @@
 //! Validates a requested subnet.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::control::{ControlError, SubnetRequest};
+use weft_collections::SortedSet;
 
 use crate::Answer;
 
@@ -42,7 +42,7 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
     if let Some(gateway) = subnet.gateway {
         host("gateway", gateway)?;
     }
-    let mut taken = BTreeSet::new();
+    let mut taken = SortedSet::new();
     for (name, address) in &subnet.auxiliary {
         host(&format!("auxiliary address `{name}`"), *address)?;
         if Some(*address) == subnet.gateway || !taken.insert(*address) {

@@ -2,8 +2,7 @@
 
 mod tree;
 
-use std::collections::BTreeMap;
-
+use weft_collections::SortedMap;
 use weft_policy::{
     Expected, Interfaces, Isolation, Mode, Policy, Rule, ScopedPolicy, Selector, SelectorError,
     Test,
@@ -66,7 +65,7 @@ type Parsed<T> = Result<T, FileError>;
 /// The values of a mapping whose keys are all known and distinct.
 struct Fields<'a> {
     line: usize,
-    values: BTreeMap<&'a str, &'a Node>,
+    values: SortedMap<&'a str, &'a Node>,
 }
 
 impl<'a> Fields<'a> {
@@ -77,7 +76,7 @@ impl<'a> Fields<'a> {
                 format!("expected the keys {}", known.join(", ")),
             ));
         };
-        let mut values = BTreeMap::new();
+        let mut values = SortedMap::new();
         for (key, value) in pairs {
             let name = text(key)?;
             if !known.contains(&name) {

@@ -1,16 +1,17 @@
 //! The properties of containers that the web UI needs besides their names and addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
+use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
 /// The response of `GET /cluster/inventory`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     /// The containers of all networks.
-    pub containers: BTreeMap<EndpointId, InventoryItem>,
+    pub containers: SortedMap<EndpointId, InventoryItem>,
     /// The names of the live nodes that did not report their containers' ports.
     pub missing: BTreeSet<String>,
 }

@@ -10,7 +10,6 @@ mod reader;
 mod reports;
 mod syntax;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use weft_api::EndpointId;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
+use weft_collections::SortedMap;
 use weft_node::access;
 
 use self::plan::{Goal, Plan, ServiceKey, Setting};
@@ -59,8 +59,8 @@ struct Sighting {
 pub(crate) struct LabelPublisher {
     access: Arc<HostAccess>,
     reader: Reader,
-    attempts: BTreeMap<ServiceKey, Vec<Attempt>>,
-    sightings: BTreeMap<ServiceKey, Sighting>,
+    attempts: SortedMap<ServiceKey, Vec<Attempt>>,
+    sightings: SortedMap<ServiceKey, Sighting>,
     /// The problems of the last plan.
     conflicts: Vec<(EndpointId, Problem)>,
     reports: Reports,
@@ -134,7 +134,7 @@ impl LabelPublisher {
 
     /// Applies the settings that are due, and adds the failures to the plan's problems.
     async fn pursue_goals(&mut self, plan: &mut Plan) {
-        let mut before: BTreeMap<_, _> =
+        let mut before: SortedMap<_, _> =
             self.attempts.extract_if(.., |key, _| !plan.syncing.contains(&key.0)).collect();
         let planned_at = Instant::now();
         for goal in &plan.goals {
@@ -252,7 +252,7 @@ fn one_off((container, _): reader::Inspected) -> Subject {
 /// Reports the `weft.*` labels of the containers' networks.
 fn network_labels(containers: &[reader::Inspected]) -> Vec<Subject> {
     let networks = containers.iter().flat_map(|(container, _)| &container.network_labels);
-    let subjects = networks.collect::<BTreeMap<_, _>>().into_iter().map(|(name, labels)| {
+    let subjects = networks.collect::<SortedMap<_, _>>().into_iter().map(|(name, labels)| {
         let reason = "Weft reads only the labels of containers and Swarm services";
         let problems = labels.keys().map(|key| Problem::new(key, Cause::Syntax, reason)).collect();
         let (name, labels) = (name.clone(), labels.clone());

@@ -1,10 +1,10 @@
 //! Maintains [`weft_datapath::routing::reply_routes`] in the containers that need them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_api::{EndpointId, Mac};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
@@ -34,7 +34,7 @@ struct Entry {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ReplyRouter(BTreeMap<EndpointId, Entry>);
+pub(super) struct ReplyRouter(SortedMap<EndpointId, Entry>);
 
 /// Returns the local endpoints that need policy routes for replies to clients outside the network.
 ///
@@ -44,9 +44,9 @@ pub(super) fn wanted(
     node: &Node,
     access: &Access,
     containers: &Containers,
-) -> BTreeMap<EndpointId, Interface> {
+) -> SortedMap<EndpointId, Interface> {
     if access.networks.is_empty() {
-        return BTreeMap::new();
+        return SortedMap::new();
     }
     let exposures = weft_node::access::exposures(node);
     let interface = |endpoint: &Endpoint| {
@@ -61,7 +61,7 @@ pub(super) fn wanted(
             let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
             routes.addresses.extend(subnet.and_then(|subnet| Some((address, subnet.gateway?))));
         }
-        let names: BTreeSet<_> = endpoint.hostnames().iter().map(|n| n.to_lowercase()).collect();
+        let names: SortedSet<_> = endpoint.hostnames().iter().map(|n| n.to_lowercase()).collect();
         let services = network.published.iter().filter(|(name, _)| names.contains(*name));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
@@ -88,7 +88,7 @@ impl ReplyRouter {
     /// Writes the routes that changed or are due. Returns the delay until the next retry.
     pub(super) async fn apply(
         &mut self,
-        wanted: BTreeMap<EndpointId, Interface>,
+        wanted: SortedMap<EndpointId, Interface>,
     ) -> Option<Duration> {
         let removed = self.0.extract_if(.., |id, _| !wanted.contains_key(id));
         for (_, Entry { interface, .. }) in removed.collect::<Vec<_>>() {

@@ -1,6 +1,6 @@
 //! Applies the replicated records of exposed networks and published services to this host.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
+use weft_collections::SortedMap;
 use weft_node::access;
 use weft_planner::access::Access;
 
@@ -53,7 +54,7 @@ struct State {
     /// traffic into them, and the time of that request.
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
     /// When `REPLACEMENT_PERIOD` ends for each published service.
-    replacements: BTreeMap<(NetworkId, String), Instant>,
+    replacements: SortedMap<(NetworkId, String), Instant>,
 }
 
 impl State {

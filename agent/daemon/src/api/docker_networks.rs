@@ -1,12 +1,12 @@
 //! The additional steps of creating and deleting a network with `--docker` (ADR 61).
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
 use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ControlError, NetworkCreate, NetworkResource};
+use weft_collections::SortedSet;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 
@@ -77,7 +77,7 @@ impl Handlers {
         }
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
         let containers = ClusterViews::containers(&*self.diagnostics, query).await?.items;
-        let hosts: BTreeSet<_> = containers.into_iter().map(|one| one.container.host).collect();
+        let hosts: SortedSet<_> = containers.into_iter().map(|one| one.container.host).collect();
         if hosts.is_empty() {
             return Ok(());
         }

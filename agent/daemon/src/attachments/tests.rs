@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::SubnetRequest;
 use weft_api::{Mac, NetworkId, NodeId, Stamp, Subnet, Vni};

@@ -152,14 +152,14 @@ fn not_retired(error: &RetireError, names: &Names) -> ControlError {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use weft_api::NodeId;
+    use weft_collections::SortedMap;
 
     use super::*;
 
     fn names() -> Names {
-        BTreeMap::from([(NodeId::from_bytes([3; 16]), "b".to_owned())])
+        SortedMap::from([(NodeId::from_bytes([3; 16]), "b".to_owned())])
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Finds addresses that programs such as keepalived added inside containers, and from which hosts
 //! they are reachable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -9,6 +9,7 @@ use ipnetwork::IpNetwork;
 use weft_agent_diagnostics::doctor;
 use weft_api::Definition;
 use weft_api::control::{AddedAddress, Check, Reach};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::address;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -95,7 +96,7 @@ impl Diagnostics {
 }
 
 /// The addresses allocated to endpoints, by namespace path.
-type Allocated = BTreeMap<String, BTreeSet<IpAddr>>;
+type Allocated = SortedMap<String, BTreeSet<IpAddr>>;
 
 fn allocated(all: &Endpoints) -> Allocated {
     let mut allocated = Allocated::new();

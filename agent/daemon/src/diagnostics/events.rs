@@ -1,6 +1,5 @@
 //! Gathers and follows the events of all nodes, for `weft events`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use weft_agent_client::views::{Event, Severity, Topic};
 use weft_agent_diagnostics::peer_messages::{EventPage, PeerMessage};
 use weft_api::NodeId;
 use weft_api::control::{ControlError, EventQuery, WatchLine};
+use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 
 use super::peer_client::Timeouts;
@@ -194,7 +194,7 @@ fn gap(at_ms: u64, node: String, text: &str) -> Event {
 fn in_order(mut events: Vec<Event>) -> Vec<Event> {
     events.sort();
     events.dedup();
-    let mut noticed: BTreeMap<_, (u64, String)> = BTreeMap::new();
+    let mut noticed: SortedMap<_, (u64, String)> = SortedMap::new();
     events.retain(|event| {
         let is_shared_problem = event.severity == Severity::Warning
             && matches!(event.kind, Topic::Network | Topic::Policy | Topic::Pool | Topic::Service);

@@ -1,11 +1,12 @@
 //! Collects each container's Compose project, published ports and matching label selectors.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 use weft_agent_client::views::{Inventory, InventoryItem};
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use super::Diagnostics;
@@ -67,9 +68,9 @@ fn items(
     network: &str,
     Site { topology, perimeter, .. }: &Site,
     labels: &BTreeSet<&Selector>,
-) -> BTreeMap<EndpointId, InventoryItem> {
+) -> SortedMap<EndpointId, InventoryItem> {
     let projects = compose_projects(network, topology);
-    let mut items = BTreeMap::new();
+    let mut items = SortedMap::new();
     for member in &topology.members {
         let alone = Topology { members: vec![member.clone()], ..Topology::default() };
         let matching = labels.iter().copied().filter(|it| unmatched([*it], &alone).is_empty());
@@ -93,8 +94,8 @@ fn items(
 
 /// Labels are replicated as digests, which can only confirm a candidate. Compose starts the default
 /// names of networks and containers with the project's name, so their prefixes are the candidates.
-fn compose_projects<'a>(network: &'a str, topology: &'a Topology) -> BTreeSet<&'a str> {
-    let mut projects = BTreeSet::new();
+fn compose_projects<'a>(network: &'a str, topology: &'a Topology) -> SortedSet<&'a str> {
+    let mut projects = SortedSet::new();
     for member in &topology.members {
         for name in [network, member.name.as_str()] {
             let prefixes = name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
+use weft_collections::SortedMap;
 use weft_datapath::executor::Denials;
 use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
@@ -34,12 +35,12 @@ const ENDPOINT_STATES: [(EndpointState, &str); 3] = [
 /// The metrics' inputs that come from the node's state.
 struct NodeSnapshot {
     /// Display names of the networks.
-    networks: BTreeMap<NetworkId, String>,
+    networks: SortedMap<NetworkId, String>,
     /// The networks whose addresses the Swarm allocates.
     swarm_allocated: BTreeSet<NetworkId>,
     segments: Vec<(NetworkId, Vec<Vni>)>,
-    peers: BTreeMap<NodeId, String>,
-    endpoints: BTreeMap<(NetworkId, EndpointState), u64>,
+    peers: SortedMap<NodeId, String>,
+    endpoints: SortedMap<(NetworkId, EndpointState), u64>,
     probing: Probing,
     write_spread: DurationHistogram,
 }
@@ -50,7 +51,7 @@ impl NodeSnapshot {
         let networks = db.definitions().map(|network| (network.id, network.name.clone()));
         let segments = db.definitions().filter(|network| Definition::is_built_in(&network.driver));
         let vnis = |network: &Definition| network.subnets.iter().map(|subnet| subnet.vni).collect();
-        let mut endpoints = BTreeMap::new();
+        let mut endpoints = SortedMap::new();
         for endpoint in node.endpoints().all() {
             *endpoints.entry((endpoint.network, endpoint.state())).or_default() += 1;
         }
@@ -75,10 +76,10 @@ impl NodeSnapshot {
 
 /// Appends the short id to each duplicate name.
 fn disambiguate<I: Ord + Copy>(
-    mut names: BTreeMap<I, String>,
+    mut names: SortedMap<I, String>,
     short: impl Fn(&I) -> String,
-) -> BTreeMap<I, String> {
-    let mut count: BTreeMap<String, usize> = BTreeMap::new();
+) -> SortedMap<I, String> {
+    let mut count: SortedMap<String, usize> = SortedMap::new();
     names.values().for_each(|name| *count.entry(name.clone()).or_default() += 1);
     for (id, name) in &mut names {
         if count[name] > 1 {
@@ -133,7 +134,7 @@ impl Diagnostics {
             write_pools(&mut page, &pools?, &known, self.monitor.swarm_addresses());
             let traffic = traffic.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the tunnel counters");
-                BTreeMap::new()
+                SortedMap::new()
             });
             write_traffic(&mut page, &named(&known.networks, traffic));
             write_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
@@ -144,7 +145,10 @@ impl Diagnostics {
 }
 
 /// Replaces ids with names.
-fn named<I: Ord, T>(names: &BTreeMap<I, String>, of: BTreeMap<I, T>) -> Vec<(String, T)> {
+fn named<I: Ord, T>(
+    names: &SortedMap<I, String>,
+    of: impl IntoIterator<Item = (I, T)>,
+) -> Vec<(String, T)> {
     of.into_iter().filter_map(|(id, value)| Some((names.get(&id)?.clone(), value))).collect()
 }
 
@@ -284,7 +288,7 @@ fn write_counters(page: &mut Page, counters: &BTreeMap<String, u64>) {
     let ways = ["within_host", "to_hosts", "from_hosts"];
     let packets = ways.map(|way| ([way.to_owned()], take(&format!("shortcut_{way}"))));
     page.each(&f::SHORTCUT_PACKETS, ["way"], packets);
-    let mut repairs = BTreeMap::from([("missing", 0), ("wrong", 0), ("stray", 0)]);
+    let mut repairs = SortedMap::from([("missing", 0), ("wrong", 0), ("stray", 0)]);
     rest.retain(|name, count| {
         let fault = name.strip_prefix("repaired_").and_then(|name| name.rsplit('_').next());
         let sum = fault.and_then(|fault| repairs.get_mut(fault));

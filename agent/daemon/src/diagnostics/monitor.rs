@@ -6,13 +6,14 @@ mod failed_hosts;
 mod networks;
 mod tunnels;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
+use weft_collections::SortedMap;
 
 use super::{Diagnostics, locked};
 use crate::metrics::Page;
@@ -26,7 +27,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The latest results of the background checks.
 #[derive(Debug, Default)]
 pub(super) struct Monitor {
-    tunnels: Mutex<BTreeMap<(NodeId, tunnels::Kind), tunnels::Status>>,
+    tunnels: Mutex<SortedMap<(NodeId, tunnels::Kind), tunnels::Status>>,
     networks: Mutex<networks::Gauges>,
     /// The peers whose hosts have stopped answering all probes.
     lost: Mutex<BTreeSet<NodeId>>,
@@ -34,7 +35,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// Returns the check of each unencrypted tunnel that failed its last probe.
-    pub(super) fn failing_tunnels(&self) -> BTreeMap<NodeId, Check> {
+    pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Check> {
         let all = locked(&self.tunnels);
         let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
         vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
@@ -60,7 +61,7 @@ impl Monitor {
 
     /// Adds the background checks' metrics to `page`. `peers` maps each peer to the value of its
     /// `peer` label.
-    pub(super) fn write_metrics(&self, page: &mut Page, peers: &BTreeMap<NodeId, String>) {
+    pub(super) fn write_metrics(&self, page: &mut Page, peers: &SortedMap<NodeId, String>) {
         let tunnels = locked(&self.tunnels);
         let up = tunnels.iter().filter_map(|((peer, kind), status)| {
             let labels = [peers.get(peer)?.clone(), kind.name().to_owned()];

@@ -1,7 +1,6 @@
 //! Sends diagnostic requests to peers. A request is retransmitted until its whole response has
 //! arrived; the peer runs it only once.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use weft_agent_diagnostics::peer_messages::{Call, PeerMessage, Reassembler, WINDOW};
 use weft_api::NodeId;
 use weft_api::control::ControlError;
+use weft_collections::SortedMap;
 
 use super::{Diagnostics, locked};
 use crate::control::{Answer, ErrorKind};
@@ -71,7 +71,7 @@ pub(super) enum Reply {
 
 /// The outstanding requests, by peer and request id.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing(Mutex<BTreeMap<(NodeId, u64), mpsc::Sender<Reply>>>);
+pub(super) struct Outgoing(Mutex<SortedMap<(NodeId, u64), mpsc::Sender<Reply>>>);
 
 impl Outgoing {
     pub(super) fn deliver(&self, request: (NodeId, u64), reply: Reply) {

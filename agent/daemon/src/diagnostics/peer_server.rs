@@ -1,7 +1,7 @@
 //! Serves the diagnostic requests of peers. Responses are cached briefly, so a retransmitted
 //! request does not run again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use weft_agent_diagnostics::peer_messages::{
 };
 use weft_api::NodeId;
 use weft_api::control::{ControlError, EventQuery};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::peer_client::Reply;
 use super::{Diagnostics, locked};
@@ -46,12 +47,12 @@ pub(super) type RequestKey = (NodeId, u64);
 /// The requests and subscriptions of peers.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    in_progress: Mutex<BTreeSet<RequestKey>>,
+    in_progress: Mutex<SortedSet<RequestKey>>,
     responses: Mutex<VecDeque<(RequestKey, Instant, Vec<PeerMessage>)>>,
     /// The requests that wait for the current traffic measurement.
     pub(super) traffic_waiters: Mutex<Vec<RequestKey>>,
     /// Event subscribers, with the expiry of each subscription.
-    subscribers: Mutex<BTreeMap<NodeId, Instant>>,
+    subscribers: Mutex<SortedMap<NodeId, Instant>>,
 }
 
 impl Incoming {

@@ -5,7 +5,6 @@ mod containers;
 mod local;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
@@ -14,6 +13,7 @@ use weft_agent_diagnostics::doctor::policy::Unmatched;
 use weft_agent_diagnostics::peer_messages::{Call, Connections, Survey, SurveyDepth};
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
+use weft_collections::SortedMap;
 use weft_node::access::exposures;
 use weft_node::policies::TopologySource;
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
@@ -146,7 +146,7 @@ impl Diagnostics {
         });
         let (mut site, topology, mut perimeter) = read.await?;
         site.topology = topology.map(|source| source.build()).unwrap_or_default();
-        let mut members: BTreeMap<_, _> =
+        let mut members: SortedMap<_, _> =
             site.topology.members.drain(..).map(|it| (it.endpoint, it)).collect();
         let mut all = ClusterSurvey::default();
         for (name, survey) in surveys {
@@ -217,7 +217,7 @@ impl Diagnostics {
             return Ok(Flows::default());
         }
         let responses = self.call_all::<Vec<Flow>>(Call::Flows(query)).await?;
-        let (missing, mut sums) = (responses.missing(), BTreeMap::<_, (u64, u64)>::new());
+        let (missing, mut sums) = (responses.missing(), SortedMap::<_, (u64, u64)>::new());
         for flow in responses.received.into_iter().flat_map(|(_, flows)| flows) {
             let (count, last_ms) = sums.entry(flow.key).or_default();
             (*count, *last_ms) = (count.saturating_add(flow.count), flow.last_ms.max(*last_ms));

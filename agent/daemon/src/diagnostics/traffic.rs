@@ -1,7 +1,7 @@
 //! `weft traffic`: each host counts the bytes that it receives from each peer, and one agent
 //! gathers the counts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use weft_agent_diagnostics::peer_messages::{PeerMessage, Received, chunks};
 use weft_api::NodeId;
 use weft_api::control::{TrafficFlow, TrafficReport};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
@@ -35,7 +36,7 @@ enum TunnelKind {
 }
 
 /// Maps underlay addresses to the peers that have not left.
-fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
+fn by_address(node: &Node) -> SortedMap<IpAddr, NodeId> {
     let members = node.db().members().filter(|one| !one.state.is_gone() && one.id != node.id());
     let mut members: Vec<_> = members.collect();
     // If two peers share an address, the live one wins.
@@ -47,7 +48,7 @@ fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
 impl Diagnostics {
     /// Reads the traffic counters per peer for unencrypted networks. Returns `None` if the agent is
     /// stopping.
-    pub(super) async fn traffic_by_member(&self) -> Option<BTreeMap<NodeId, Traffic>> {
+    pub(super) async fn traffic_by_member(&self) -> Option<SortedMap<NodeId, Traffic>> {
         let mut members = self.core.with_node(|node, _| by_address(node)).await.ok()?;
         members.retain(|host, _| host.is_ipv4() == self.settings.local_address.is_ipv4());
         let counted = self.overlay.traffic_by_host(members.keys().copied().collect()).await;
@@ -56,7 +57,7 @@ impl Diagnostics {
     }
 
     /// Reads the received bytes per peer, for both tunnel types.
-    async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, TunnelKind), u64>> {
+    async fn bytes_received(&self) -> Option<SortedMap<(NodeId, TunnelKind), u64>> {
         let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.wireguard.tunnels());
         let plain = plain?
             .into_iter()
@@ -74,7 +75,7 @@ impl Diagnostics {
         sleep(SPAN).await;
         let after = self.bytes_received().await?;
         let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
-        let mut rates: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut rates: SortedMap<NodeId, u64> = SortedMap::new();
         for ((from, kind), bytes) in after {
             // Skip a counter that appeared during the measurement, because it has no start value.
             let Some(before) = before.get(&(from, kind)) else { continue };

@@ -2,7 +2,7 @@
 
 mod views;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
@@ -18,6 +18,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_dns::{Report, STUCK_PREDECESSOR};
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
+use weft_collections::SortedMap;
 use weft_names::{EgressFilter, Host, InNetwork, ServiceRecord, SwarmRecord, Update};
 use weft_node::Node;
 use weft_node::access::swarm_services;
@@ -214,7 +215,8 @@ impl DnsSync {
         let containers = self.dns.containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
         let sets = served.sandboxes.engine_sets().into_iter();
-        let others: BTreeMap<_, _> = sets.map(|set| (set.clone(), containers.names(set))).collect();
+        let others: SortedMap<_, _> =
+            sets.map(|set| (set.clone(), containers.names(set))).collect();
         drop(containers);
         for (set, names) in &others {
             if served.others.get(set) != Some(names) {
@@ -293,7 +295,7 @@ struct Served {
     balanced_at_port: Option<BTreeSet<NetworkId>>,
     endpoints: EndpointChanges,
     sandboxes: Views,
-    others: BTreeMap<String, BTreeSet<String>>,
+    others: SortedMap<String, BTreeSet<String>>,
 }
 
 impl Served {

@@ -1,8 +1,7 @@
 //! Finds the local endpoints that changed, so that a component rebuilds only its data about those.
 
-use std::collections::BTreeMap;
-
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
@@ -11,7 +10,7 @@ pub(super) type Change<T> = (EndpointId, Option<T>);
 
 /// The versions of the endpoints when they were last read.
 #[derive(Debug, Default)]
-pub(super) struct EndpointChanges(BTreeMap<EndpointId, Version>);
+pub(super) struct EndpointChanges(SortedMap<EndpointId, Version>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Version {
@@ -41,7 +40,7 @@ impl EndpointChanges {
                 versions.push((endpoint.id, version));
             }
         }
-        let deleted = std::mem::replace(&mut self.0, BTreeMap::from_iter(versions));
+        let deleted = std::mem::replace(&mut self.0, SortedMap::from_iter(versions));
         changes.extend(deleted.into_keys().map(|id| (id, None)));
         changes
     }

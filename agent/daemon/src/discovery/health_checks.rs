@@ -1,7 +1,7 @@
 //! Health checks of this host's service backends. A backend is a container that has the service's
 //! name and accepts connections on its port. The results are replicated to all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::run_in;
 use weft_node::SERVES_MAX;
 use weft_node::access::declarations::health_check_ports;
@@ -31,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const CONCURRENT_CHECKS: usize = 16;
 
 /// For each container whose labels set its health check: the service and the port.
-type LabelledPorts = BTreeMap<EndpointId, (String, Option<u16>)>;
+type LabelledPorts = SortedMap<EndpointId, (String, Option<u16>)>;
 
 /// The results of the previous round of checks.
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ struct LastRound {
     /// The backends that this agent has marked as stopping.
     stopping: Option<BTreeSet<EndpointId>>,
     endpoints: EndpointChanges,
-    candidates: BTreeMap<EndpointId, Arc<Candidate>>,
+    candidates: SortedMap<EndpointId, Arc<Candidate>>,
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
@@ -147,8 +148,8 @@ impl HealthChecker {
 
     /// Returns the containers that are stopping, each with the virtual IPs that it keeps serving
     /// because they have no other backend.
-    async fn draining(&self, known: &LastRound) -> Answer<BTreeMap<EndpointId, Vec<IpAddr>>> {
-        let stopping: BTreeMap<_, _> = {
+    async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
+        let stopping: SortedMap<_, _> = {
             let containers = self.dns.containers();
             let stopping = known.candidates.values().filter(|one| {
                 !one.services.is_empty()
@@ -157,7 +158,7 @@ impl HealthChecker {
             stopping.map(|one| (one.endpoint, one.clone())).collect()
         };
         if stopping.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(SortedMap::new());
         }
         let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
         let kept = stopping.values().map(|candidate| {
@@ -197,7 +198,7 @@ impl HealthChecker {
 }
 
 /// The services of each network and name in lower case. Several differ in their health check port.
-type ServicesByName<'a> = BTreeMap<(NetworkId, String), Vec<&'a Service>>;
+type ServicesByName<'a> = SortedMap<(NetworkId, String), Vec<&'a Service>>;
 
 impl LastRound {
     /// Stores the services and the changed candidates.

@@ -2,10 +2,10 @@
 //!
 //! Entries have no causal history, so only the time of arrival separates them from later updates.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::{Cause, MemberEvent, TableEvent};
 use weft_node::NAMES_TABLE;
 
@@ -22,7 +22,7 @@ struct Outage {
 
 /// The last outage of each peer.
 #[derive(Debug, Default)]
-pub(super) struct Reconnections(BTreeMap<NodeId, Outage>);
+pub(super) struct Reconnections(SortedMap<NodeId, Outage>);
 
 impl Reconnections {
     pub(super) fn on_member(&mut self, event: &MemberEvent, now: Instant) {

@@ -62,6 +62,7 @@ pub(super) fn is_serial(options: &BTreeMap<String, String>) -> bool {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

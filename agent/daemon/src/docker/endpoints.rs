@@ -290,6 +290,7 @@ async fn only_family(endpoint: &Endpoint, definition: &Definition) -> Option<IpA
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

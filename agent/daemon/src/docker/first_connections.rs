@@ -3,7 +3,6 @@
 //! The kernel would retransmit them only after a second. The copies leave through the container's
 //! own interfaces, so all filters apply to them.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
@@ -17,6 +16,7 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use weft_agent_dns::namespace;
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use crate::dns_state::DnsState;
@@ -71,7 +71,7 @@ type Ends = (SocketAddr, SocketAddr);
 
 struct Capture {
     socket: Socket,
-    unanswered: BTreeMap<Ends, (LinkAddr, Vec<u8>)>,
+    unanswered: SortedMap<Ends, (LinkAddr, Vec<u8>)>,
 }
 
 impl Capture {
@@ -80,7 +80,7 @@ impl Capture {
         let open = || Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol));
         let socket = run_in(namespace, open).map_err(io::Error::other)??;
         socket.attach_filter(&handshake_filter())?;
-        Ok(Self { socket, unanswered: BTreeMap::new() })
+        Ok(Self { socket, unanswered: SortedMap::new() })
     }
 
     fn read(&mut self) {

@@ -1,7 +1,6 @@
 //! Garbage collection: releases unused pools and addresses, deletes endpoints orphaned by an engine
 //! crash, and deletes networks that no engine uses any more.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 use weft_node::endpoints::Endpoint;
 use weft_node::swarm::swarm_network_id;
 
@@ -39,7 +39,7 @@ const MAX_CONCURRENT_DELETIONS: usize = 16;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Networks pending deletion, each with its attempt count and next attempt time.
-type Attempts = BTreeMap<NetworkId, (u32, Instant)>;
+type Attempts = SortedMap<NetworkId, (u32, Instant)>;
 
 /// The engine's state, as inferred from its calls.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ pub(super) struct EngineActivity {
     /// Time of the engine's last call.
     last_call: Option<Instant>,
     /// Endpoints without a sandbox.
-    unjoined: BTreeMap<EndpointId, Unjoined>,
+    unjoined: SortedMap<EndpointId, Unjoined>,
 }
 
 /// When and how an endpoint was found without a sandbox.

@@ -10,12 +10,13 @@
 //! networks can share one cluster network and its pools, so only the first repeated registration
 //! resets a pool's set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{Space, Write};
+use weft_collections::SortedMap;
 
 /// Key prefix of address records.
 const ADDRESS: &[u8] = b"docker/given/";
@@ -32,7 +33,7 @@ pub(super) enum Registration {
 
 /// The state of each pool.
 #[derive(Debug, Default)]
-pub(super) struct LeaderAddresses(BTreeMap<IpNetwork, Pool>);
+pub(super) struct LeaderAddresses(SortedMap<IpNetwork, Pool>);
 
 #[derive(Debug, Default)]
 struct Pool {

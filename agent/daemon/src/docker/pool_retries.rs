@@ -1,11 +1,11 @@
 //! Breaks the engine's pool request loop. If a pool overlaps a route or DNS server that the agent
 //! did not detect, the engine retries immediately, and forever if it gets the same pool.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_api::control::ControlError;
+use weft_collections::SortedMap;
 
 use super::pool_id::PoolId;
 use crate::control::Answer;
@@ -21,7 +21,7 @@ const NETWORKS_MAX: usize = 256;
 /// The number of pool requests since the last address request, and the time of the latest. The key
 /// is the optional network name and whether the pool is IPv6.
 #[derive(Debug, Default)]
-pub(super) struct PoolRetries(BTreeMap<(Option<String>, bool), (u32, Option<Instant>)>);
+pub(super) struct PoolRetries(SortedMap<(Option<String>, bool), (u32, Option<Instant>)>);
 
 impl PoolRetries {
     /// Counts a request that specifies no subnet.

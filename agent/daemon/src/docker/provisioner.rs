@@ -9,7 +9,6 @@ mod creation;
 mod observation;
 mod plan;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use weft_agent_client::docker_networks::EngineState;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::control::Check;
 use weft_api::driver::Scope;
+use weft_collections::SortedMap;
 
 pub(crate) use self::admission::admit;
 use self::connection::Connection;
@@ -37,7 +37,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of each network name, or one state for all if the round could not run.
-type Outcome = Result<BTreeMap<String, EngineState>, EngineState>;
+type Outcome = Result<SortedMap<String, EngineState>, EngineState>;
 
 /// The requests for rounds, and the last round's result.
 #[derive(Debug, Default)]
@@ -73,10 +73,10 @@ impl Plugin {
                     (connection, served, is_idle) = (Connection::default(), request, false);
                 }
                 let outcome = match ClusterView::read(&self.core).await {
-                    Some(cluster) if is_idle && cluster.is_empty() => Ok(BTreeMap::new()),
+                    Some(cluster) if is_idle && cluster.is_empty() => Ok(SortedMap::new()),
                     Some(cluster) => {
                         let outcome = self.run_round(&cluster, &mut connection).await;
-                        is_idle = outcome.as_ref().is_ok_and(BTreeMap::is_empty);
+                        is_idle = outcome.as_ref().is_ok_and(SortedMap::is_empty);
                         outcome
                     }
                     None => Err(EngineState::Pending("its agent is still syncing".to_owned())),
@@ -145,7 +145,7 @@ impl Plugin {
             // The next round repeats a failed release.
             drop(self.holds.release(id).await);
         }
-        let mut states = BTreeMap::new();
+        let mut states = SortedMap::new();
         for (name, step) in plan::steps(cluster, &engine) {
             let verb = if matches!(step, Step::Remove(_)) { "remove" } else { "create" };
             let state = match timeout(ENGINE_TIMEOUT, self.execute(step)).await {

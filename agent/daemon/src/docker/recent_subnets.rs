@@ -4,7 +4,6 @@
 //! the network in between. Whichever node creates the network again must choose the same subnet,
 //! because the first engine can no longer change it.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,6 +11,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
+use weft_collections::SortedMap;
 use weft_ipam::Space;
 use weft_node::Node;
 
@@ -24,7 +24,7 @@ use crate::host_routes;
 const KEPT_FOR: Duration = Duration::from_secs(20);
 
 /// For each network name and subnet, the time of the deletion, or `None` while the network exists.
-type Subnets = BTreeMap<(String, IpNetwork), Option<Instant>>;
+type Subnets = SortedMap<(String, IpNetwork), Option<Instant>>;
 
 /// The subnets of the engines' current and recently deleted networks.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! The plugin's persistent state: pools without a network yet, and networks to delete once they are
 //! unused. Changes are persisted before the call's response.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, Space, Write};
+use weft_collections::SortedMap;
 
 use crate::clock::since_s;
 
@@ -58,8 +58,8 @@ pub(super) enum RetryPolicy {
 /// The in-memory copy of the stored records.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    reservations: BTreeMap<IpNetwork, Reservation>,
-    retiring: BTreeMap<NetworkId, RetryPolicy>,
+    reservations: SortedMap<IpNetwork, Reservation>,
+    retiring: SortedMap<NetworkId, RetryPolicy>,
 }
 
 impl Records {
@@ -108,7 +108,7 @@ impl Records {
         Some((removed, Write { space: Space::Controller, key, value: None }))
     }
 
-    pub(super) fn retiring(&self) -> BTreeMap<NetworkId, RetryPolicy> {
+    pub(super) fn retiring(&self) -> SortedMap<NetworkId, RetryPolicy> {
         self.retiring.clone()
     }
 
@@ -161,7 +161,7 @@ mod tests {
         let mut again = Records::default();
         again.restore(&records).unwrap();
         assert_eq!(again.reservation(pool), Some(&reservation));
-        assert_eq!(again.retiring(), BTreeMap::from([(network, RetryPolicy::Always)]));
+        assert_eq!(again.retiring(), SortedMap::from([(network, RetryPolicy::Always)]));
         let (removed, write) = again.unreserve(pool).unwrap();
         assert_eq!((removed, write.key, write.value), (reservation, records[0].0.clone(), None));
         assert_eq!(again.retired(network).key, records[1].0);

@@ -1,7 +1,5 @@
 //! The networks in a Swarm's store, as a manager's engine lists them.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
 use serde_json::Value;
 use weft_agent_client::client::segment;
@@ -9,6 +7,7 @@ use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_client::engine::swarm::text;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedMap;
 use weft_node::swarm::swarm_network_id;
 
 use super::settings::CLUSTER_NETWORK;
@@ -18,14 +17,14 @@ use super::settings::CLUSTER_NETWORK;
 pub(super) struct SwarmListing {
     swarm: String,
     /// The cluster network, if any, for each of the Swarm's network ids.
-    networks: BTreeMap<String, Option<NetworkId>>,
+    networks: SortedMap<String, Option<NetworkId>>,
 }
 
 impl SwarmListing {
     /// Fails on a worker, and while the Swarm has no leader.
     pub(super) async fn read(engine: &Engine) -> Result<Self, EngineError> {
         let path = format!("/networks?filters={}", segment(r#"{"scope":["swarm"]}"#));
-        let mut listing = Self { swarm: swarm_id(engine).await?, networks: BTreeMap::new() };
+        let mut listing = Self { swarm: swarm_id(engine).await?, networks: SortedMap::new() };
         // If the engine cannot reach the leader, it omits the Swarm's networks without an error.
         // So merge two lists, each read between two requests that do report that error.
         for _ in 0..2 {

@@ -3,7 +3,7 @@
 //! Each agent declares the ids of its engine's Swarm and Swarm node. A manager's agent reports a
 //! member of the same Swarm whose node id the Swarm no longer lists.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use weft_agent_client::client::segment;
 use weft_agent_client::engine::swarm::{Membership, text};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::{FactKind, MemberState};
 use weft_node::Node;
 use weft_node::voting::Declaration;
@@ -26,7 +27,7 @@ const MEMBERSHIP_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const CANDIDATES_MAX: usize = 1024;
 
 /// Failed members, with their Swarm node ids.
-type Candidates = BTreeMap<NodeId, String>;
+type Candidates = SortedMap<NodeId, String>;
 
 impl Plugin {
     /// Opens no connection later, which could start a stopping engine.

@@ -12,6 +12,7 @@ use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::NodeId;
 use weft_api::driver::Scope;
+use weft_collections::SortedSet;
 use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
@@ -32,7 +33,7 @@ const TRIGGER_NETWORK: &str = "weft-retry-allocation";
 struct Conditions {
     is_ready: bool,
     /// Each member, and whether it is live.
-    members: BTreeSet<(NodeId, bool)>,
+    members: SortedSet<(NodeId, bool)>,
     networks: BTreeSet<String>,
 }
 
@@ -57,7 +58,7 @@ impl Plugin {
         loop {
             self.definitions.changed().await;
             let all = self.definitions.all().await.unwrap_or_default();
-            let mut seen = BTreeSet::new();
+            let mut seen = SortedSet::new();
             if !all.iter().filter_map(swarm_network_id).all(|id| seen.insert(id)) {
                 return;
             }

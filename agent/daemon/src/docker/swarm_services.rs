@@ -14,6 +14,7 @@ use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::Engine;
 use weft_agent_client::engine::swarm::{items, text};
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::swarm::swarm_network_id;
@@ -64,7 +65,7 @@ impl Plugin {
                 // A worker's engine would log each request for the services as an error.
                 is_manager = is_manager || engine.host().await.is_ok_and(|it| it.swarm.is_manager);
                 if !is_manager {
-                    self.set_unattached(BTreeMap::new());
+                    self.set_unattached(SortedMap::new());
                 } else if let Err(error) = self.copy_services(&engine, &mut refused).await {
                     tracing::debug!(%error, "cannot read the Swarm's services");
                     is_manager = false;
@@ -97,7 +98,7 @@ impl Plugin {
         let before = self.core.with_node(|node, _| (networks(node), swarm_services::all(node)));
         let (mut networks, before) = before.await?;
         let listed: Vec<Value> = engine.read("/services").await?;
-        let (mut wanted, mut unattached) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let (mut wanted, mut unattached) = (SortedMap::<_, Vec<_>>::new(), SortedMap::new());
         for service in &listed {
             let mut records = records(service, &networks).peekable();
             if records.peek().is_none() && !labels(service).is_empty() {
@@ -134,7 +135,7 @@ impl Plugin {
         Ok(())
     }
 
-    fn set_unattached(&self, services: BTreeMap<String, BTreeMap<String, String>>) {
+    fn set_unattached(&self, services: SortedMap<String, BTreeMap<String, String>>) {
         if *self.dns.unattached_services.borrow() != services {
             self.dns.unattached_services.send_replace(services);
             self.access_changes.send_replace(());
@@ -143,7 +144,7 @@ impl Plugin {
 }
 
 /// Lists the cluster's Swarm networks by the Swarm's id.
-fn networks(node: &Node) -> BTreeMap<String, NetworkId> {
+fn networks(node: &Node) -> SortedMap<String, NetworkId> {
     let all = node.db().definitions();
     all.filter_map(|one| Some((swarm_network_id(one)?.to_owned(), one.id))).collect()
 }
@@ -151,7 +152,7 @@ fn networks(node: &Node) -> BTreeMap<String, NetworkId> {
 /// Converts an item of `GET /services` to one record for each of its Weft networks.
 fn records(
     service: &Value,
-    networks: &BTreeMap<String, NetworkId>,
+    networks: &SortedMap<String, NetworkId>,
 ) -> impl Iterator<Item = (NetworkId, SwarmService)> {
     let spec = &service["Spec"];
     // Old clients put the networks in the service instead of its task template.

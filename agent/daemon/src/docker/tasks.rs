@@ -4,7 +4,7 @@
 //! stopped. No event announces the latter, so each agent polls its own engine. An engine knows its
 //! own tasks without Docker's gossip.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
+use weft_collections::{SortedMap, SortedSet};
 use weft_node::access::swarm_services::{self, SwarmServices, task_names};
 use weft_node::endpoints::{Endpoint, EndpointCommand, Sandbox};
 
@@ -32,7 +33,7 @@ const READ_AGAIN_MAX: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The engine's endpoint ids of the tasks, per service and network.
-type Tasks = BTreeMap<Service, Vec<String>>;
+type Tasks = SortedMap<Service, Vec<String>>;
 
 /// The cached state of a Swarm service.
 ///
@@ -70,15 +71,15 @@ impl ServiceState {
 /// A Swarm service's endpoints on this host, keyed by Docker's endpoint id, and the addresses of
 /// the service's healthy tasks.
 struct TaskHealth {
-    here: BTreeMap<String, (Endpoint, Sandbox)>,
+    here: SortedMap<String, (Endpoint, Sandbox)>,
     healthy: Vec<IpAddr>,
 }
 
 impl Plugin {
     /// Tracks which of this engine's tasks are healthy backends.
     pub(super) async fn follow_tasks(&self) -> Infallible {
-        let mut services = BTreeMap::new();
-        let (mut waited_for, mut next) = (BTreeSet::new(), Instant::now());
+        let mut services = SortedMap::new();
+        let (mut waited_for, mut next) = (SortedSet::new(), Instant::now());
         loop {
             let tasks = self.tasks();
             services.retain(|service, _| tasks.contains_key(service));
@@ -93,7 +94,7 @@ impl Plugin {
                 (service, health)
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
-            let mut waiting = BTreeSet::new();
+            let mut waiting = SortedSet::new();
             let records = self.update_aliases().await;
             while let Some((service, health)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(ServiceState::new);

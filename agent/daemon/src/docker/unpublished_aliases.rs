@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
+use weft_collections::SortedSet;
 use weft_names::TASKS;
 use weft_node::access::swarm_services;
 use weft_node::endpoints::{Endpoint, EndpointCommand};
@@ -26,7 +27,7 @@ type Task = (Endpoint, String);
 impl Plugin {
     /// Tests each task once for each name, because a change of aliases replaces the tasks.
     pub(super) async fn find_unpublished_aliases(&self) -> Infallible {
-        let mut tested = BTreeSet::new();
+        let mut tested = SortedSet::new();
         loop {
             sleep(POLL_INTERVAL).await;
             let (tasks, mut queries) = (self.unpublished_tasks().await, Vec::new());

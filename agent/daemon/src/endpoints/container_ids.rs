@@ -1,12 +1,13 @@
 //! Finds the container that owns a namespace, from the processes in it. Docker identifies endpoints
 //! by internal ids that users do not recognise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use weft_api::EndpointId;
 use weft_api::control::{AttachmentKey, EndpointResource};
+use weft_collections::SortedMap;
 
 use super::Endpoints;
 
@@ -37,7 +38,7 @@ async fn name(
         let sandbox = endpoint.sandbox.as_ref().filter(|_| of_engines.contains(&endpoint.id));
         sandbox.and_then(|sandbox| inode(&sandbox.key))
     };
-    let wanted: BTreeMap<u64, Option<String>> =
+    let wanted: SortedMap<u64, Option<String>> =
         endpoints.iter().filter_map(unknown).map(|inode| (inode, None)).collect();
     if wanted.is_empty() {
         return endpoints;
@@ -58,7 +59,7 @@ fn inode(path: &str) -> Option<u64> {
 }
 
 /// Maps namespace inodes to container ids, in one pass over `/proc`.
-fn find(mut wanted: BTreeMap<u64, Option<String>>) -> BTreeMap<u64, Option<String>> {
+fn find(mut wanted: SortedMap<u64, Option<String>>) -> SortedMap<u64, Option<String>> {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let path = entry.path();
         let Some(inode) = path.join("ns/net").to_str().and_then(inode) else { continue };

@@ -1,7 +1,6 @@
 //! The files in the run directory that carry the last good policy tables and the recorded flows
 //! across a restart. A missing or damaged file counts as empty.
 
-use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_agent_client::policy::Flow;
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 
 use super::Networks;
 use super::network::{Compiled, StoredInputs};
@@ -22,7 +22,7 @@ pub(super) struct Cache {
     tables: PathBuf,
     flows: PathBuf,
     /// The tables whose inputs were last stored, and when.
-    stored: Option<(BTreeMap<NetworkId, Arc<Compiled>>, Instant)>,
+    stored: Option<(SortedMap<NetworkId, Arc<Compiled>>, Instant)>,
 }
 
 impl Cache {
@@ -31,7 +31,7 @@ impl Cache {
         Self { tables, flows, stored: None }
     }
 
-    pub(super) fn tables(&self) -> BTreeMap<NetworkId, StoredInputs> {
+    pub(super) fn tables(&self) -> SortedMap<NetworkId, StoredInputs> {
         load(&self.tables)
     }
 
@@ -43,7 +43,7 @@ impl Cache {
     /// compile have changed, does so at most once per `interval`.
     pub(super) async fn store_tables(&mut self, networks: &Networks, interval: Duration) {
         let good = networks.iter().filter_map(|(id, one)| Some((*id, one.last_good.clone()?)));
-        let good: BTreeMap<_, _> = good.collect();
+        let good: SortedMap<_, _> = good.collect();
         if let Some((stored, at)) = &self.stored {
             let can_wait = |(id, new): (&NetworkId, &Arc<Compiled>)| {
                 Arc::ptr_eq(&stored[id], new)
@@ -65,7 +65,7 @@ impl Cache {
                 let policies = Vec::from_iter(one.policies.iter().map(Arc::as_ref));
                 (id, (policies, &*one.topology, &*one.perimeter))
             });
-            let is_stored = store(&path, &inputs.collect::<BTreeMap<_, _>>());
+            let is_stored = store(&path, &inputs.collect::<SortedMap<_, _>>());
             if !is_stored {
                 // An outdated file could bring replaced policies back after a restart.
                 drop(fs::remove_file(path));
@@ -79,7 +79,7 @@ impl Cache {
     /// their records arrive. This release deletes the file when it starts.
     pub(super) fn store_members(&self, networks: &Networks) {
         let members = networks.iter().map(|(id, network)| (id, &network.topology.members));
-        let members: BTreeMap<_, _> = members.collect();
+        let members: SortedMap<_, _> = members.collect();
         if !members.is_empty() {
             store(&self.tables.with_file_name("policy-members.json"), &members);
         }

@@ -1,6 +1,5 @@
 //! Derives the verdicts for the DNS queries that the host forwards, and receives their flows.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use weft_agent_client::Answer;
 use weft_api::{Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_datapath::executor::FlowRecord;
 use weft_names::{EgressFilter, QueryFlow};
 use weft_node::Node;
@@ -33,9 +33,9 @@ pub(crate) struct ResolverLink {
     /// Counts the changes of the tables. It has a receiver while a resolver runs.
     revision: watch::Sender<u64>,
     sent: watch::Sender<u64>,
-    flows: Mutex<BTreeMap<QueryFlow, u64>>,
+    flows: Mutex<SortedMap<QueryFlow, u64>>,
     /// The flows of the running traces' queries, by query id.
-    probes: Mutex<BTreeMap<u16, Vec<FlowRecord>>>,
+    probes: Mutex<SortedMap<u16, Vec<FlowRecord>>>,
 }
 
 /// Keeps the flows of a trace's queries out of the flow log, until it is dropped.
@@ -150,7 +150,7 @@ impl Enforcer {
             let endpoints = ids.iter().flat_map(|id| node.endpoints().of(*id));
             endpoints.filter_map(|endpoint| Client::of(node, endpoint)).collect()
         });
-        let mut filters = BTreeMap::new();
+        let mut filters = SortedMap::new();
         for Client { network, sandbox, address, mac, uses_bridge } in clients.await? {
             let table = &networks[&network].table;
             if uses_bridge && !table.covers_all() {
@@ -160,7 +160,7 @@ impl Enforcer {
             let filter =
                 filters.entry((network, class, uses_bridge)).or_insert_with(|| EgressFilter {
                     network,
-                    clients: BTreeMap::new(),
+                    clients: SortedMap::new(),
                     host,
                     servers: servers(table, class, uses_bridge),
                 });

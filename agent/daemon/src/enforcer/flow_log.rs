@@ -1,11 +1,11 @@
 //! This host's flows, counted by service or name.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
 use weft_api::{Mac, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::{FlowEnd, FlowRecord};
 use weft_policy::{MESH_MAC, Perimeter, Port, Publisher, Selector, Topology, Verdict, Zone};
 
@@ -18,7 +18,7 @@ const OUTSIDE_CLIENTS_MAX: usize = 1000;
 #[derive(Debug)]
 pub(super) struct FlowLog {
     /// The count, and the time of the last connection.
-    flows: BTreeMap<FlowKey, (u64, u64)>,
+    flows: SortedMap<FlowKey, (u64, u64)>,
     is_saved: bool,
     saved_at: Option<Instant>,
 }
@@ -39,7 +39,7 @@ pub(crate) fn selector_at(topology: &Topology, address: IpAddr) -> Selector {
 pub(crate) fn backends_at(
     (topology, perimeter): (&Topology, &Perimeter),
     (address, port): (IpAddr, Port),
-) -> BTreeSet<(Selector, Port)> {
+) -> SortedSet<(Selector, Port)> {
     let published = perimeter.ports_at(address);
     let published = published.filter_map(|(_, it)| Some((it, it.binding.target_of(port)?)));
     let backends = published.flat_map(|(published, target)| {
@@ -57,7 +57,7 @@ fn mesh_target(perimeter: &Perimeter, port: Port) -> Port {
 }
 
 /// The selectors of the containers, from the current topologies and then from earlier ones.
-fn selectors(network: NetworkId, all: [&Networks; 2]) -> BTreeMap<Mac, Selector> {
+fn selectors(network: NetworkId, all: [&Networks; 2]) -> SortedMap<Mac, Selector> {
     let topologies = all.into_iter().rev().filter_map(|all| Some(&all.get(&network)?.topology));
     let named = topologies.flat_map(|topology| {
         topology.members.iter().filter_map(|one| Some((one.mac, topology.selector_of(one)?)))
@@ -73,7 +73,7 @@ impl FlowLog {
 
     /// Adds the kernel's records. `networks` are the current state and an earlier one.
     pub(super) fn add(&mut self, records: &[FlowRecord], networks: [&Networks; 2]) {
-        let (mut by_network, now_ms) = (BTreeMap::new(), now_ms());
+        let (mut by_network, now_ms) = (SortedMap::new(), now_ms());
         // No rule can name port 0, and no server listens on it.
         let has_port = |it: &&FlowRecord| it.port.number != 0 || !it.port.protocol.has_ports();
         for record in records.iter().filter(has_port) {
@@ -124,7 +124,7 @@ impl FlowLog {
     fn shrink(&mut self) {
         let mut newest_first: Vec<_> = std::mem::take(&mut self.flows).into_iter().collect();
         newest_first.sort_by_key(|(_, (_, last_ms))| std::cmp::Reverse(*last_ms));
-        let mut counts = BTreeMap::<Selector, usize>::new();
+        let mut counts = SortedMap::<Selector, usize>::new();
         let mut rank =
             |key: &FlowKey| *counts.entry(key.source.clone()).and_modify(|n| *n += 1).or_default();
         let mut ranked: Vec<_> =
@@ -135,7 +135,7 @@ impl FlowLog {
 
     /// Drops the flows of networks that no longer have a policy.
     pub(super) fn keep(&mut self, networks: &Networks) {
-        let names: BTreeSet<_> = networks.values().map(|network| &network.name).collect();
+        let names: SortedSet<_> = networks.values().map(|network| &network.name).collect();
         let before = self.flows.len();
         self.flows.retain(|key, _| names.contains(&key.network));
         if self.flows.len() < before {

@@ -1,11 +1,12 @@
 //! One network's policies and containers, and their compiled table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weft_agent_client::Answer;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, Mac, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
@@ -31,9 +32,9 @@ pub(crate) struct Enforced {
     pub(super) last_good: Option<Arc<Compiled>>,
     /// Until this agent first compiles the policies: the containers that have not changed since
     /// the previous agent stopped. Its table in the kernel stays valid for them.
-    unchanged: Option<BTreeSet<Mac>>,
+    unchanged: Option<SortedSet<Mac>>,
     source: (TopologySource, PerimeterSource),
-    decoded: BTreeMap<String, Decoded>,
+    decoded: SortedMap<String, Decoded>,
 }
 
 /// A table, and what it was compiled from.
@@ -59,7 +60,7 @@ impl Compiled {
 
     /// Returns the table without the containers that have since left or changed.
     fn restricted_to(&self, topology: &Topology) -> Table {
-        let current: BTreeMap<_, _> = topology.members.iter().map(|one| (one.mac, one)).collect();
+        let current: SortedMap<_, _> = topology.members.iter().map(|one| (one.mac, one)).collect();
         let members = self.topology.members.iter();
         self.table.without(members.filter(|member| current.get(&member.mac) != Some(member)))
     }
@@ -78,8 +79,8 @@ pub(super) struct Inherited {
 
 impl Enforced {
     /// Returns the containers of `unchanged` that are still the same in a later topology.
-    fn unchanged_in(&self, topology: &Topology) -> Option<BTreeSet<Mac>> {
-        let known: BTreeMap<_, _> =
+    fn unchanged_in(&self, topology: &Topology) -> Option<SortedSet<Mac>> {
+        let known: SortedMap<_, _> =
             self.topology.members.iter().map(|one| (one.endpoint, &one.identity)).collect();
         let same = macs_of(topology, |one| known.get(&one.endpoint) == Some(&&one.identity));
         Some(self.unchanged.as_ref()? & &same)
@@ -95,9 +96,9 @@ impl Enforced {
 }
 
 /// Returns the MAC addresses that only selected containers have.
-fn macs_of(topology: &Topology, selects: impl Fn(&Member) -> bool) -> BTreeSet<Mac> {
+fn macs_of(topology: &Topology, selects: impl Fn(&Member) -> bool) -> SortedSet<Mac> {
     let others = topology.members.iter().filter(|one| !selects(one));
-    let others: BTreeSet<_> = others.map(|one| one.mac).collect();
+    let others: SortedSet<_> = others.map(|one| one.mac).collect();
     topology.members.iter().map(|one| one.mac).filter(|mac| !others.contains(mac)).collect()
 }
 
@@ -107,7 +108,7 @@ pub(super) struct Inputs {
     name: String,
     source: (TopologySource, PerimeterSource),
     /// Each policy's hash, and its JSON unless it is already decoded.
-    policies: BTreeMap<String, (u64, Option<Vec<u8>>)>,
+    policies: SortedMap<String, (u64, Option<Vec<u8>>)>,
 }
 
 impl Inputs {
@@ -117,7 +118,7 @@ impl Inputs {
         versions: &Versions,
         known: &Networks,
         own: &HostAddresses,
-    ) -> BTreeMap<NetworkId, Self> {
+    ) -> SortedMap<NetworkId, Self> {
         let inputs = versions.iter().filter_map(|(id, versions)| {
             let present = versions.iter().filter_map(|(name, version)| {
                 let decoded = known.get(id).and_then(|network| network.decoded.get(name));
@@ -125,7 +126,7 @@ impl Inputs {
                 let json = if is_known { None } else { policies::read(node, *id, name) };
                 Some((name.clone(), (version.digest?, json)))
             });
-            let present: BTreeMap<_, _> = present.collect();
+            let present: SortedMap<_, _> = present.collect();
             let network = node.db().definition(*id).filter(|_| !present.is_empty())?;
             let source = (TopologySource::of(node, network), PerimeterSource::of(node, *id, own));
             Some((*id, Self { name: network.name.clone(), source, policies: present }))
@@ -175,7 +176,7 @@ impl Inputs {
             });
             (name, (digest, policy))
         };
-        let decoded: BTreeMap<String, Decoded> = self.policies.into_iter().map(decode).collect();
+        let decoded: SortedMap<String, Decoded> = self.policies.into_iter().map(decode).collect();
         let policies: Result<Vec<_>, _> =
             decoded.values().map(|(_, policy)| policy.clone()).collect();
         let compiled = policies

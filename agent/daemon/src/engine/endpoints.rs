@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
     FamilyPolicy, Leave, Place, PlacedBy, Sandbox,
@@ -88,7 +89,7 @@ impl EngineEndpoints {
     pub(crate) async fn joined(
         &self,
         engine_endpoints: Vec<String>,
-    ) -> Answer<BTreeMap<String, (Endpoint, Sandbox)>> {
+    ) -> Answer<SortedMap<String, (Endpoint, Sandbox)>> {
         self.core
             .with_endpoints(move |all| {
                 let found = engine_endpoints.into_iter().filter_map(|id| {

@@ -1,12 +1,12 @@
 //! Manages holds. A hold is a record that keeps this node attached to a network that the Docker
 //! Engine uses, even while the network has no local endpoints.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedSet;
 use weft_node::endpoints::Hold;
 
 use super::EngineEndpoints;
@@ -81,7 +81,7 @@ impl Holds {
             held.chain(used)
                 .filter(|(network, id)| node.db().is_deleted(*network) && is_swarm_network(id))
                 .map(|(network, id)| (network, id.clone()))
-                .collect::<BTreeSet<_>>()
+                .collect::<SortedSet<_>>()
         });
         let mut has_endpoints = false;
         for (network, id) in deleted.await? {

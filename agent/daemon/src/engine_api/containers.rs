@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_collections::SortedMap;
 use weft_policy::Binding;
 
 use super::Details;
@@ -64,8 +65,8 @@ impl ContainerNetwork {
 /// The engine's running containers.
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
-    places: BTreeMap<String, Vec<ContainerNetwork>>,
-    details: BTreeMap<String, Details>,
+    places: SortedMap<String, Vec<ContainerNetwork>>,
+    details: SortedMap<String, Details>,
     by_endpoint: BTreeMap<String, String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub(crate) is_loading: bool,
@@ -200,6 +201,7 @@ impl Containers {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn place(network: &str, endpoint: &str, names: &[&str]) -> ContainerNetwork {

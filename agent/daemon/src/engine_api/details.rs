@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use weft_collections::SortedMap;
 use weft_policy::{Binding, Port, Publisher};
 
 use super::{Container, SERVICE, SERVICE_ID};
@@ -30,7 +31,7 @@ pub(crate) struct Details {
     /// Whether `docker compose run` created the container.
     pub(crate) is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
-    pub(crate) network_labels: BTreeMap<String, Labels>,
+    pub(crate) network_labels: SortedMap<String, Labels>,
     /// The published ports, except those of Swarm's routing mesh.
     pub(super) ports: Vec<Binding>,
     /// The engine's timestamp, which identifies one run of the container.
@@ -58,7 +59,7 @@ impl Details {
             name,
             labels: weft_labels(labels),
             is_one_off,
-            network_labels: BTreeMap::new(),
+            network_labels: SortedMap::new(),
             ports: ports_of(container),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),

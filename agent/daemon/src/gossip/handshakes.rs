@@ -1,10 +1,10 @@
 //! Limits concurrent incoming handshakes, in total and per source address.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use weft_collections::SortedMap;
 
 /// Total limit. A silent client holds its slot until the handshake times out.
 const MAX: usize = 64;
@@ -15,7 +15,7 @@ const PER_ADDRESS_MAX: usize = 8;
 #[derive(Debug, Clone)]
 pub(super) struct Handshakes {
     slots: Arc<Semaphore>,
-    callers: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    callers: Arc<Mutex<SortedMap<IpAddr, usize>>>,
 }
 
 impl Handshakes {
@@ -45,7 +45,7 @@ impl Handshakes {
 pub(super) struct Permit {
     _slot: OwnedSemaphorePermit,
     caller: IpAddr,
-    callers: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    callers: Arc<Mutex<SortedMap<IpAddr, usize>>>,
 }
 
 impl Drop for Permit {

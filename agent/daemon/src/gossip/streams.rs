@@ -1,6 +1,5 @@
 //! Runs one task per stream, which connects or accepts, performs the handshake and relays frames.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -10,6 +9,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::token::InvitationId;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
+use weft_collections::SortedMap;
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
 use super::handshakes::Handshakes;
@@ -29,7 +29,7 @@ const DIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 pub struct Streams {
     secrets: SharedSecrets,
     events: Events,
-    writers: BTreeMap<StreamId, mpsc::Sender<Vec<u8>>>,
+    writers: SortedMap<StreamId, mpsc::Sender<Vec<u8>>>,
     tasks: JoinSet<(Generation, StreamId)>,
 }
 
@@ -104,7 +104,7 @@ impl Streams {
     /// Creates an empty set of streams that sends its events to `sender`.
     pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Generation, StreamInput)>) -> Self {
         let events = Events { life: 0, sender };
-        Self { secrets, events, writers: BTreeMap::new(), tasks: JoinSet::new() }
+        Self { secrets, events, writers: SortedMap::new(), tasks: JoinSet::new() }
     }
 
     /// Advances the [`Generation`], because the agent has replaced its `Node`. Existing streams

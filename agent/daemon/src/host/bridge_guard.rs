@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weft_api::{Definition, Vni};
+use weft_collections::SortedSet;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
@@ -27,7 +28,7 @@ struct Guard {
     /// The last addresses of forgotten nodes, unless a current member has the address.
     removed: BTreeSet<IpAddr>,
     /// The VNIs of this node's unencrypted networks, if any host is blocked.
-    vnis: BTreeSet<Vni>,
+    vnis: SortedSet<Vni>,
 }
 
 impl Guard {

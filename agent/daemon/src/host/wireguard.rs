@@ -1,6 +1,6 @@
 //! Maintains the WireGuard peers of encrypted networks, and checks their sessions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -12,6 +12,7 @@ use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
 use weft_api::control::{Check, EncryptedTunnel, MemberState, NetworkResource};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard;
 use weft_node::Node;
@@ -41,7 +42,7 @@ struct EncryptedPeer {
 }
 
 /// Returns the live peers that share an encrypted network with a local endpoint.
-fn peers_in_encrypted_networks(node: &Node) -> BTreeMap<NodeId, EncryptedPeer> {
+fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> {
     let ends = ends::encrypted_ends(node);
     let used = node.db().definitions().filter(|network| {
         network.is_encrypted() && node.endpoints().of(network.id).any(|e| e.sandbox.is_some())
@@ -133,7 +134,7 @@ impl WireGuard {
             .with_node(|node, _| peers_in_encrypted_networks(node))
             .await
             .unwrap_or_default();
-        let tunnels = if peers.is_empty() { BTreeMap::new() } else { self.tunnels().await };
+        let tunnels = if peers.is_empty() { SortedMap::new() } else { self.tunnels().await };
         let check = |(id, EncryptedPeer { name, port, .. })| {
             let has_session = tunnels.get(&id).is_some_and(has_session);
             let check = (!has_session).then(|| rules::no_keys(&name, port));
@@ -156,7 +157,7 @@ impl WireGuard {
     }
 
     /// Returns the state of the tunnels to peers. Empty while no encrypted network is in use.
-    pub(crate) async fn tunnels(&self) -> BTreeMap<NodeId, EncryptedTunnel> {
+    pub(crate) async fn tunnels(&self) -> SortedMap<NodeId, EncryptedTunnel> {
         self.probe_tunnels(BTreeSet::new()).await
     }
 
@@ -165,13 +166,13 @@ impl WireGuard {
     async fn probe_tunnels(
         &self,
         probed: BTreeSet<PublicKey>,
-    ) -> BTreeMap<NodeId, EncryptedTunnel> {
+    ) -> SortedMap<NodeId, EncryptedTunnel> {
         let peers = match self.overlay.encrypted_peers(probed).await {
             Ok(peers) if !peers.is_empty() => peers,
-            Ok(_) => return BTreeMap::new(),
+            Ok(_) => return SortedMap::new(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the encrypted tunnels");
-                return BTreeMap::new();
+                return SortedMap::new();
             }
         };
         let ends =

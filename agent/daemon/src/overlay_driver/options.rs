@@ -218,6 +218,7 @@ fn flag(options: &Options, label: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -10,6 +10,7 @@ use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_datapath::executor::{
     AccessStatus, BalancerStatus, DesiredServices, Eviction, Executor, FlowRecord, PolicyStatus,
     TableKind,
@@ -113,7 +114,7 @@ impl OverlayDriver {
         &self,
         network: NetworkId,
         endpoints: Vec<EndpointId>,
-    ) -> BTreeMap<EndpointId, Vec<PublishedPort>> {
+    ) -> SortedMap<EndpointId, Vec<PublishedPort>> {
         let (answer, result) = oneshot::channel();
         self.submit(move |task| {
             let ports = endpoints.into_iter().filter_map(|id| {

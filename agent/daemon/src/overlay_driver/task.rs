@@ -11,7 +11,7 @@ mod schedule;
 mod status;
 mod unreachable;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
@@ -20,6 +20,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::Executor;
 use weft_datapath::filters::Trigger;
 use weft_datapath::kernel::error::NetlinkError;
@@ -92,7 +93,7 @@ pub struct OverlayTask {
     /// After an agent restart, keeps the kernel state that was read at startup until all endpoints
     /// have rejoined their sandboxes.
     restore_state: RestoreState,
-    pub(super) joined: BTreeMap<EndpointId, Joined>,
+    pub(super) joined: SortedMap<EndpointId, Joined>,
     /// The endpoints that shared a sandbox at the gateways' last update; `None` if one is due.
     multihomed: Option<Vec<EndpointId>>,
     /// Endpoints whose sandbox is gone, waiting for room in the `vanished` channel. The queue
@@ -105,16 +106,16 @@ pub struct OverlayTask {
     status: DataPathStatus,
     journal: Journal,
     /// The addresses and MACs that were in conflict at the last reconciliation.
-    claimed: BTreeSet<Subject>,
+    claimed: SortedSet<Subject>,
     /// When a repair of each kind was last recorded in the journal.
-    repairs_noted: BTreeMap<&'static str, Instant>,
+    repairs_noted: SortedMap<&'static str, Instant>,
     /// Whether the kernel state for exposed networks and published services must be updated,
     /// because their settings or the networks' interfaces have changed.
     pub(super) is_access_outdated: bool,
     /// Subscribed while a Docker container has a policy with `interfaces: all`.
     link_events: Option<Changes>,
     /// By the engine's id of the endpoint.
-    pub(super) departures: BTreeMap<String, Departure>,
+    pub(super) departures: SortedMap<String, Departure>,
     /// How thoroughly the current round compares the filters on Docker's veths.
     pub(super) engine_trigger: Trigger,
 }
@@ -192,18 +193,18 @@ impl OverlayTask {
             sync_state: SyncState::Partial,
             unreachable: unreachable::UnreachableHosts::default(),
             restore_state: RestoreState::Restoring(Box::default()),
-            joined: BTreeMap::new(),
+            joined: SortedMap::new(),
             multihomed: None,
             unreported: VecDeque::new(),
             counts_until: Some(Instant::now()),
             announcements: Announcements::default(),
             status: DataPathStatus::default(),
             journal: Journal::default(),
-            claimed: BTreeSet::new(),
-            repairs_noted: BTreeMap::new(),
+            claimed: SortedSet::new(),
+            repairs_noted: SortedMap::new(),
             is_access_outdated: true,
             link_events: None,
-            departures: BTreeMap::new(),
+            departures: SortedMap::new(),
             engine_trigger: Trigger::Request,
         }
     }

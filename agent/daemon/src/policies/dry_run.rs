@@ -1,10 +1,10 @@
 //! Finds the live flows that a change of policies would cut.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
 use weft_agent_client::policy::{Flow, FlowKey};
 use weft_agent_diagnostics::peer_messages::Connections;
+use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{PolicySet, Predictor, Selector, Site, TooLarge, Verdict, Via, Zone};
 
 use crate::diagnostics::ClusterSurvey;
@@ -26,7 +26,7 @@ pub(super) fn ends_of(
 pub(super) fn open_under<'a>(
     policies: PolicySet<'_>,
     survey: &'a ClusterSurvey,
-) -> Result<BTreeSet<&'a (Via, Connections)>, TooLarge> {
+) -> Result<SortedSet<&'a (Via, Connections)>, TooLarge> {
     let ClusterSurvey { site, connections, .. } = survey;
     // A backend that is its own client sees the virtual IP. No policy applies to that connection.
     let connections = connections.iter().filter(|(_, it)| !site.virtual_ips.contains_key(&it.0));
@@ -47,7 +47,7 @@ pub(super) fn cut(
     (network, survey): (&str, &ClusterSurvey),
     recent: &[Flow],
 ) -> Result<(Vec<Flow>, Option<String>), TooLarge> {
-    let mut cut = BTreeMap::<FlowKey, u64>::new();
+    let mut cut = SortedMap::<FlowKey, u64>::new();
     let mut add = |(source, destination), port, count: u64| {
         let (network, verdict) = (network.to_owned(), Verdict::WouldDeny);
         *cut.entry(FlowKey { network, source, destination, port, verdict }).or_default() += count;
@@ -58,7 +58,7 @@ pub(super) fn cut(
     }
     let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
     let predictor = Predictor::new(after, Cow::Borrowed(&survey.site), ends.collect())?;
-    let mut partial = BTreeSet::new();
+    let mut partial = SortedSet::new();
     for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
         if predictor.strictest((source, destination), *port, None) == Verdict::Denied {
             add((source.clone(), destination.clone()), *port, *count);

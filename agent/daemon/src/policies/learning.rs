@@ -1,12 +1,12 @@
 //! Starts an audit, and writes a policy from the flows that it has recorded.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_agent_client::policy::{Applied, ApplyRequest, FlowQuery, Flows, LearnRequest, Learned};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
+use weft_collections::SortedSet;
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, ScopedPolicy,
     Selector, Site, TooLarge, Verdict,
@@ -21,7 +21,7 @@ use crate::enforcer::backends_at;
 /// path allows. `closed` has the servers and ports at which `host` was denied.
 fn drop_failed_detours(
     flows: &mut Vec<(Selector, Selector, Port)>,
-    closed: &BTreeSet<(Selector, Port)>,
+    closed: &SortedSet<(Selector, Port)>,
     (policies, site): (PolicySet<'_>, &Site),
 ) -> Result<(), TooLarge> {
     let suspects = flows.extract_if(.., |(from, to, port)| {

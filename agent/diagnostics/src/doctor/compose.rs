@@ -1,12 +1,11 @@
 //! Checks for common mistakes of Compose projects and standalone engines on several hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use weft_api::NetworkId;
 use weft_api::control::{Check, ContainerResource};
+use weft_collections::{SortedMap, SortedSet};
 
 /// Maps the name of each network in a Docker Engine to the id of the Weft network that it uses.
-pub type NetworksByName = BTreeMap<String, NetworkId>;
+pub type NetworksByName = SortedMap<String, NetworkId>;
 
 /// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
 struct ComposeName<'a> {
@@ -31,8 +30,8 @@ impl<'a> ComposeName<'a> {
 /// Reports service names that several Compose projects use in one network. Also lists the
 /// containers that run on several hosts, without a warning, because replicas look the same.
 pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
-    let mut hosts = BTreeMap::<_, BTreeSet<&str>>::new();
-    let mut projects = BTreeMap::<_, BTreeSet<&str>>::new();
+    let mut hosts = SortedMap::<_, SortedSet<&str>>::new();
+    let mut projects = SortedMap::<_, SortedSet<&str>>::new();
     for container in containers {
         let Some(ComposeName { project, service, number }) = ComposeName::of(container) else {
             continue;
@@ -69,7 +68,7 @@ pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> 
     let checks = own.iter().filter_map(|(name, id)| {
         let others =
             peers.iter().filter(|(_, theirs)| theirs.get(name).is_some_and(|one| one != id));
-        let hosts: BTreeSet<&str> = others.map(|(host, _)| host.as_str()).collect();
+        let hosts: SortedSet<&str> = others.map(|(host, _)| host.as_str()).collect();
         let hint = format!(
             "to connect them, remove the network on each host, run `weft network create {name} \
              --docker`, and mark it `external: true` in a Compose file"
@@ -86,6 +85,6 @@ pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> 
     checks.collect()
 }
 
-fn quoted(names: BTreeSet<&str>) -> String {
+fn quoted(names: SortedSet<&str>) -> String {
     format!("`{}`", Vec::from_iter(names).join("` and `"))
 }

@@ -1,16 +1,17 @@
 //! Reports the routing rules and firewall rules that cut off a network's traffic.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{Check, NetworkResource};
+use weft_collections::SortedMap;
 use weft_datapath::routing::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
 
 const LISTED_MAX: usize = 6;
 
 /// Returns one warning for each routing rule.
 pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
-    let mut rules = BTreeMap::<_, BTreeSet<String>>::new();
+    let mut rules = SortedMap::<_, BTreeSet<String>>::new();
     for Diversion { pool, traffic, priority, action } in diversions {
         let network = network(*pool, networks);
         let family = if pool.is_ipv4() { 4 } else { 6 };
@@ -35,7 +36,7 @@ pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Ch
 
 /// Returns one warning for each firewall rule or policy that dropped a probe.
 pub fn firewall(probes: &[Probe], networks: &[NetworkResource]) -> Vec<Check> {
-    let mut rules = BTreeMap::<_, Vec<&Probe>>::new();
+    let mut rules = SortedMap::<_, Vec<&Probe>>::new();
     for probe in probes {
         let rule = match &probe.outcome {
             Outcome::Forwarded | Outcome::Unknown => continue,

@@ -1,13 +1,14 @@
 //! Checks for membership problems: a host that lost its IP address or was reinstalled, two nodes
 //! with the same name, and an unfinished `weft evict`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_api::control::{Check, MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
+use weft_collections::SortedMap;
 
 use crate::other_clusters::ForeignHost;
 
@@ -79,7 +80,7 @@ pub fn failed_nodes(failed: &FailedNodes) -> Option<Check> {
 /// cause a warning only if this node has no peers, which suggests that it created a second cluster
 /// by mistake.
 pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Check> {
-    let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
+    let mut clusters: SortedMap<ClusterId, Vec<String>> = SortedMap::new();
     for host in foreign {
         if let Some(cluster) = host.cluster {
             clusters.entry(cluster).or_default().push(host.address.to_string());
@@ -136,7 +137,7 @@ pub fn indirect_peer(name: &str, address: SocketAddr, protocols: &str) -> Check 
 }
 
 pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Check> {
-    let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut by_name: SortedMap<&str, Vec<String>> = SortedMap::new();
     for member in members.iter().filter(|member| member.state.is_live()) {
         let node = format!("{} at {}", member.id.short(), member.address);
         by_name.entry(&member.name).or_default().push(node);

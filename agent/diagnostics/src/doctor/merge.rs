@@ -1,15 +1,16 @@
 //! Merges the checks of several nodes.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_agent_client::views::{Finding, Findings};
 use weft_api::control::{Check, CheckStatus};
+use weft_collections::SortedMap;
 
 const VARIANTS_LISTED_MAX: usize = 4;
 
 /// The specifics of one warning, each with the nodes that reported them.
-type Variants = BTreeMap<String, BTreeSet<String>>;
+type Variants = SortedMap<String, BTreeSet<String>>;
 
 /// Returns the warning that is shown for a node that did not send its checks.
 pub fn missing(node: &str, reason: &str) -> Check {
@@ -20,7 +21,7 @@ pub fn missing(node: &str, reason: &str) -> Check {
 /// Takes each node's name and `weft doctor` results, and merges the results that have the same
 /// summary and hint into one entry. Problems are sorted first.
 pub fn merge(all: Vec<(String, Vec<Check>)>) -> Findings {
-    let mut merged: BTreeMap<_, (Check, Variants)> = BTreeMap::new();
+    let mut merged: SortedMap<_, (Check, Variants)> = SortedMap::new();
     for (node, checks) in all {
         for check in checks {
             let (summary, specifics) = split(&check);

@@ -1,11 +1,11 @@
 //! The checks of network policies.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::text::{closest, nearest};
 use weft_api::control::Check;
+use weft_collections::SortedSet;
 use weft_datapath::executor::PolicyStatus;
 use weft_policy::{Gaps, Selector, Topology};
 
@@ -58,7 +58,7 @@ impl Unmatched {
     ) -> Vec<Self> {
         let identities = topology.members.iter().filter_map(|member| member.identity.as_ref());
         let names = identities.flat_map(|it| &it.names).map(String::as_str);
-        let names: BTreeSet<_> = names.filter(|name| !name.starts_with('.')).collect();
+        let names: SortedSet<_> = names.filter(|name| !name.starts_with('.')).collect();
         let describe = |selector: &Selector| {
             let mut text = format!("`{selector}` matches no running container");
             let (Selector::Name(name) | Selector::Service(name)) = selector else {

@@ -1,13 +1,14 @@
 //! Estimates how many addresses of a subnet are left. Nodes do not share their allocation counts,
 //! so the estimate counts the addresses in the network's replicated tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::views::ContainerView;
 use weft_api::NodeId;
 use weft_api::definition::Subnet;
+use weft_collections::SortedSet;
 
 /// A pool is nearly full if at most one address in this many is available.
 const NEARLY_FULL_SHARE: u128 = 10;
@@ -50,7 +51,7 @@ impl PoolUsage {
             [&one.container.addresses[..], &one.container.serves].concat().into_iter()
         };
         let used = containers.iter().flat_map(addresses).chain(reserved).chain(subnet.gateway);
-        let used = used.filter(|ip| pool.contains(*ip)).collect::<BTreeSet<_>>().len() as u128;
+        let used = used.filter(|ip| pool.contains(*ip)).collect::<SortedSet<_>>().len() as u128;
         // Nodes divide the whole subnet among themselves. If allocation is limited to a range, it
         // is unknown how much of a failed node's part lies in that range, so none is counted.
         let shares = failed_shares.into_iter().filter(|_| subnet.range.is_none());

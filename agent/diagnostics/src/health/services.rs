@@ -1,11 +1,11 @@
 //! Sorts a network's containers into the healthy and unhealthy backends of its services.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_agent_client::views::{ContainerView, ServiceView};
 use weft_api::Definition;
 use weft_api::control::{ContainerResource, ServiceResource};
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_node::services::Service;
 
@@ -39,14 +39,14 @@ pub fn of_network(
         };
         ServiceView { service, unhealthy: backends.map(|_| unhealthy), published: None }
     };
-    let mut named: BTreeMap<String, Vec<&ContainerView>> = BTreeMap::new();
-    let mut tasks: BTreeMap<&str, Vec<&ContainerView>> = BTreeMap::new();
+    let mut named: SortedMap<String, Vec<&ContainerView>> = SortedMap::new();
+    let mut tasks: SortedMap<&str, Vec<&ContainerView>> = SortedMap::new();
     for one in containers.into_iter().flatten() {
         match swarm_service(&one.container) {
             Some(service) => tasks.entry(service).or_default().push(one),
             None => {
                 let names = one.container.names.iter().map(|name| name.to_ascii_lowercase());
-                for name in names.collect::<BTreeSet<_>>() {
+                for name in names.collect::<SortedSet<_>>() {
                     named.entry(name).or_default().push(one);
                 }
             }
@@ -58,7 +58,7 @@ pub fn of_network(
     });
     let of_swarm = tasks.into_iter().filter_map(|(name, tasks)| {
         let served = tasks.iter().flat_map(|task| task.container.serves.iter().copied());
-        let addresses: Vec<IpAddr> = served.collect::<BTreeSet<_>>().into_iter().collect();
+        let addresses: Vec<IpAddr> = served.collect::<SortedSet<_>>().into_iter().collect();
         (!addresses.is_empty()).then(|| view(name.to_owned(), None, addresses, Some(tasks)))
     });
     own.chain(of_swarm).collect()

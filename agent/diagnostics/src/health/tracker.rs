@@ -1,12 +1,12 @@
 //! Turns the current health of services, backends and pools into events. A problem is reported once
 //! it has lasted for a while, so that containers that start and stop cause no events.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{ContainerView, ServiceView, Severity, Topic};
 use weft_api::EndpointId;
 use weft_api::control::ContainerResource;
+use weft_collections::SortedMap;
 
 use super::conflicts::Conflict;
 use super::pools::PoolUsage;
@@ -107,7 +107,7 @@ struct History {
 
 /// The health history of each existing service, backend and address pool.
 #[derive(Debug, Default)]
-pub struct Tracker(BTreeMap<Subject, History>);
+pub struct Tracker(SortedMap<Subject, History>);
 
 impl Tracker {
     /// Returns whether any problem is still unreported because its grace period has not ended.

@@ -3,7 +3,6 @@
 //! A packet socket sees incoming packets before the firewall, and outgoing ones after it. So a
 //! packet that is seen at one point and not at the next was dropped between them, for any reason.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -13,6 +12,7 @@ use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockFilter, Socket, Type};
 use weft_agent_client::views::{Port, Protocol};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The maximum number of connections in one capture.
@@ -99,8 +99,8 @@ impl Capture {
 
     /// Ends the capture, and returns the packets seen for each connection, keyed by source port.
     /// Closing the socket blocks for some milliseconds.
-    pub(super) fn finish(self, flows: &Flows) -> BTreeMap<u16, Sighting> {
-        let mut seen = BTreeMap::<u16, Sighting>::new();
+    pub(super) fn finish(self, flows: &Flows) -> SortedMap<u16, Sighting> {
+        let mut seen = SortedMap::<u16, Sighting>::new();
         let mut buffer = [0; SNAP_BYTES as usize];
         for _ in 0..PACKETS_MAX {
             let Ok((length, from)) = recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut buffer)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weft_collections::SortedSet;
 use weft_policy::Port;
 
 /// The flows that a trace is about to open.
@@ -16,7 +17,7 @@ pub struct ExpectedProbes {
     /// The destinations, and the backends behind them. If there are none, any address matches.
     pub servers: BTreeSet<IpAddr>,
     /// The ports of `servers`.
-    pub ports: BTreeSet<Port>,
+    pub ports: SortedSet<Port>,
     /// The source addresses of probes that pass a host's NAT rules. Those probes can have any
     /// destination, because other programs also publish ports.
     pub hosts: BTreeSet<IpAddr>,

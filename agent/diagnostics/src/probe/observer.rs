@@ -1,11 +1,11 @@
 //! Observes a trace's connections in one namespace: their packets, and the server's sockets.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Protocol;
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 
 use super::capture::{Capture, Flows, Sighting};
@@ -59,10 +59,10 @@ pub enum Progress {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observation {
     /// The packets that were seen, by source port.
-    pub sightings: BTreeMap<u16, Sighting>,
+    pub sightings: SortedMap<u16, Sighting>,
     /// How far the server got with each connection, by source port. A connection without a socket
     /// on the server has no entry.
-    pub progress: BTreeMap<u16, Progress>,
+    pub progress: SortedMap<u16, Progress>,
     /// The namespace's listening sockets for the traced protocol, TCP or UDP.
     pub listeners: Vec<Listener>,
     /// Why the namespace may have dropped packets. Release 0.3.0 does not report this.

@@ -1,6 +1,5 @@
 //! Finds the processes of a network namespace, and reads their files.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, open, openat, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fstat};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 
 /// The maximum size of a file that is read.
@@ -48,8 +48,8 @@ pub fn application(namespace: &Namespace) -> Option<Process> {
 }
 
 /// Maps each of these socket inodes to the name of a process that has the socket open.
-pub(super) fn owners(namespace: &Namespace, sockets: &[u64]) -> BTreeMap<u64, String> {
-    let mut owners = BTreeMap::new();
+pub(super) fn owners(namespace: &Namespace, sockets: &[u64]) -> SortedMap<u64, String> {
+    let mut owners = SortedMap::new();
     let descriptors = list(namespace).flat_map(|process| {
         let entries = fs::read_dir(process.0.join("fd")).into_iter().flatten().flatten();
         entries.map(move |entry| (process.0.clone(), entry.path()))

@@ -1,11 +1,12 @@
 //! Evaluates one host's part of a traced path: from a local container to the other host, or to the
 //! NAT gateway for an outside destination.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::Mac;
 use weft_api::control::TraceHop;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::kernel::neigh::CachedNeighbour;
 use weft_datapath::kernel::route::RouteLookup;
 use weft_planner::observed::{ObservedNamespace, ObservedVxlan};
@@ -24,7 +25,7 @@ pub(super) const REPAIR_HINT: &str = "\
 #[derive(Debug, Clone, Default)]
 pub struct Macs {
     /// Maps each MAC address in the network to a description of its container and host.
-    pub owners: BTreeMap<Mac, String>,
+    pub owners: SortedMap<Mac, String>,
     /// The interface's actual MAC address and the address that Weft assigned, if the two differ.
     pub changed: Option<(Mac, Mac)>,
 }
@@ -114,7 +115,7 @@ pub struct Interface {
     /// The interface's addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// The route to each destination, or `None` if there is none.
-    pub ways: BTreeMap<IpAddr, Option<RouteLookup>>,
+    pub ways: SortedMap<IpAddr, Option<RouteLookup>>,
     /// The interface's neighbour table.
     pub memory: Vec<CachedNeighbour>,
 }
@@ -300,7 +301,7 @@ impl HostObservation {
                 return hops.fault("route", detail, hint);
             }
         }
-        let via: BTreeSet<_> =
+        let via: SortedSet<_> =
             interface.ways.values().flatten().filter_map(|way| way.via).collect();
         let by = |how: String| format!("{} {how}", listed(interface.ways.keys()));
         if via.is_empty() {

@@ -8,6 +8,7 @@ use cni::libcni::{Cni as _, CniConfig, GcArgs, NetworkAttachment, NetworkConfigL
 use cni::types::GcAttachment;
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
+use weft_collections::SortedSet;
 
 use crate::cli::{PodGcArgs, PodNetworkArgs};
 use crate::commands::output;
@@ -72,13 +73,13 @@ async fn collect(
     list: &NetworkConfigList,
     stale: &[NetworkAttachment],
     kept: &[NetworkAttachment],
-) -> (BTreeSet<usize>, Result<(), Failure>) {
+) -> (SortedSet<usize>, Result<(), Failure>) {
     let key = |attachment: &NetworkAttachment| GcAttachment {
         container_id: attachment.container_id.clone(),
         if_name: attachment.if_name.clone(),
     };
     let mut args = GcArgs { valid_attachments: kept.iter().map(key).collect() };
-    let mut failed = BTreeSet::new();
+    let mut failed = SortedSet::new();
     let mut causes = Vec::new();
     for (index, attachment) in stale.iter().enumerate() {
         let from_cache = configuration::from_cache(attachment).ok();

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Stamp, Subnet, Vni};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::interval::width;
 use crate::machine::{Config, Ipam};
@@ -32,8 +33,8 @@ pub(super) enum Crash {
 
 #[derive(Debug, Default, Clone)]
 pub(super) struct Disk {
-    pub(super) facts: BTreeMap<(FactKind, Vec<u8>), Vec<u8>>,
-    pub(super) records: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(super) facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
+    pub(super) records: SortedMap<Vec<u8>, Vec<u8>>,
 }
 
 pub(super) struct Node {
@@ -53,7 +54,7 @@ enum Payload {
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     pub(super) now: Instant,
-    wire: BTreeMap<(Instant, u64), (usize, Payload)>,
+    wire: SortedMap<(Instant, u64), (usize, Payload)>,
     sent: u64,
     random: u64,
     /// The number of packets per thousand that are lost.
@@ -65,21 +66,21 @@ pub(super) struct Cluster {
     pub(super) no_push: bool,
     /// The nodes on one side of a network partition. No packets pass between these nodes and the
     /// others.
-    pub(super) isolated: Option<BTreeSet<usize>>,
+    pub(super) isolated: Option<SortedSet<usize>>,
     next_sync: Instant,
     tickets: u64,
-    pub(super) answers: BTreeMap<Ticket, Answer>,
-    pub(super) leave_done: BTreeMap<usize, Vec<NodeId>>,
+    pub(super) answers: SortedMap<Ticket, Answer>,
+    pub(super) leave_done: SortedMap<usize, Vec<NodeId>>,
     pub(super) alarms: Vec<String>,
     /// The node and endpoint of each address, from the durable records of all nodes.
-    holders: BTreeMap<(Space, u128), (usize, EndpointId)>,
-    released: BTreeMap<(Space, u128), Instant>,
+    holders: SortedMap<(Space, u128), (usize, EndpointId)>,
+    released: SortedMap<(Space, u128), Instant>,
     /// Endpoints that requested an explicit address, to which no reuse delay applies.
     named: BTreeSet<EndpointId>,
     /// Addresses that must not be bound to an endpoint.
-    pub(super) in_use: BTreeSet<(Space, u128)>,
+    pub(super) in_use: SortedSet<(Space, u128)>,
     /// The node that was granted each VNI or default pool.
-    pub(super) blocks: BTreeMap<Block, usize>,
+    pub(super) blocks: SortedMap<Block, usize>,
 }
 
 pub(super) fn id(n: usize) -> NodeId {
@@ -139,7 +140,7 @@ impl Cluster {
         let mut cluster = Self {
             nodes: (0..n).map(node).collect(),
             now,
-            wire: BTreeMap::new(),
+            wire: SortedMap::new(),
             sent: 0,
             random: seed.wrapping_mul(2).wrapping_add(1),
             loss: 0,
@@ -148,14 +149,14 @@ impl Cluster {
             isolated: None,
             next_sync: now + Duration::from_secs(1),
             tickets: 0,
-            answers: BTreeMap::new(),
-            leave_done: BTreeMap::new(),
+            answers: SortedMap::new(),
+            leave_done: SortedMap::new(),
             alarms: Vec::new(),
-            holders: BTreeMap::new(),
-            released: BTreeMap::new(),
+            holders: SortedMap::new(),
+            released: SortedMap::new(),
             named: BTreeSet::new(),
-            in_use: BTreeSet::new(),
-            blocks: BTreeMap::new(),
+            in_use: SortedSet::new(),
+            blocks: SortedMap::new(),
         };
         for i in 0..n {
             cluster.start(i);
@@ -532,12 +533,12 @@ impl Cluster {
         space_of(definition)
     }
 
-    pub(super) fn owners(&self, i: usize, space: Space) -> BTreeMap<NodeId, u128> {
+    pub(super) fn owners(&self, i: usize, space: Space) -> SortedMap<NodeId, u128> {
         let bytes = &self.nodes[i].disk.facts[&(FactKind::Ranges, space.subject())];
         let Ranges::Marked(marks) = Ranges::decode(bytes).unwrap() else {
-            return BTreeMap::new();
+            return SortedMap::new();
         };
-        let mut owners = BTreeMap::new();
+        let mut owners = SortedMap::new();
         for (low, high, mark) in marks.iter() {
             *owners.entry(mark.owner).or_default() += width(low, high);
         }

@@ -1,8 +1,9 @@
 //! Tests with a fixed order of events, each of which checks one rule of the protocol.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
+
+use weft_collections::SortedSet;
 
 use super::cluster::{Cluster, Crash, address, definition, endpoint, id};
 use crate::Error;
@@ -422,7 +423,7 @@ fn one_version_with_two_owners_is_an_alarm() {
 #[test]
 fn every_timer_reason_occurs() {
     use crate::output::Reason;
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut cluster = Cluster::new(3, 1);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
     let gateway = Request { space, want: Want::First, within: None, purpose: Purpose::Gateway };

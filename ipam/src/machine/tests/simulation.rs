@@ -3,9 +3,10 @@
 //! The invariants must hold after each event (the harness checks each durable record). Once the
 //! faults stop, every address must still have an owner, and every node must be able to allocate.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
+
+use weft_collections::SortedMap;
 
 use super::cluster::{Cluster, Crash, address, definition, endpoint};
 use crate::Error;
@@ -18,8 +19,8 @@ struct Users {
     endpoints: u64,
     /// Unanswered requests by endpoint: the node that received the request, and the ticket that is
     /// valid until that node restarts.
-    asked: BTreeMap<u64, (usize, Ticket)>,
-    held: BTreeMap<u64, (usize, IpAddr)>,
+    asked: SortedMap<u64, (usize, Ticket)>,
+    held: SortedMap<u64, (usize, IpAddr)>,
 }
 
 impl Users {

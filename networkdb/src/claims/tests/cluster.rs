@@ -1,11 +1,12 @@
 //! Several nodes in memory, in virtual time: loss, duplicates, reorder, delay, partition, crash.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{Definition, NetworkId, NodeId, Vni, Write};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::UP;
 use crate::claims::definition_fact::{Change, DefinitionJoin, Definitions, DeletedJoin};
@@ -21,15 +22,15 @@ type FactKey = (FactKind, Vec<u8>);
 /// A test node's stand-in for the rest of the database. All of this state survives a crash.
 #[derive(Default)]
 pub(super) struct TestView {
-    pub(super) members: BTreeMap<NodeId, Standing>,
+    pub(super) members: SortedMap<NodeId, Standing>,
     pub(super) definitions: Definitions,
-    pub(super) attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
-    facts: BTreeMap<FactKey, Vec<u8>>,
+    pub(super) attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
+    facts: SortedMap<FactKey, Vec<u8>>,
     /// The first rotation's key, once it has taken effect.
     pub(super) rotated: Option<Fingerprint>,
     /// New keys that this node has not received.
-    pub(super) lacks_key: BTreeSet<Fingerprint>,
-    pub(super) kept: BTreeSet<Fingerprint>,
+    pub(super) lacks_key: SortedSet<Fingerprint>,
+    pub(super) kept: SortedSet<Fingerprint>,
 }
 
 impl View for TestView {
@@ -114,8 +115,8 @@ impl TestView {
 pub(super) struct Node {
     pub(super) claims: Option<Claims>,
     pub(super) view: TestView,
-    pub(super) disk: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub(super) decided: BTreeMap<ClaimId, Outcome>,
+    pub(super) disk: SortedMap<Vec<u8>, Vec<u8>>,
+    pub(super) decided: SortedMap<ClaimId, Outcome>,
     boots: u8,
 }
 
@@ -136,13 +137,13 @@ pub(super) struct Faults {
 
 pub(super) struct Cluster {
     pub(super) now: Instant,
-    pub(super) nodes: BTreeMap<NodeId, Node>,
+    pub(super) nodes: SortedMap<NodeId, Node>,
     pub(super) faults: Faults,
     pub(super) sent: Vec<(NodeId, NodeId, Message)>,
-    cut: BTreeSet<(NodeId, NodeId)>,
+    cut: SortedSet<(NodeId, NodeId)>,
     was_cut: bool,
     crash_after_fsync: BTreeSet<NodeId>,
-    queue: BTreeMap<(Instant, u64), Event>,
+    queue: SortedMap<(Instant, u64), Event>,
     serial: u64,
     rng: ChaCha8Rng,
     next_sync: Instant,
@@ -157,13 +158,13 @@ impl Cluster {
         let now = start();
         let mut cluster = Self {
             now,
-            nodes: BTreeMap::new(),
+            nodes: SortedMap::new(),
             faults: Faults::default(),
             sent: Vec::new(),
-            cut: BTreeSet::new(),
+            cut: SortedSet::new(),
             was_cut: false,
             crash_after_fsync: BTreeSet::new(),
-            queue: BTreeMap::new(),
+            queue: SortedMap::new(),
             serial: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
             next_sync: now + SYNC,
@@ -177,8 +178,13 @@ impl Cluster {
     }
 
     pub(super) fn add(&mut self, n: u8, view: TestView) {
-        let node =
-            Node { claims: None, view, disk: BTreeMap::new(), decided: BTreeMap::new(), boots: 0 };
+        let node = Node {
+            claims: None,
+            view,
+            disk: SortedMap::new(),
+            decided: SortedMap::new(),
+            boots: 0,
+        };
         self.nodes.insert(id(n), node);
         self.start(n);
     }
@@ -347,7 +353,7 @@ impl Cluster {
         }
         let all: Vec<&Definitions> = self.nodes.values().map(|n| &n.view.definitions).collect();
         let deleted = |id: NetworkId| all.iter().any(|known| known.is_deleted(id));
-        let live: BTreeMap<NetworkId, &Definition> = all
+        let live: SortedMap<NetworkId, &Definition> = all
             .iter()
             .flat_map(|known| known.iter())
             .filter(|definition| !deleted(definition.id))

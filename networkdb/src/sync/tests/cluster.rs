@@ -1,9 +1,10 @@
 //! A test cluster in virtual time, with latency, loss, cut links and persistent disks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, NetworkId, NodeId, Space};
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::facts::{FactKind, Join, JoinError, Joined};
 use crate::sync::*;
@@ -17,7 +18,7 @@ impl Join for Union {
         if incoming.contains(&0xff) {
             return Err(JoinError("0xff is in no set".into()));
         }
-        let set: BTreeSet<u8> =
+        let set: SortedSet<u8> =
             current.unwrap_or_default().iter().chain(incoming).copied().collect();
         let joined: Vec<u8> = set.into_iter().collect();
         let same = current.is_some_and(|current| current == joined);
@@ -71,7 +72,7 @@ pub(crate) fn epoch() -> Instant {
     Instant::now()
 }
 
-type Disk = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
+type Disk = SortedMap<(Space, Vec<u8>), Vec<u8>>;
 
 /// One node: its state machine, disk and recorded outputs.
 pub(crate) struct Node {
@@ -88,8 +89,8 @@ pub(crate) struct Node {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Instant,
-    in_flight: BTreeMap<(Instant, u64), (usize, usize, Message)>,
-    cut: BTreeSet<(usize, usize)>,
+    in_flight: SortedMap<(Instant, u64), (usize, usize, Message)>,
+    cut: SortedSet<(usize, usize)>,
     count: u64,
     rng: u64,
     /// Per cent of datagrams that are lost.
@@ -109,8 +110,8 @@ impl Cluster {
         let mut cluster = Self {
             nodes: nodes.collect(),
             now,
-            in_flight: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            in_flight: SortedMap::new(),
+            cut: SortedSet::new(),
             count: 0,
             rng: 0x9e37_79b9_7f4a_7c15,
             loss: 0,

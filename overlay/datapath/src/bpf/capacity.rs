@@ -1,8 +1,7 @@
 //! The configurable capacities of eBPF maps (ADR 59).
 
-use std::collections::BTreeMap;
-
 use aya::maps::MapData;
+use weft_collections::SortedMap;
 
 use super::map::{CType, Map};
 use crate::kernel::error::NetlinkError;
@@ -135,7 +134,7 @@ fn scale(value: u32, numerator: u32, denominator: u32) -> u32 {
     scaled.try_into().unwrap_or(u32::MAX)
 }
 
-pub(super) type RawEntries = BTreeMap<Vec<u8>, Vec<u8>>;
+pub(super) type RawEntries = SortedMap<Vec<u8>, Vec<u8>>;
 
 /// A map without its types.
 pub(super) trait RawMap: Send {

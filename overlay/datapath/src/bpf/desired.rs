@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_planner::op::{Bridge, Vxlan};
 use weft_policy::Table;
 
@@ -17,7 +18,7 @@ use crate::kernel::tc::Qdisc;
 #[non_exhaustive]
 pub struct DesiredServices {
     /// The services of each network.
-    pub backends: BTreeMap<NetworkId, ServiceBackends>,
+    pub backends: SortedMap<NetworkId, ServiceBackends>,
     /// Whether the records of all containers have arrived. Until then, a backend that the previous
     /// agent wrote stays, unless its address is in `recorded`.
     pub is_complete: bool,
@@ -39,7 +40,7 @@ pub struct LocalVtep {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Desired {
     pub(crate) capacities: Capacities,
-    pub(crate) policies: Option<BTreeMap<String, (NetworkId, Arc<Table>)>>,
+    pub(crate) policies: Option<SortedMap<String, (NetworkId, Arc<Table>)>>,
     pub(crate) services: DesiredServices,
     /// The networks in `services`.
     pub(crate) balanced: BTreeSet<String>,
@@ -62,8 +63,8 @@ pub(crate) enum FastPathMode {
 #[derive(Debug, Default)]
 pub(crate) struct Devices {
     pub(crate) bridges: BTreeMap<String, Bridge>,
-    pub(crate) tunnels: BTreeMap<String, Vxlan>,
-    pub(crate) ports: BTreeMap<String, Port>,
+    pub(crate) tunnels: SortedMap<String, Vxlan>,
+    pub(crate) ports: SortedMap<String, Port>,
     /// The index of the egress link.
     pub(crate) gateway: Option<u32>,
     /// The egress link is new or has a `clsact` qdisc. Adding one to a running link drops packets.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::Planner;
 
 use super::attachments::{LinkRole, Placement, Target};
@@ -51,9 +52,9 @@ pub(crate) struct Lifecycle {
     /// The last load's error, and the time of the next attempt.
     failure: Option<(String, Instant)>,
     /// The kernel's ids of the previous agent's programs.
-    previous: BTreeSet<u32>,
+    previous: SortedSet<u32>,
     /// The networks that use the program or still have its filters, by namespace.
-    networks: BTreeMap<String, Usage>,
+    networks: SortedMap<String, Usage>,
     last_number: u16,
     last_used: Instant,
     /// By namespace.
@@ -86,8 +87,8 @@ impl Lifecycle {
             scratch,
             loaded: None,
             failure: None,
-            previous: BTreeSet::new(),
-            networks: BTreeMap::new(),
+            previous: SortedSet::new(),
+            networks: SortedMap::new(),
             last_number: 0,
             last_used: Instant::now(),
             errors: BTreeMap::new(),

@@ -1,6 +1,6 @@
 //! Loads eBPF objects, and gives access to their programs and maps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::capacity::Capacities;
 use super::desired::Desired;
@@ -29,10 +30,10 @@ const REUSING: &str = "reuse the previous agent's eBPF maps";
 /// A loaded object.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    pub(crate) entries: BTreeMap<&'static str, Entry>,
+    pub(crate) entries: SortedMap<&'static str, Entry>,
     pub(crate) program: Box<dyn Program>,
     /// The kernel's id of each map.
-    pub(crate) maps: BTreeMap<String, u32>,
+    pub(crate) maps: SortedMap<String, u32>,
     /// Why some maps are larger than configured.
     pub(crate) refusals: Vec<String>,
     /// Dropping this ends the thread of a resize.
@@ -60,7 +61,7 @@ impl Maps {
     /// unless their size changes. `scratch` is an unused path for a temporary mount.
     pub(crate) fn create(
         spec: &'static Spec,
-        (previous, scratch): (&BTreeSet<u32>, &Path),
+        (previous, scratch): (&SortedSet<u32>, &Path),
         capacities: Capacities,
     ) -> Result<Self, NetlinkError> {
         let (mut loader, mut inherited) = (loader(), maps_of(previous)?);
@@ -68,9 +69,9 @@ impl Maps {
         for (name, size) in &sizes {
             loader.map_max_entries(name, *size);
         }
-        let mut reused = BTreeMap::new();
+        let mut reused = SortedMap::new();
         for name in spec.reused {
-            if let Some((id, size)) = inherited.get(*name).and_then(BTreeMap::last_key_value)
+            if let Some((id, size)) = inherited.get(*name).and_then(SortedMap::last_key_value)
                 && sizes.get(name).is_none_or(|wanted| wanted == size)
             {
                 reused.insert(*name, map::open(*id)?);
@@ -137,13 +138,13 @@ impl Maps {
 /// Loads and verifies a program, which blocks. `numbers` are the networks whose entries stay.
 pub(crate) fn load(
     spec: &'static Spec,
-    previous: (&BTreeSet<u32>, &Path),
+    previous: (&SortedSet<u32>, &Path),
     desired: &Desired,
     numbers: &BTreeSet<u16>,
 ) -> Result<Loaded, NetlinkError> {
     let mut maps = Maps::create(spec, previous, desired.capacities)?;
-    let (mut entries, mut own) = (BTreeMap::new(), MapSizes::new());
-    for name in spec.hooks.iter().map(|hook| hook.entry).collect::<BTreeSet<_>>() {
+    let (mut entries, mut own) = (SortedMap::new(), MapSizes::new());
+    for name in spec.hooks.iter().map(|hook| hook.entry).collect::<SortedSet<_>>() {
         let error = |error| failed(&format!("verify `{name}`"), error);
         let found = maps.loaded.program_mut(name).expect("the object defines this function");
         let function: &mut SchedClassifier = found.try_into().map_err(error)?;
@@ -165,7 +166,7 @@ pub(crate) fn load(
 }
 
 /// Lists the maps of these programs.
-fn maps_of(programs: &BTreeSet<u32>) -> Result<MapSizes, NetlinkError> {
+fn maps_of(programs: &SortedSet<u32>) -> Result<MapSizes, NetlinkError> {
     let mut maps = MapSizes::new();
     for program in aya::programs::loaded_programs().take_while(|_| !programs.is_empty()) {
         let ids = match program {

@@ -1,10 +1,11 @@
 //! The interface of an eBPF program. A program owns its maps, and never attaches a filter.
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Instant;
 
+use weft_collections::SortedMap;
 use weft_planner::op::{Bridge, FdbEntry, KernelOp, Neighbour, Vxlan};
 use weft_planner::{Network, Planner};
 
@@ -139,7 +140,7 @@ pub(crate) trait Program: Any + Debug + Send + Sync {
     fn maintain(
         &mut self,
         _planner: &Planner,
-        _networks: &BTreeMap<u16, &Network>,
+        _networks: &SortedMap<u16, &Network>,
         _now: Instant,
     ) -> Result<(), NetlinkError> {
         Ok(())

@@ -3,12 +3,12 @@
 //! The new maps are complete before any filter uses them. The previous filters keep writing to the
 //! old maps until they are replaced, so a thread copies those changes too.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::capacity::{Capacities, Content, Limit, RawEntries, RawMap, Resizable};
 use super::map::{self, Map};
@@ -27,12 +27,12 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The sizes of some programs' maps, by name and id. After an interrupted resize, a name has
 /// several maps, and the newest has the highest id.
-pub(super) type MapSizes = BTreeMap<String, BTreeMap<u32, u32>>;
+pub(super) type MapSizes = SortedMap<String, SortedMap<u32, u32>>;
 
 /// The sizes that a program's maps get.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) sizes: BTreeMap<&'static str, u32>,
+    pub(super) sizes: SortedMap<&'static str, u32>,
     /// Why some maps keep their size.
     pub(super) refusals: Vec<String>,
 }
@@ -47,7 +47,7 @@ impl Plan {
         // Release 0.3.0 keeps the open connections of some programs among their handshakes.
         let is_mixed =
             spec.resizable().any(|it| it.content == Content::Connections && newest(it).is_none());
-        let mut needed = BTreeMap::<Limit, u32>::new();
+        let mut needed = SortedMap::<Limit, u32>::new();
         for table in spec.resizable() {
             let size = table.size_at(wanted.of(table.limit()));
             let Some((id, _)) = newest(table).filter(|(_, old)| size < **old) else { continue };
@@ -90,9 +90,9 @@ impl Resize {
     pub(super) fn start(
         spec: &'static Spec,
         inherited: &MapSizes,
-        ids: &BTreeMap<String, u32>,
+        ids: &SortedMap<String, u32>,
     ) -> Result<Option<Self>, NetlinkError> {
-        let old = |name: &str| inherited.get(name).into_iter().flat_map(BTreeMap::keys).rev();
+        let old = |name: &str| inherited.get(name).into_iter().flat_map(SortedMap::keys).rev();
         let mut transfers = Vec::new();
         for table in spec.resizable().filter(|table| spec.reused.contains(&table.name)) {
             // Older generations of the agent's own entries are outdated.
@@ -124,7 +124,7 @@ impl Resize {
     }
 
     /// Copies changes until the `previous` programs are unloaded, or the result is dropped.
-    pub(super) fn follow(mut self, previous: BTreeSet<u32>) -> Result<Sender<()>, NetlinkError> {
+    pub(super) fn follow(mut self, previous: SortedSet<u32>) -> Result<Sender<()>, NetlinkError> {
         let ((guard, dropped), start) = (mpsc::channel(), Instant::now());
         let interval = move || (start.elapsed() / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let follow = move || {

@@ -1,11 +1,12 @@
 //! Updates the rules that restrict ARP and neighbour advertisements, in networks where hosts learn
 //! addresses from containers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use nix::errno::Errno;
 use weft_api::Mac;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::op::KernelOp;
 
 use super::Flooding;
@@ -16,7 +17,7 @@ use crate::kernel::{address, link, neigh};
 
 /// The new owner's MAC for each changed IP address, by namespace. `None` means that the address was
 /// released.
-type Moved = BTreeMap<String, BTreeMap<IpAddr, Option<Mac>>>;
+type Moved = SortedMap<String, SortedMap<IpAddr, Option<Mac>>>;
 
 impl Flooding {
     /// Installs the anti-spoofing rules of a network. Its containers can then announce, by ARP or
@@ -36,7 +37,7 @@ impl Flooding {
         &mut self,
         sockets: &mut Connections,
         ops: &[KernelOp],
-        failed: &BTreeSet<usize>,
+        failed: &SortedSet<usize>,
     ) {
         for (namespace, holders) in self.moved_holders(ops, failed) {
             let followed = match sockets.network(&namespace).await {
@@ -47,7 +48,7 @@ impl Flooding {
         }
     }
 
-    fn moved_holders(&self, ops: &[KernelOp], failed: &BTreeSet<usize>) -> Moved {
+    fn moved_holders(&self, ops: &[KernelOp], failed: &SortedSet<usize>) -> Moved {
         let mut moved = Moved::new();
         if self.floods.is_empty() {
             return moved;
@@ -84,7 +85,7 @@ impl Flooding {
 }
 
 async fn guard(network: &mut Network, bridges: &BTreeSet<String>) -> Result<(), NetlinkError> {
-    let mut holders = BTreeMap::new();
+    let mut holders = SortedMap::new();
     let connection = &mut network.connection;
     for bridge in bridges {
         let bridge = link::get(connection, bridge).await?;
@@ -100,7 +101,7 @@ async fn guard(network: &mut Network, bridges: &BTreeSet<String>) -> Result<(), 
 
 async fn follow(
     network: &mut Network,
-    holders: BTreeMap<IpAddr, Option<Mac>>,
+    holders: SortedMap<IpAddr, Option<Mac>>,
 ) -> Result<(), NetlinkError> {
     let followed = claims(network).await?.follow(holders).await;
     reopen_after(network, followed)

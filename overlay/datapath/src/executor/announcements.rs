@@ -1,7 +1,6 @@
 //! Sends the address announcements of one namespace as a batch.
 
-use std::collections::BTreeMap;
-
+use weft_collections::SortedMap;
 use weft_planner::op::KernelOp;
 
 use crate::connections::Network;
@@ -24,7 +23,7 @@ pub(super) async fn apply(
     ops: &[(usize, &KernelOp)],
     failures: &mut Vec<(usize, NetlinkError)>,
 ) -> Result<(), NetlinkError> {
-    let mut bridges: BTreeMap<&str, Option<u32>> = BTreeMap::new();
+    let mut bridges: SortedMap<&str, Option<u32>> = SortedMap::new();
     let (mut positions, mut announcements) = (Vec::new(), Vec::new());
     for (position, op) in ops {
         let KernelOp::Announce { bridge, ports, entry, .. } = op else { continue };

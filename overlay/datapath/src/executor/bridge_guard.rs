@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::Vni;
+use weft_collections::SortedSet;
 use weft_planner::Planner;
 use weft_planner::observed::Observed;
 use weft_planner::op::{Origin, Vxlan};
@@ -34,7 +35,7 @@ impl Target {
 impl Executor {
     /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] blocks too.
     #[doc(hidden)]
-    pub fn set_removed_hosts(&mut self, hosts: BTreeSet<IpAddr>, vnis: BTreeSet<Vni>) {
+    pub fn set_removed_hosts(&mut self, hosts: BTreeSet<IpAddr>, vnis: SortedSet<Vni>) {
         self.netfilter.removed = RemovedHosts { hosts, vnis };
     }
 

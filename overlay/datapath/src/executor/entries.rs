@@ -1,8 +1,7 @@
 //! Sends consecutive FDB and neighbour operations in batches.
 
-use std::collections::BTreeMap;
-
 use netlink_packet_route::RouteNetlinkMessage;
+use weft_collections::SortedMap;
 use weft_planner::op::{FdbEntry, KernelOp, Neighbour};
 
 use crate::kernel::connection::{BATCH_MAX, Connection, Request};
@@ -97,7 +96,7 @@ pub(super) async fn apply(
     ops: &[(usize, Entry<'_>)],
     failures: &mut Vec<(usize, NetlinkError)>,
 ) {
-    let mut devices: BTreeMap<&str, Option<u32>> = BTreeMap::new();
+    let mut devices: SortedMap<&str, Option<u32>> = SortedMap::new();
     let mut known = Vec::with_capacity(ops.len());
     for (position, entry) in ops {
         let device = entry.device;

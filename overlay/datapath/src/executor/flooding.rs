@@ -1,8 +1,7 @@
 //! Updates the flooding of broadcast and unknown-unicast frames after kernel operations, for
 //! segments that flood such frames between hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Vxlan};
 
@@ -60,7 +59,7 @@ impl Flooding {
         &mut self,
         sockets: &mut Connections,
         ops: &[KernelOp],
-        failed: &BTreeSet<usize>,
+        failed: &SortedSet<usize>,
     ) {
         for ((namespace, device), hosts) in self.moved_floods(ops, failed) {
             let flooded = match sockets.network(&namespace).await {
@@ -76,7 +75,7 @@ impl Flooding {
 
     /// Computes which hosts the FDB operations add to or remove from each VXLAN device's list of
     /// broadcast recipients.
-    fn moved_floods(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) -> Moved {
+    fn moved_floods(&mut self, ops: &[KernelOp], failed: &SortedSet<usize>) -> Moved {
         let mut moved = Moved::new();
         if self.floods.is_empty() {
             return moved;
@@ -115,7 +114,7 @@ impl Flooding {
 }
 
 /// The changes to each VXLAN device's list of broadcast recipients, by namespace and device name.
-type Moved = BTreeMap<(String, String), Vec<HostChange>>;
+type Moved = SortedMap<(String, String), Vec<HostChange>>;
 
 /// The devices that flood, with their namespaces.
 fn flooding(observed: &Observed) -> Vec<(String, Vxlan)> {

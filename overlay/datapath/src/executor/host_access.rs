@@ -3,13 +3,14 @@
 //! This covers the host's NAT rules, the routes of Kubernetes networks, and the reservations of
 //! published ports.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
 use weft_api::access::PortMapping;
+use weft_collections::map::Entry;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::Planner;
 use weft_planner::publish::Protocol;
 
@@ -32,7 +33,7 @@ pub struct AccessStatus {
     pub busy_ports: BTreeSet<PortMapping>,
     /// The errors of those `busy_ports` that are closed for another reason.
     #[doc(hidden)]
-    pub port_errors: BTreeMap<PortMapping, String>,
+    pub port_errors: SortedMap<PortMapping, String>,
     /// The number of TCP connections that were evicted from the nearly full eBPF flow table,
     /// which records the host that replies must go through.
     pub evicted_flows: u64,
@@ -48,7 +49,7 @@ pub(super) struct HostAccess {
     /// Whether the last update failed. It may have changed some tables.
     has_failed: bool,
     stale: StaleFlows,
-    reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
+    reserved: SortedMap<PortMapping, Vec<OwnedFd>>,
     backends: ForwardedBackends,
     pub(super) status: AccessStatus,
 }
@@ -205,7 +206,7 @@ impl HostAccess {
         status.port_errors.clear();
         // After a network partition, two services may publish the same port. Every host gives the
         // port to the first service in this list.
-        let mut used = BTreeSet::new();
+        let mut used = SortedSet::new();
         for ports in ports {
             ports.retain(|port| {
                 if let Entry::Vacant(entry) = reserved.entry(*port) {

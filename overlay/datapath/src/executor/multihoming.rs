@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 use weft_planner::Planner;
 
 use super::Executor;
@@ -25,7 +26,7 @@ impl Executor {
         // With one network, no container has an address in another.
         let is_possible = planner.egress_networks().count() > 1;
         let mut foreign =
-            if is_possible { foreign_sources(planner, sandboxes) } else { BTreeMap::new() };
+            if is_possible { foreign_sources(planner, sandboxes) } else { SortedMap::new() };
         let known = std::mem::take(&mut self.single_homed);
         for network in planner.egress_networks() {
             let sources = foreign.remove(&network.id).unwrap_or_default();
@@ -54,8 +55,8 @@ impl Executor {
 fn foreign_sources(
     planner: &Planner,
     sandboxes: &BTreeMap<EndpointId, &str>,
-) -> BTreeMap<NetworkId, BTreeSet<IpAddr>> {
-    let mut addresses = BTreeMap::<&str, Vec<IpAddr>>::new();
+) -> SortedMap<NetworkId, BTreeSet<IpAddr>> {
+    let mut addresses = SortedMap::<&str, Vec<IpAddr>>::new();
     for endpoint in planner.egress_networks().flat_map(|network| network.local_endpoints()) {
         if let Some(sandbox) = sandboxes.get(&endpoint.id) {
             addresses.entry(sandbox).or_default().extend(endpoint.addresses);

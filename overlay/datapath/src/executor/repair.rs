@@ -1,9 +1,10 @@
 //! Repairs kernel state that other programs changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 
 use weft_api::EndpointId;
+use weft_collections::SortedMap;
 use weft_planner::observed::Observed;
 use weft_planner::op::{Egress, KernelOp, Place};
 use weft_planner::publish::PublishedPort;
@@ -62,7 +63,7 @@ impl Executor {
         mut ops: Vec<KernelOp>,
     ) -> Vec<KernelOp> {
         self.netfilter.restore_bridge_guard(&mut self.connections, observed).await;
-        let (mut egresses, mut published) = (Vec::new(), BTreeMap::new());
+        let (mut egresses, mut published) = (Vec::new(), SortedMap::new());
         for op in &ops {
             match op {
                 KernelOp::EnsureWayOut { way: egress, .. } => egresses.push(egress),
@@ -83,7 +84,7 @@ impl Executor {
     async fn restore_together(
         &mut self,
         egresses: &[&Egress],
-        published: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+        published: &SortedMap<EndpointId, &BTreeSet<PublishedPort>>,
     ) -> Result<(), NetlinkError> {
         if !egresses.is_empty() {
             let (host, firewall) = self.connections.outside().await?;

@@ -1,9 +1,9 @@
 //! Finds the veths that connect containers to Docker's own bridges.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use weft_collections::SortedMap;
 use weft_policy::Via;
 
 use crate::kernel::connection::Connection;
@@ -89,8 +89,8 @@ fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
 /// The kernel refuses a request.
 pub async fn engine_interfaces(
     sandboxes: &[&Namespace],
-) -> Result<BTreeMap<(u64, u32), Via>, NetlinkError> {
-    let mut found = BTreeMap::new();
+) -> Result<SortedMap<(u64, u32), Via>, NetlinkError> {
+    let mut found = SortedMap::new();
     let Some(directory) = sandboxes.first().and_then(|it| it.path().parent()) else {
         return Ok(found);
     };

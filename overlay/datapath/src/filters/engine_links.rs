@@ -3,11 +3,11 @@
 //! A veth has one filter per direction for each of its container's networks that has a policy with
 //! `interfaces: all`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use nix::errno::Errno;
 use weft_api::{EndpointId, Mac, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::names;
 
 use super::Filters;
@@ -36,7 +36,7 @@ pub struct EngineSandboxes<'a> {
 }
 
 /// The sandboxes that need filters, by network number and the container's MAC address there.
-type Covered = BTreeMap<(u16, Mac), String>;
+type Covered = SortedMap<(u16, Mac), String>;
 
 /// What the last pass has found.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ pub(super) struct EngineLinks {
     /// `None` unless that pass succeeded.
     covered: Option<Covered>,
     /// Each port's index, the id of its peer's namespace, and its carrier.
-    ports: BTreeMap<EngineBridge, BTreeSet<(u32, Option<i32>, bool)>>,
+    ports: SortedMap<EngineBridge, SortedSet<(u32, Option<i32>, bool)>>,
     /// The namespace of the ingress network.
     mesh: Option<PathBuf>,
     pub(super) error: Option<String>,
@@ -81,7 +81,7 @@ impl Filters {
         trigger: Trigger,
     ) {
         let Some(tables) = &self.desired.policies else { return };
-        let mut networks = BTreeMap::new();
+        let mut networks = SortedMap::new();
         for (namespace, (id, _)) in tables.iter().filter(|(name, _)| self.covers_all(name)) {
             let number = self.lifecycle(&SPEC).number(namespace);
             networks.extend(number.zip(self.networks.get(namespace)).map(|it| (*id, it)));
@@ -144,7 +144,7 @@ impl Filters {
     ) -> Result<(), NetlinkError> {
         let ports = Ports::list(connection, bridge).await?;
         let states = ports.0.iter().map(|port| (port.index, port.peer_namespace, port.carrier));
-        let states: BTreeSet<_> = states.collect();
+        let states: SortedSet<_> = states.collect();
         let seen = self.engine_links.ports.insert(bridge, states.clone()).unwrap_or_default();
         if seen == states && self.engine_links.covered.as_ref() == Some(covered) {
             return Ok(());
@@ -152,7 +152,7 @@ impl Filters {
         let filter = self.program::<PolicyFilter>();
         let before = filter.map(|it| it.tables.engine_ports(bridge)).unwrap_or_default();
         let mut wanted = self.still_wanted(before.clone(), &ports, covered);
-        let found: BTreeSet<_> = wanted.iter().map(|((number, _), mac)| (*number, *mac)).collect();
+        let found: SortedSet<_> = wanted.iter().map(|((number, _), mac)| (*number, *mac)).collect();
         for (&(number, mac), key) in covered.iter().filter(|(it, _)| !found.contains(it)) {
             let applies =
                 !ports.0.is_empty() && (number != CLOSED || bridge == EngineBridge::Gateway);
@@ -162,13 +162,13 @@ impl Filters {
             let own = ports.to(connection, &sandbox).await?;
             wanted.extend(own.iter().map(|port| ((number, port.index), mac)));
         }
-        let mut changed: BTreeSet<_> = states.difference(&seen).map(|state| state.0).collect();
+        let mut changed: SortedSet<_> = states.difference(&seen).map(|state| state.0).collect();
         let keys = before.keys().chain(wanted.keys());
         changed.extend(keys.filter(|key| before.get(key) != wanted.get(key)).map(|key| key.1));
         let changed: Vec<_> = ports.0.iter().filter(|it| changed.contains(&it.index)).collect();
-        let mut numbers = BTreeMap::<u32, Vec<u16>>::new();
+        let mut numbers = SortedMap::<u32, Vec<u16>>::new();
         wanted.keys().for_each(|(number, index)| numbers.entry(*index).or_default().push(*number));
-        let mut peers = BTreeMap::new();
+        let mut peers = SortedMap::new();
         for port in changed.iter().filter(|it| it.carrier && numbers.contains_key(&it.index)) {
             let mac = link::peer_of(connection, port).await.ok().and_then(|peer| peer.mac);
             peers.extend(mac.map(|mac| (port.index, mac)));
@@ -191,9 +191,9 @@ impl Filters {
         let restoring = self.networks.iter().filter(|(name, devices)| {
             !devices.unrestored.is_empty() && (devices.bridges.is_empty() || self.covers_all(name))
         });
-        let restoring: BTreeSet<_> =
+        let restoring: SortedSet<_> =
             restoring.filter_map(|(name, _)| self.lifecycle(&SPEC).number(name)).collect();
-        let indexes: BTreeSet<_> = ports.0.iter().map(|port| port.index).collect();
+        let indexes: SortedSet<_> = ports.0.iter().map(|port| port.index).collect();
         all.retain(|(number, index), mac| {
             indexes.contains(index)
                 && (covered.contains_key(&(*number, *mac)) || restoring.contains(number))

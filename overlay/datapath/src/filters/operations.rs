@@ -1,8 +1,7 @@
 //! Keeps the programs in step with kernel operations.
 
-use std::collections::BTreeMap;
-
 use ipnetwork::IpNetwork;
+use weft_collections::SortedMap;
 use weft_planner::Planner;
 use weft_planner::op::{KernelOp, Place};
 
@@ -208,7 +207,7 @@ impl Filters {
     pub(crate) async fn after_entries(
         &mut self,
         sockets: &mut Connections,
-        entries: &BTreeMap<&str, Vec<&KernelOp>>,
+        entries: &SortedMap<&str, Vec<&KernelOp>>,
     ) {
         for (namespace, ops) in entries {
             self.outdated.insert((*namespace).to_owned());

@@ -1,10 +1,11 @@
 //! What the programs report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weft_api::NetworkId;
+use weft_collections::SortedSet;
 use weft_planner::names;
 use weft_planner::publish::Protocol;
 
@@ -87,7 +88,7 @@ impl<'a> FiltersView<'a> {
     /// The kernel memory of the loaded programs' maps.
     pub fn map_bytes(&self) -> u64 {
         let loaded = self.0.programs.iter().filter_map(Lifecycle::loaded);
-        let ids: BTreeSet<u32> = loaded.flat_map(|it| it.maps.values().copied()).collect();
+        let ids: SortedSet<u32> = loaded.flat_map(|it| it.maps.values().copied()).collect();
         ids.into_iter().filter_map(memory::of_map).sum()
     }
 

@@ -11,7 +11,9 @@
 //! ```
 //! The rules use only expressions that `iptables` can read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+use weft_collections::SortedMap;
 
 use super::effect::Effect;
 use super::expression::{Expressions, Meta, Verdict};
@@ -79,7 +81,7 @@ impl Firewall {
     ) -> Result<Vec<Change>, NetlinkError> {
         let rules = self.rules(&forward.id).await?;
         let default = self.start_of_default(forward, &rules).await?;
-        let mut missing = BTreeMap::new();
+        let mut missing = SortedMap::new();
         // Existing rules stay under an accept policy, which a firewall reload sets briefly.
         if default.is_some() || rules.iter().any(is_ours) {
             for link in self.accepted_links(host).await? {

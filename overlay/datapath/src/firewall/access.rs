@@ -20,11 +20,12 @@
 //! containers that connect to a published port, get the host's address. [`nat_table`] shows how
 //! the NAT chains attach to their hooks, and [`retries`] shows the remaining chains.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use weft_api::access::PortMapping;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::access::{HOST_V4, NetworkAccess, PublishedService};
 use weft_planner::publish::Protocol;
 
@@ -71,7 +72,7 @@ pub(crate) struct AccessRules {
     /// The host's address on the underlay.
     pub(crate) host: IpAddr,
     /// Each network's pools and access settings, keyed by the name of its egress link.
-    pub(crate) networks: BTreeMap<String, (Vec<IpNetwork>, NetworkAccess)>,
+    pub(crate) networks: SortedMap<String, (Vec<IpNetwork>, NetworkAccess)>,
     /// The peers' tunnel addresses, if a UDP port is published.
     pub(crate) peers: BTreeSet<IpAddr>,
     /// The name of the link that has the address `host`.
@@ -92,8 +93,8 @@ impl AccessRules {
     }
 
     /// Each published port and virtual IP, with the backends and clients that are valid for it.
-    fn destinations(&self, family: Family) -> BTreeMap<Destination, ValidFlows> {
-        let mut all = BTreeMap::new();
+    fn destinations(&self, family: Family) -> SortedMap<Destination, ValidFlows> {
+        let mut all = SortedMap::new();
         for (_, access) in self.networks.values() {
             for (address, backends) in &access.virtual_ips {
                 let valid = ValidFlows { backends: backends.clone(), from: Vec::new() };
@@ -181,8 +182,8 @@ impl Firewall {
     /// Reads the published ports of the services that have backends.
     pub(crate) async fn service_ports(
         &mut self,
-    ) -> Result<BTreeSet<(SocketAddr, Protocol)>, NetlinkError> {
-        let mut found = BTreeSet::new();
+    ) -> Result<SortedSet<(SocketAddr, Protocol)>, NetlinkError> {
+        let mut found = SortedSet::new();
         let unspecified: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for (family, any) in FAMILIES.into_iter().zip(unspecified) {
             found.extend(port_mappings(self, family).await?.into_iter().map(|port| {
@@ -234,14 +235,14 @@ struct Table {
     changes: Vec<Change>,
     /// The number of rules and verdict map elements.
     rules: usize,
-    maps: BTreeMap<&'static str, Dispatch>,
+    maps: SortedMap<&'static str, Dispatch>,
     /// The most recent id given to an nftables map in this transaction.
     last_map: u32,
 }
 
 impl Table {
     fn of(family: Family, rules: &AccessRules) -> Self {
-        let (changes, maps, last_map) = (Vec::new(), BTreeMap::new(), maps::TO_CHAINS);
+        let (changes, maps, last_map) = (Vec::new(), SortedMap::new(), maps::TO_CHAINS);
         let mut table = Self { family, host: rules.host, changes, rules: 0, maps, last_map };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
             pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
@@ -283,7 +284,7 @@ impl Table {
     /// Creates the verdict maps and the rules that look them up. Filter chains cost every packet of
     /// the host some time, so they exist only while they are needed.
     fn add_lookups(&mut self) {
-        let used: BTreeSet<_> = self.maps.keys().copied().collect();
+        let used: SortedSet<_> = self.maps.keys().copied().collect();
         self.rules += self.maps.values().map(Dispatch::key_count).sum::<usize>();
         self.changes
             .extend(std::mem::take(&mut self.maps).into_values().flat_map(Dispatch::create));

@@ -22,10 +22,10 @@
 //! ```
 //! Neighbour discovery without a link-layer address cannot change a cached MAC, so it passes.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 
 use super::expression::{Expressions, Field, Is, Meta, Verdict};
 use super::maps::{self, SetDefinition};
@@ -76,7 +76,7 @@ const V6: Sets = Sets {
 pub(crate) struct Claims {
     firewall: Firewall,
     /// The owner of each address, as written to the sets.
-    owners: BTreeMap<IpAddr, Mac>,
+    owners: SortedMap<IpAddr, Mac>,
     /// The nftables ruleset generation after Weft's last change. A different generation means that
     /// another program changed the ruleset.
     generation: Option<u32>,
@@ -85,13 +85,13 @@ pub(crate) struct Claims {
 impl Claims {
     pub(crate) async fn open(network: &Namespace) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(network).await?;
-        Ok(Self { firewall, owners: BTreeMap::new(), generation: None })
+        Ok(Self { firewall, owners: SortedMap::new(), generation: None })
     }
 
     /// Recreates the rules and sets, unless the owners and the ruleset are unchanged.
     pub(crate) async fn ensure(
         &mut self,
-        holders: BTreeMap<IpAddr, Mac>,
+        holders: SortedMap<IpAddr, Mac>,
     ) -> Result<(), NetlinkError> {
         if self.owners == holders && self.generation.is_some() {
             let left = self.generation;
@@ -126,14 +126,14 @@ impl Claims {
     /// Updates address owners; `None` means that the address is no longer allocated.
     pub(crate) async fn follow(
         &mut self,
-        changes: BTreeMap<IpAddr, Option<Mac>>,
+        changes: SortedMap<IpAddr, Option<Mac>>,
     ) -> Result<(), NetlinkError> {
         let left = self.generation;
         // Check whether another program changed the ruleset before making this update. The update
         // records a new ruleset generation, which would otherwise hide that program's change from
         // the next reconciliation.
         let is_unchanged = left.is_some() && left == self.current().await?;
-        let (mut gone, mut new) = (BTreeMap::new(), BTreeMap::new());
+        let (mut gone, mut new) = (SortedMap::new(), SortedMap::new());
         for (ip, mac) in changes {
             let before = match mac {
                 Some(mac) => self.owners.insert(ip, mac),

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
+use weft_collections::SortedMap;
 use weft_planner::publish::{Protocol, PublishedPort};
 
 use super::access::Destination;
@@ -186,7 +187,7 @@ impl Firewall {
 }
 
 /// Endpoints of published UDP ports, by the host's address and port.
-struct UdpPorts(BTreeMap<(IpAddr, u16), SocketAddr>);
+struct UdpPorts(SortedMap<(IpAddr, u16), SocketAddr>);
 
 impl UdpPorts {
     fn of(ports: &BTreeSet<PublishedPort>) -> Self {

@@ -6,10 +6,11 @@
 //! chain NAME-8080 { … }
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use nix::errno::Errno;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::expression::{Expressions, JUMP};
 use super::maps;
@@ -56,12 +57,12 @@ pub(super) struct Dispatch {
     family: Family,
     table: &'static str,
     name: &'static str,
-    chains: BTreeMap<Key, Vec<(String, Expressions)>>,
+    chains: SortedMap<Key, Vec<(String, Expressions)>>,
 }
 
 impl Dispatch {
     pub(super) fn new(family: Family, table: &'static str, name: &'static str) -> Self {
-        Self { family, table, name, chains: BTreeMap::new() }
+        Self { family, table, name, chains: SortedMap::new() }
     }
 
     pub(super) fn add(&mut self, key: Key, comment: &str, expressions: Expressions) {
@@ -150,7 +151,7 @@ impl Firewall {
         map: &str,
     ) -> Result<usize, NetlinkError> {
         const ELEMENTS: u16 = 3;
-        let mut elements = BTreeSet::new();
+        let mut elements = SortedSet::new();
         // While the kernel resizes a map, a listing can repeat or miss elements.
         for _ in 0..LISTINGS_MAX {
             let named = Attributes::default().text(1, table).text(2, map);

@@ -28,6 +28,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use weft_collections::SortedMap;
 
 use super::connections::Connections;
 use super::expression::{Expressions, Is, Side};
@@ -107,7 +108,7 @@ pub struct DnsRedirect {
     expiry: Expiry,
     /// The tables of earlier resolvers that the kernel will not delete, each with its number of
     /// consecutive empty listings.
-    earlier_tables: BTreeMap<String, u32>,
+    earlier_tables: SortedMap<String, u32>,
 }
 
 impl DnsRedirect {
@@ -118,7 +119,7 @@ impl DnsRedirect {
     pub async fn lead(namespace: &Namespace, to: Resolver) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(namespace).await?;
         let mut lookups =
-            Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: BTreeMap::new() };
+            Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: SortedMap::new() };
         let made = lookups.make(Vec::new()).await;
         let is_unknown =
             |error: &NetlinkError| error.is(Errno::EINVAL) || error.is(Errno::EOPNOTSUPP);

@@ -10,9 +10,9 @@
 //! ```
 //! Recent kernels ignore a change of this header field at the IP hooks.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_collections::SortedSet;
 use weft_planner::publish::Protocol;
 
 use super::access::{AccessRules, TABLE};
@@ -61,7 +61,7 @@ fn table(rules: &AccessRules) -> Option<Vec<Change>> {
     let ingress = ChainId { family, table: TABLE.to_owned(), chain: "ingress".to_owned() };
     let services = rules.networks.values().flat_map(|(_, access)| access.published.values());
     let ports = services.flat_map(|service| &service.publication.ports).filter(|port| port.is_udp);
-    let ports: BTreeSet<_> = ports.map(|port| port.port.to_be_bytes().to_vec()).collect();
+    let ports: SortedSet<_> = ports.map(|port| port.port.to_be_bytes().to_vec()).collect();
     let to_port = Expressions::default().transport(UDP).load_destination_port().among(PORTS);
     let whole = to_port.ether_type(IPV4).field(Field::network(FLAGS, 2), &DONT_FRAGMENT);
     let from_peer = whole.load_address(Side::Source, Family::Ip).among(PEERS);

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use nix::errno::Errno;
+use weft_collections::SortedMap;
 use weft_planner::mtu;
 
 use super::expression::{Expressions, Field, Side};
@@ -98,7 +99,7 @@ impl Firewall {
         Ok(received.into_iter().filter_map(both).collect())
     }
 
-    async fn passed(&mut self, of: &Direction) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
+    async fn passed(&mut self, of: &Direction) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
         // Drops are the packets counted before the firewall minus those counted after it. Read the
         // counters in that order, so that a packet that passes between the two reads is not counted
         // as dropped.
@@ -113,7 +114,7 @@ impl Firewall {
 
     /// Reads the counter of each host in a set: `nft list set inet weft-peers NAME`. A missing set
     /// gives an empty result.
-    async fn counters(&mut self, set: &str) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
+    async fn counters(&mut self, set: &str) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
         const ELEMENTS: u16 = 3;
         let named = Attributes::default().text(1, TABLE).text(2, set);
         let request = NftMessage::new(Verb::GetElement, Family::Inet, named);

@@ -35,6 +35,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::NLM_F_CREATE;
 use weft_api::EndpointId;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::publish::{Protocol, PublishedPort};
 
 use super::dispatch::{Dispatch, Key};
@@ -134,13 +135,13 @@ impl Firewall {
         endpoint: EndpointId,
         ports: &BTreeSet<PublishedPort>,
     ) -> Result<(), NetlinkError> {
-        self.publish_all(&BTreeMap::from([(endpoint, ports)])).await
+        self.publish_all(&SortedMap::from([(endpoint, ports)])).await
     }
 
     /// Like `publish`, for several endpoints.
     pub(crate) async fn publish_all(
         &mut self,
-        wanted: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+        wanted: &SortedMap<EndpointId, &BTreeSet<PublishedPort>>,
     ) -> Result<(), NetlinkError> {
         let objects = vec![
             rule::add_table(Family::Inet, TABLE),
@@ -149,7 +150,7 @@ impl Firewall {
         ];
         self.transact_all("publish ports", objects).await?;
         let mut changes = Vec::new();
-        let mut missing: BTreeSet<_> =
+        let mut missing: SortedSet<_> =
             wanted.iter().flat_map(|(id, ports)| ports.iter().map(|port| (*id, *port))).collect();
         let mut withdrawn = BTreeSet::new();
         let rules = self.rules(&published()).await?;

@@ -19,6 +19,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::NLM_F_CREATE;
 use weft_api::Vni;
+use weft_collections::SortedSet;
 use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, REGISTER, Side, Verdict};
@@ -34,7 +35,7 @@ const CHAIN: &str = "removed";
 #[derive(Debug, Default)]
 pub(crate) struct RemovedHosts {
     pub(crate) hosts: BTreeSet<IpAddr>,
-    pub(crate) vnis: BTreeSet<Vni>,
+    pub(crate) vnis: SortedSet<Vni>,
 }
 
 impl Firewall {
@@ -76,7 +77,7 @@ impl Firewall {
         Ok(jumps)
     }
 
-    async fn drop_segments(&mut self, vnis: &BTreeSet<Vni>) -> Result<(), NetlinkError> {
+    async fn drop_segments(&mut self, vnis: &SortedSet<Vni>) -> Result<(), NetlinkError> {
         let keys: Vec<_> = vnis.iter().map(|vni| vni.get().to_be_bytes()[1..].to_vec()).collect();
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&keys);
         let (chain, comment) = (chain_id(CHAIN), format!("weft vnis {hash:x}"));

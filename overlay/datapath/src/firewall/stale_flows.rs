@@ -3,8 +3,9 @@
 //! Each address family has its own table and transaction, so an update can succeed for only one of
 //! them. A flow is therefore checked against the table of its own family.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+
+use weft_collections::{SortedMap, SortedSet};
 
 use super::access::{Destination, ValidFlows};
 use super::message::Family;
@@ -12,9 +13,9 @@ use super::message::Family;
 #[derive(Debug, Default)]
 pub(crate) struct StaleFlows {
     /// What each table translates. A family is missing until its table has been read.
-    tables: BTreeMap<Family, BTreeMap<Destination, ValidFlows>>,
+    tables: SortedMap<Family, SortedMap<Destination, ValidFlows>>,
     /// The destinations whose conntrack entries must be checked.
-    pending: BTreeSet<(Family, Destination)>,
+    pending: SortedSet<(Family, Destination)>,
 }
 
 impl StaleFlows {
@@ -32,7 +33,7 @@ impl StaleFlows {
     pub(super) fn replace(
         &mut self,
         family: Family,
-        now: BTreeMap<Destination, ValidFlows>,
+        now: SortedMap<Destination, ValidFlows>,
     ) -> Vec<Destination> {
         let before = self.tables.remove(&family).unwrap_or_default();
         for destination in before.keys().chain(now.keys()) {

@@ -3,7 +3,6 @@
 //! Each frame is sent on the bridge end of an endpoint's veth pair, so the frame arrives in the
 //! container. The frame bypasses the bridge and reaches neither other ports nor the tunnel.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -15,6 +14,7 @@ use nix::sys::socket::{
     AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike, sendto, socket,
 };
 use weft_api::Mac;
+use weft_collections::SortedMap;
 use weft_planner::op::Neighbour;
 
 use super::error::NetlinkError;
@@ -56,7 +56,7 @@ pub async fn send(
 }
 
 /// Opens a packet socket in this thread's namespace, and reads the addresses of the links.
-pub(crate) fn open_socket() -> Result<(OwnedFd, BTreeMap<String, LinkAddr>), Errno> {
+pub(crate) fn open_socket() -> Result<(OwnedFd, SortedMap<String, LinkAddr>), Errno> {
     // With protocol 0 the socket can send, but receives no packets.
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     Ok((socket(AddressFamily::Packet, SockType::Raw, flags, None)?, links()?))
@@ -84,7 +84,7 @@ fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
 }
 
 /// The packet socket addresses of this namespace's links.
-fn links() -> Result<BTreeMap<String, LinkAddr>, Errno> {
+fn links() -> Result<SortedMap<String, LinkAddr>, Errno> {
     let found = getifaddrs()?.filter_map(|interface| {
         let address = interface.address.filter(|a| a.family() == Some(AddressFamily::Packet))?;
         Some((interface.interface_name, *address.as_link_addr()?))

@@ -5,13 +5,13 @@
 //! changes a link or a filter returns, and every lookup first reads the queue. So a lookup never
 //! misses a completed change. Only the notification of a carrier change can be a second late.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::error::NetlinkError;
 use super::link::Link;
@@ -35,10 +35,10 @@ const SHARED_BLOCK: u32 = u32::MAX;
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
     /// All links by index. Those in `changed_links` may be outdated, deleted or missing.
-    pub(crate) links: Option<BTreeMap<u32, Link>>,
-    pub(crate) changed_links: BTreeSet<u32>,
+    pub(crate) links: Option<SortedMap<u32, Link>>,
+    pub(crate) changed_links: SortedSet<u32>,
     /// The attached programs, by link index and parent handle.
-    pub(crate) filters: BTreeMap<u32, BTreeMap<u32, super::tc::Programs>>,
+    pub(crate) filters: SortedMap<u32, SortedMap<u32, super::tc::Programs>>,
 }
 
 /// The cache and its subscription, which keeps the namespace alive.
@@ -73,7 +73,7 @@ impl Cache {
     }
 
     /// Removes the links from the cache, and returns them with the indexes of the changed links.
-    pub(crate) fn take_links(&mut self) -> Option<(BTreeMap<u32, Link>, BTreeSet<u32>)> {
+    pub(crate) fn take_links(&mut self) -> Option<(SortedMap<u32, Link>, SortedSet<u32>)> {
         self.current();
         self.entries.links.take().zip(Some(std::mem::take(&mut self.entries.changed_links)))
     }
@@ -152,7 +152,7 @@ mod tests {
     async fn cached_links_match_a_new_dump_after_each_change_as_root() {
         let (namespace, mut cached) = bridge_with_port().await;
         let mut uncached = Connection::open(&namespace).await.unwrap();
-        let summary = |links: Vec<Link>| -> BTreeSet<_> {
+        let summary = |links: Vec<Link>| -> SortedSet<_> {
             let summary = |it: Link| (it.name, it.up, it.carrier, it.master, it.mtu, it.group);
             links.into_iter().map(summary).collect()
         };
@@ -192,7 +192,7 @@ mod tests {
         run(&namespace, "ip link add other type veth peer name far");
         let links = link::list_with_cached_ports(&mut connection).await.unwrap();
         let reused = links.iter().filter(|link| link.mtu == 1).map(|link| link.name.as_str());
-        assert_eq!(reused.collect::<BTreeSet<_>>(), ["eth1", "eth2", "p0", "p1", "p2"].into());
+        assert_eq!(reused.collect::<SortedSet<_>>(), ["eth1", "eth2", "p0", "p1", "p2"].into());
     }
 
     #[tokio::test]

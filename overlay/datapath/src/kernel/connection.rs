@@ -347,9 +347,9 @@ pub(crate) struct Side<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use weft_api::{Mac, Vni};
+    use weft_collections::SortedSet;
 
     use super::*;
     use crate::kernel::address;
@@ -421,7 +421,7 @@ mod tests {
         let socket = lax.driver.socket_mut().socket_mut();
         socket.set_netlink_get_strict_chk(false).unwrap();
         for index in indexes {
-            let mut found = BTreeSet::new();
+            let mut found = SortedSet::new();
             for connection in [&mut strict, &mut lax] {
                 let peers = fdb::list(connection, index).await.unwrap();
                 let neighbours = neigh::list(connection, index).await.unwrap();

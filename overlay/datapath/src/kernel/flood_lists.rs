@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use nix::errno::Errno::{EEXIST, ENOENT};
 use weft_api::Mac;
+use weft_collections::SortedMap;
 use weft_planner::op::{FdbEntry, Vxlan};
 
 use super::connection::{BATCH_MAX, Connection, Request};
@@ -21,7 +22,7 @@ const SEGMENT: u16 = 0;
 /// The devices that flood, by namespace and name.
 #[derive(Debug, Default)]
 pub(crate) struct Floods {
-    devices: BTreeMap<(String, String), Device>,
+    devices: SortedMap<(String, String), Device>,
 }
 
 #[derive(Debug)]

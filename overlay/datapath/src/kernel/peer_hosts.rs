@@ -1,9 +1,9 @@
 //! Tracks the host of each remote endpoint, and the hosts that have endpoints.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 
 /// Identifies an endpoint by its VXLAN segment's number and its MAC. Segment numbers are local to
 /// this host.
@@ -12,8 +12,8 @@ pub(crate) type EndpointKey = (u16, Mac);
 /// The remote endpoints, and their number per host.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteEndpoints {
-    places: BTreeMap<EndpointKey, IpAddr>,
-    hosts: BTreeMap<IpAddr, usize>,
+    places: SortedMap<EndpointKey, IpAddr>,
+    hosts: SortedMap<IpAddr, usize>,
 }
 
 /// The change to the set of hosts that an update caused.

@@ -4,7 +4,7 @@
 //! DNAT redirects the traffic before it reaches the socket. Any connection that still arrives is
 //! refused, because the socket does not listen.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -14,6 +14,7 @@ use nix::sys::socket::{
     bind, getsockname, listen, setsockopt, shutdown, socket, sockopt,
 };
 use weft_api::EndpointId;
+use weft_collections::SortedMap;
 use weft_planner::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
 use super::error::NetlinkError;
@@ -26,11 +27,11 @@ const ATTEMPTS_MAX: usize = 64;
 /// The socket that reserves a port; `None` for SCTP. SCTP sockets need a kernel module, so Weft
 /// does not reserve SCTP ports or ask the kernel for a free one.
 type Holder = Option<OwnedFd>;
-type Reservations = BTreeMap<PublishedPort, Holder>;
+type Reservations = SortedMap<PublishedPort, Holder>;
 
 /// The ports held for each endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Ports(BTreeMap<EndpointId, Reservations>);
+pub(crate) struct Ports(SortedMap<EndpointId, Reservations>);
 
 impl Ports {
     /// Chooses and reserves a host port for each request. Matching ports that the endpoint already
@@ -42,7 +43,7 @@ impl Ports {
         requests: &[PortRequest],
     ) -> Result<Vec<PublishedPort>, NetlinkError> {
         let held = self.0.get(&endpoint);
-        let mut fresh = BTreeMap::new();
+        let mut fresh = SortedMap::new();
         let mut chosen = Vec::new();
         for request in requests {
             if let Some(kept) = held.and_then(|held| kept(held, request)) {

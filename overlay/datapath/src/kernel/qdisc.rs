@@ -4,8 +4,6 @@
 //! through a shaped `ifb` device and then continues on its path. This delays excess packets, where
 //! a policer would drop them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use netlink_packet_core::{
     DefaultNla, Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla, NlasIterator,
 };
@@ -16,6 +14,7 @@ use netlink_packet_route::tc::{
     TcU32Selector, TcU32SelectorFlags,
 };
 use rtnetlink::LinkIfb;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::op::{Limit, Limits};
 
 use super::connection::Connection;
@@ -181,9 +180,9 @@ fn target_of(filter: &TcMessage) -> Option<u32> {
 #[derive(Debug, Default)]
 pub(crate) struct Qdiscs {
     /// Rates of shaped links in bytes per second, by index.
-    pub(crate) rates: BTreeMap<u32, u64>,
+    pub(crate) rates: SortedMap<u32, u64>,
     /// The redirect targets of each link that has an ingress qdisc.
-    pub(crate) redirects: BTreeMap<u32, BTreeSet<u32>>,
+    pub(crate) redirects: SortedMap<u32, SortedSet<u32>>,
 }
 
 /// Reads the limits of all links: `tc qdisc show`, and `tc filter show` for ingress qdiscs.
@@ -203,7 +202,7 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Qdiscs, NetlinkErro
         match kind {
             Some("tbf") => found.rates.extend(rate_of(&message).map(|rate| (index, rate))),
             Some("ingress" | "clsact") => {
-                found.redirects.insert(index, BTreeSet::new());
+                found.redirects.insert(index, SortedSet::new());
             }
             _ => {}
         }

@@ -1,6 +1,6 @@
 //! Routes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -11,6 +11,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
+use weft_collections::SortedMap;
 use weft_planner::op::Route;
 
 use super::address::family;
@@ -173,7 +174,7 @@ async fn destinations(
     connection: &mut Connection,
     table: u32,
     kinds: &[RouteType],
-) -> Result<BTreeMap<IpNetwork, RouteProtocol>, NetlinkError> {
+) -> Result<SortedMap<IpNetwork, RouteProtocol>, NetlinkError> {
     let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
     let found = all.filter(|route| route.table == table && kinds.contains(&route.kind));
     Ok(found.map(|route| (route.to, route.protocol)).collect())

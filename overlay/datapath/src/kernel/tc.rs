@@ -5,7 +5,6 @@
 //! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
 //! change.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{
@@ -14,6 +13,7 @@ use netlink_packet_core::{
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage, TcStats};
 use nix::errno::Errno;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
@@ -186,7 +186,7 @@ pub(crate) struct Attached {
 }
 
 /// The BPF filters below one parent, by priority and handle.
-pub(crate) type Programs = BTreeMap<(u16, u16), Attached>;
+pub(crate) type Programs = SortedMap<(u16, u16), Attached>;
 
 /// Returns the program in each of these slots, which are given with their links.
 pub(crate) async fn programs_in(
@@ -219,7 +219,7 @@ pub(crate) async fn programs_beside(
     connection: &mut Connection,
     link: u32,
     slot: Slot,
-) -> Result<BTreeMap<u16, Attached>, NetlinkError> {
+) -> Result<SortedMap<u16, Attached>, NetlinkError> {
     let filters = filters_below(connection, link, slot.parent).await?;
     let found = filters.iter().filter(|filter| is_in(filter, slot)).filter_map(program_of);
     Ok(found.map(|((_, handle), program)| (handle, program)).collect())
@@ -249,7 +249,7 @@ pub(crate) async fn detach(
 }
 
 /// The links that have a `clsact` qdisc: `tc qdisc show | grep clsact`.
-pub(crate) async fn hooked(connection: &mut Connection) -> Result<BTreeSet<u32>, NetlinkError> {
+pub(crate) async fn hooked(connection: &mut Connection) -> Result<SortedSet<u32>, NetlinkError> {
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
     let found = connection.dump(|| "list qdiscs".to_owned(), request).await?;
     let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));

@@ -10,10 +10,11 @@ mod keys;
 mod maps;
 mod service;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::publish::Protocol;
 use weft_planner::{Network, Planner};
 
@@ -67,14 +68,14 @@ pub(crate) static SPEC: Spec = Spec {
 pub(crate) struct Balancer {
     maps: ServiceMaps,
     flows: Flows,
-    networks: BTreeMap<u16, Installed>,
+    networks: SortedMap<u16, Installed>,
 }
 
 /// The map entries of one network.
 #[derive(Debug, Default)]
 struct Installed {
     /// A removed service stays, without backends, while it has open connections.
-    services: BTreeMap<IpAddr, Service>,
+    services: SortedMap<IpAddr, Service>,
     /// The last sweep found no connection. A direct one counts too, if its port was translated.
     is_idle: bool,
 }
@@ -82,7 +83,7 @@ struct Installed {
 impl Balancer {
     fn open(maps: &mut Maps, _: &Desired, used: &BTreeSet<u16>) -> Opened {
         let (flows, mut maps) = (Flows::open(maps)?, ServiceMaps::take(maps)?);
-        let mut networks: BTreeMap<_, _> =
+        let mut networks: SortedMap<_, _> =
             used.iter().map(|it| (*it, Installed::default())).collect();
         for (key @ (number, address), backends) in maps.adopt()? {
             let service = Service::inherited(backends);
@@ -151,7 +152,7 @@ impl Program for Balancer {
     fn maintain(
         &mut self,
         planner: &Planner,
-        networks: &BTreeMap<u16, &Network>,
+        networks: &SortedMap<u16, &Network>,
         now: Instant,
     ) -> Result<(), NetlinkError> {
         let network_of = |number| networks.get(&number).copied();
@@ -161,7 +162,7 @@ impl Program for Balancer {
             return self.maps.former_backends.update(planner, network_of);
         };
         self.maps.set_in_use(&targets)?;
-        let in_use: BTreeSet<_> = targets.iter().map(|one| (one.network, one.service)).collect();
+        let in_use: SortedSet<_> = targets.iter().map(|one| (one.network, one.service)).collect();
         let busy: BTreeSet<u16> = in_use.iter().map(|(number, _)| *number).collect();
         for (number, Installed { services, is_idle }) in &mut self.networks {
             let is_over = |address: &IpAddr, service: &mut Service| {

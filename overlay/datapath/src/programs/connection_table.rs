@@ -2,13 +2,13 @@
 
 pub(super) mod sweep;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use weft_api::NetworkId;
+use weft_collections::SortedSet;
 use weft_planner::{Network, Planner};
 
 pub(crate) use self::sweep::{Connection, Entries, User};
@@ -66,7 +66,7 @@ pub(crate) struct ConnectionTable<T> {
     /// The refusals at the end of the last sweep.
     refusals: u64,
     /// The users that the last sweep found.
-    users: BTreeSet<User>,
+    users: SortedSet<User>,
     /// The number of connections that were deleted to make room.
     pub(crate) evicted: u64,
     pub(crate) last_eviction: Option<Eviction>,
@@ -83,7 +83,7 @@ impl<T: Entries> ConnectionTable<T> {
             running: None,
             next_sweep: None,
             refusals: 0,
-            users: BTreeSet::new(),
+            users: SortedSet::new(),
             evicted: 0,
             last_eviction: None,
         })

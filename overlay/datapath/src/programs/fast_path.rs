@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Vni;
+use weft_collections::SortedMap;
 use weft_planner::op::{FdbEntry, KernelOp, Origin, Vxlan};
 
 use self::gateway::Gateways;
@@ -134,9 +135,9 @@ pub(crate) struct FastPath {
     /// map.
     past_traffic: BTreeMap<IpAddr, Traffic>,
     /// The port index of each local endpoint.
-    local_ports: BTreeMap<EndpointKey, u32>,
+    local_ports: SortedMap<EndpointKey, u32>,
     /// The segments that use the fast path, by the name of their VXLAN device.
-    segments: BTreeMap<String, Segment>,
+    segments: SortedMap<String, Segment>,
     /// The number most recently assigned to a VXLAN segment. The eBPF maps identify segments by
     /// these numbers.
     last: u16,
@@ -175,8 +176,8 @@ impl FastPath {
             verified: BTreeSet::new(),
             unverified: BTreeSet::new(),
             past_traffic: BTreeMap::new(),
-            local_ports: BTreeMap::new(),
-            segments: BTreeMap::new(),
+            local_ports: SortedMap::new(),
+            segments: SortedMap::new(),
             last: 0,
             repairs: 0,
         }))
@@ -357,7 +358,7 @@ impl FastPath {
     /// Repairs the eBPF map `locations`, which holds the port or host of each endpoint.
     pub(crate) fn reconcile_map(&mut self) -> Result<(), NetlinkError> {
         let verified = self.remotes.iter().filter(|(_, host)| self.verified.contains(host));
-        let mut wanted: BTreeMap<EndpointKey, Place> =
+        let mut wanted: SortedMap<EndpointKey, Place> =
             verified.map(|(endpoint, host)| (endpoint, Place::Host(host))).collect();
         wanted.extend(
             self.local_ports.iter().map(|(endpoint, port)| (*endpoint, Place::Port(*port))),

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 use weft_planner::{Network, Planner, gateway_mac};
 use weft_policy::Table;
 
@@ -93,7 +94,7 @@ pub(crate) struct PolicyFilter {
     records: Records,
     connections: ConnectionTable<flows::Established>,
     /// What this agent last wrote for each network. The others have the previous agent's entries.
-    written: BTreeMap<u16, (NetworkId, Arc<Table>)>,
+    written: SortedMap<u16, (NetworkId, Arc<Table>)>,
 }
 
 impl PolicyFilter {
@@ -101,7 +102,7 @@ impl PolicyFilter {
         let (mut tables, records) = (Tables::take(maps)?, Records::take(maps)?);
         tables.numbers().difference(used).try_for_each(|number| tables.remove(*number))?;
         let connections = flows::open(maps)?;
-        Ok(Box::new(Self { tables, records, connections, written: BTreeMap::new() }))
+        Ok(Box::new(Self { tables, records, connections, written: SortedMap::new() }))
     }
 
     pub(crate) fn records(&self) -> FlowReader {
@@ -151,7 +152,7 @@ impl Program for PolicyFilter {
     fn maintain(
         &mut self,
         planner: &Planner,
-        networks: &BTreeMap<u16, &Network>,
+        networks: &SortedMap<u16, &Network>,
         now: Instant,
     ) -> Result<(), NetlinkError> {
         let network_of = |user: User| networks.get(&user.network).copied();

@@ -7,10 +7,11 @@
 mod maps;
 mod sources;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 use weft_planner::op::KernelOp;
 
 use self::maps::SourceMaps;
@@ -47,14 +48,14 @@ enum Source {
 #[derive(Debug)]
 pub(crate) struct PortFilter {
     maps: SourceMaps,
-    networks: BTreeMap<u16, Sources>,
+    networks: SortedMap<u16, Sources>,
     awaited: Vec<Announcement>,
 }
 
 impl PortFilter {
     fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
         let maps = SourceMaps::take(maps)?;
-        Ok(Box::new(Self { maps, networks: BTreeMap::new(), awaited: Vec::new() }))
+        Ok(Box::new(Self { maps, networks: SortedMap::new(), awaited: Vec::new() }))
     }
 
     /// Returns the new neighbours that local endpoints are waiting for.
@@ -91,7 +92,8 @@ impl PortFilter {
 impl Program for PortFilter {
     fn apply(&mut self, network: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
         let Self { maps, networks, .. } = self;
-        let sources = networks.entry(network.number).or_insert_with_key(|it| Sources::new(*it));
+        let sources =
+            networks.entry(network.number).or_insert_with(|| Sources::new(network.number));
         match change {
             Change::Bridge(bridge) => {
                 let ips = bridge.addresses.iter().map(|address| Source::Ip(address.ip()));

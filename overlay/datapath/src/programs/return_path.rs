@@ -8,11 +8,12 @@
 mod flows;
 mod maps;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::access::{NetworkAccess, host_mac};
 use weft_planner::{Network, Planner};
 
@@ -52,7 +53,7 @@ pub(crate) static SPEC: Spec = Spec {
 #[derive(Debug)]
 pub(crate) struct ReturnPath {
     maps: RoutingMaps,
-    networks: BTreeMap<u16, Installed>,
+    networks: SortedMap<u16, Installed>,
     connections: ConnectionTable<flows::Established>,
 }
 
@@ -61,14 +62,14 @@ pub(crate) struct ReturnPath {
 struct Installed {
     number: u16,
     settings: Option<Settings>,
-    hosts: BTreeSet<Mac>,
-    prefixes: BTreeMap<IpNetwork, AddressInfo>,
+    hosts: SortedSet<Mac>,
+    prefixes: SortedMap<IpNetwork, AddressInfo>,
 }
 
 impl ReturnPath {
     fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
         let (connections, maps) = (flows::open(maps)?, RoutingMaps::take(maps)?);
-        Ok(Box::new(Self { maps, networks: BTreeMap::new(), connections }))
+        Ok(Box::new(Self { maps, networks: SortedMap::new(), connections }))
     }
 
     pub(crate) const fn last_eviction(&self) -> Option<Eviction> {
@@ -111,7 +112,7 @@ impl Program for ReturnPath {
     fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
         let Some(mut installed) = self.networks.remove(&number) else { return Ok(()) };
         self.maps.set_network(number, None)?;
-        installed.write(&mut self.maps, BTreeSet::new(), BTreeMap::new())
+        installed.write(&mut self.maps, SortedSet::new(), SortedMap::new())
     }
 
     fn placement(&self, network: Context<'_>, _: &Target) -> Placement<u16> {
@@ -122,7 +123,7 @@ impl Program for ReturnPath {
     fn maintain(
         &mut self,
         planner: &Planner,
-        networks: &BTreeMap<u16, &Network>,
+        networks: &SortedMap<u16, &Network>,
         now: Instant,
     ) -> Result<(), NetlinkError> {
         // An address outside all pools is behind a container that routes. Any network keeps it.
@@ -136,10 +137,10 @@ impl Installed {
     fn write(
         &mut self,
         maps: &mut RoutingMaps,
-        hosts: BTreeSet<Mac>,
-        prefixes: BTreeMap<IpNetwork, AddressInfo>,
+        hosts: SortedSet<Mac>,
+        prefixes: SortedMap<IpNetwork, AddressInfo>,
     ) -> Result<(), NetlinkError> {
-        for mac in self.hosts.symmetric_difference(&hosts) {
+        for mac in self.hosts.difference(&hosts).chain(hosts.difference(&self.hosts)) {
             maps.set_host(self.number, *mac, hosts.contains(mac))?;
         }
         self.hosts = hosts;
@@ -155,8 +156,8 @@ impl Installed {
 
 /// Computes the flags of each prefix that the eBPF programs look up. A lookup returns only the
 /// longest matching prefix, so each entry carries all flags that apply to it.
-fn prefixes(network: &Network, access: &NetworkAccess) -> BTreeMap<IpNetwork, AddressInfo> {
-    let mut prefixes: BTreeMap<IpNetwork, AddressInfo> = BTreeMap::new();
+fn prefixes(network: &Network, access: &NetworkAccess) -> SortedMap<IpNetwork, AddressInfo> {
+    let mut prefixes: SortedMap<IpNetwork, AddressInfo> = SortedMap::new();
     let in_pool = if access.is_kubernetes { maps::IN_POOL } else { 0 };
     let pools = network.egress.iter().flat_map(|egress| &egress.pools).map(|pool| (*pool, 0));
     let local = network.local_endpoints().flat_map(|endpoint| endpoint.addresses);

@@ -1,7 +1,9 @@
 //! Decides whether the container at an address still exists, and can be reached (ADR 48).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+
+use weft_collections::SortedMap;
 
 use super::Planner;
 use crate::access::NetworkAccess;
@@ -50,12 +52,12 @@ impl Planner {
     /// host may have no record, so they are taken from the kernel's entries.
     #[doc(hidden)]
     pub fn note_synced(&mut self, observed: &Observed, unreachable: &BTreeSet<IpAddr>) {
-        let mut unrecorded = BTreeMap::new();
+        let mut unrecorded = SortedMap::new();
         for network in self.networks.values().filter(|_| !unreachable.is_empty()) {
             let there = observed.namespaces.get(&network.namespace);
             for vxlan in there.iter().flat_map(|there| there.vxlans.values()) {
                 let fdb = vxlan.fdb.iter().filter(|entry| unreachable.contains(&entry.vtep));
-                let hosts: BTreeMap<_, _> = fdb.map(|entry| (entry.mac, entry.vtep)).collect();
+                let hosts: SortedMap<_, _> = fdb.map(|entry| (entry.mac, entry.vtep)).collect();
                 let unknown = vxlan.neighbours.iter().filter(|one| network.host(one.ip).is_none());
                 unrecorded.extend(
                     unknown.filter_map(|one| Some(((network.id, one.ip), *hosts.get(&one.mac)?))),

@@ -1,13 +1,12 @@
 //! A host's durable state.
 
-use std::collections::BTreeMap;
-
 use weft_api::{Space, Write};
+use weft_collections::SortedMap;
 
 /// A durable store. A clone of it is a cloned disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Disk {
-    records: BTreeMap<(Space, Vec<u8>), Vec<u8>>,
+    records: SortedMap<(Space, Vec<u8>), Vec<u8>>,
 }
 
 impl Disk {

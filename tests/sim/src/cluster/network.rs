@@ -1,10 +1,10 @@
 //! The simulated network between the hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Key, KeyRing, StreamId};
 
 /// The network's settings.
@@ -23,9 +23,9 @@ pub struct Network {
     /// Each host's uplink rate in bytes per second, including headers. `None` is unlimited.
     pub rate: Option<u64>,
     /// Directed pairs of hosts whose packets are dropped.
-    cuts: BTreeSet<(usize, usize)>,
+    cuts: SortedSet<(usize, usize)>,
     /// The directed pairs of hosts that the last call of `heal` reconnected.
-    healed: BTreeSet<(usize, usize)>,
+    healed: SortedSet<(usize, usize)>,
 }
 
 /// Regions and their round-trip times. Host n is in region n modulo the number of regions.
@@ -51,8 +51,8 @@ impl Default for Network {
             jitter: Duration::from_micros(100),
             wide_area: None,
             rate: None,
-            cuts: BTreeSet::new(),
-            healed: BTreeSet::new(),
+            cuts: SortedSet::new(),
+            healed: SortedSet::new(),
         }
     }
 }
@@ -137,9 +137,9 @@ pub(crate) struct Peer {
 /// Maps each end of a stream to its other end.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
-    ends: BTreeMap<(usize, StreamId), Peer>,
+    ends: SortedMap<(usize, StreamId), Peer>,
     /// The key that each stream was established with, if recorded.
-    keys: BTreeMap<(usize, StreamId), Key>,
+    keys: SortedMap<(usize, StreamId), Key>,
 }
 
 impl Connections {

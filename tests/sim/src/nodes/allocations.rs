@@ -1,9 +1,8 @@
 //! Observes each allocation when the allocator commits it. An endpoint's record is written only
 //! after the driver's operations, and never if one of them fails.
 
-use std::collections::BTreeMap;
-
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
 use weft_ipam::{Purpose, Space};
 
 use super::Nodes;
@@ -13,7 +12,7 @@ impl Nodes {
     /// Records the addresses that a host has allocated and released since the last call.
     pub(super) fn observe_allocations(&mut self, host: usize) {
         let mut previous = self.ledger.allocated.remove(&host).unwrap_or_default();
-        let mut current = BTreeMap::new();
+        let mut current = SortedMap::new();
         for allocation in self.node(host).ipam().endpoint_allocations() {
             let (Space::Subnet { network, .. }, address, Purpose::Endpoint(id)) = allocation else {
                 continue;

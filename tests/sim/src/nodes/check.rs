@@ -1,9 +1,10 @@
 //! Convergence checks, which compare each node with the expected state from the reference model.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use weft_api::{Definition, NetworkId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{Purpose, Space};
 use weft_networkdb::MemberState;
 
@@ -86,7 +87,7 @@ impl Nodes {
         };
         for host in self.members() {
             let node = self.node(host);
-            let mut owned: BTreeMap<Space, u128> = BTreeMap::new();
+            let mut owned: SortedMap<Space, u128> = SortedMap::new();
             for holding in node.ipam().holdings() {
                 *owned.entry(holding.space).or_default() += holding.owned;
                 let state = node.db().member(holding.owner).map(|member| member.state);
@@ -166,7 +167,7 @@ fn compare(host: usize, is: &View, must: &View) -> Check {
         let key = odd.map(|((kind, subject), _)| (kind, Space::from_subject(subject)));
         return Err(Violation::new(equal, format!("host {host} differs about {key:?}")));
     }
-    let (is_in, must_in): (BTreeSet<_>, BTreeSet<_>) =
+    let (is_in, must_in): (SortedSet<_>, SortedSet<_>) =
         (is.tables.keys().collect(), must.tables.keys().collect());
     same(Invariant::EntriesWhole, host, "attached networks", &is_in, &must_in)?;
     for (network, must) in &must.tables {
@@ -196,8 +197,8 @@ fn same<T: Eq + Debug>(invariant: Invariant, host: usize, what: &str, is: &T, mu
     ensure(is == must, invariant, || format!("host {host}, {what}: {is:?}, not {must:?}"))
 }
 
-fn difference(is: &BTreeMap<String, NodeId>, must: &BTreeMap<String, NodeId>) -> String {
-    let only = |a: &BTreeMap<String, NodeId>, b: &BTreeMap<String, NodeId>| -> Vec<String> {
+fn difference(is: &SortedMap<String, NodeId>, must: &SortedMap<String, NodeId>) -> String {
+    let only = |a: &SortedMap<String, NodeId>, b: &SortedMap<String, NodeId>| -> Vec<String> {
         a.iter().filter(|(k, v)| b.get(*k) != Some(v)).map(|(k, _)| k[..8].to_owned()).collect()
     };
     format!("unexpected {:?}, missing {:?}", only(is, must), only(must, is))

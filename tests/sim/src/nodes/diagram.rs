@@ -1,9 +1,11 @@
 //! Draws the last events as a text sequence diagram, with a column per host and an arrow per
 //! packet.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Write;
 use std::time::Duration;
+
+use weft_collections::SortedSet;
 
 /// Number of events kept.
 const KEPT: usize = 4000;
@@ -44,7 +46,7 @@ impl Diagram {
 
     /// Draws the last events of the hosts in `named`, and of the hosts that most recently performed
     /// an action or reported something.
-    pub(super) fn draw(&self, named: &BTreeSet<usize>) -> String {
+    pub(super) fn draw(&self, named: &SortedSet<usize>) -> String {
         let mut hosts = named.clone();
         let notes = self.marks.iter().rev().filter_map(|mark| match mark.kind {
             Kind::Note { host, .. } => host,

@@ -1,7 +1,6 @@
 //! Follows frames through the kernels, from endpoint to endpoint.
 
-use std::collections::BTreeMap;
-
+use weft_collections::SortedMap;
 use weft_node::endpoints::Endpoint;
 use weft_planner::names;
 use weft_planner::observed::Observed;
@@ -15,7 +14,7 @@ const SAMPLE: usize = 4;
 /// A cache of the observed kernel states.
 struct Kernels<'a> {
     nodes: &'a Nodes,
-    read: BTreeMap<usize, Observed>,
+    read: SortedMap<usize, Observed>,
 }
 
 impl<'a> Kernels<'a> {
@@ -69,7 +68,7 @@ impl Nodes {
             (0..SAMPLE).map(|_| (any(), any())).collect()
         };
         let all = self.all_endpoints();
-        let mut kernels = Kernels { nodes: self, read: BTreeMap::new() };
+        let mut kernels = Kernels { nodes: self, read: SortedMap::new() };
         let mut arrived = 0;
         let mut verdict = Ok(());
         for (from, to) in chosen {
@@ -88,7 +87,7 @@ impl Nodes {
     /// Checks that all endpoints of a network reach each other after convergence.
     pub(super) fn frames_arrive(&self) -> Check {
         let all = self.all_endpoints();
-        let mut kernels = Kernels { nodes: self, read: BTreeMap::new() };
+        let mut kernels = Kernels { nodes: self, read: SortedMap::new() };
         for from in &all {
             let others = all.iter().filter(|to| to.1.network == from.1.network);
             for to in others.filter(|to| to.1.id != from.1.id) {

@@ -1,10 +1,11 @@
 //! A simulated host: a disk and a kernel that survive restarts, and an optional running agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::Directory;
 use weft_networkdb::ClaimId;
 use weft_node::Node;
@@ -45,7 +46,7 @@ pub(super) struct Host {
     pub(super) generation: u64,
     pub(super) accepted: u64,
     /// The arrival time of the latest datagram from each other host.
-    pub(super) arrivals: BTreeMap<usize, Instant>,
+    pub(super) arrivals: SortedMap<usize, Instant>,
     pub(super) wake: Option<Instant>,
     /// A planned crash, and the number of commits that succeed before it happens.
     pub(super) crash_point: Option<(u32, CrashPoint)>,
@@ -59,7 +60,7 @@ pub(super) struct Host {
     /// The disk was rolled back or cloned, and the node has not detected that yet.
     pub(super) is_stale: bool,
     /// The network namespace of each VXLAN device in the host's kernel, by VNI.
-    pub(super) tunnels: BTreeMap<Vni, String>,
+    pub(super) tunnels: SortedMap<Vni, String>,
 }
 
 /// The memory of a running agent.
@@ -68,9 +69,9 @@ pub(super) struct Process {
     pub(super) planner: Planner,
     pub(super) knowledge: SyncState,
     /// Calls that await a response.
-    pub(super) calls: BTreeMap<Call, PendingCall>,
+    pub(super) calls: SortedMap<Call, PendingCall>,
     pub(super) next_call: u64,
-    pub(super) claims: BTreeMap<ClaimId, Claimed>,
+    pub(super) claims: SortedMap<ClaimId, Claimed>,
     pub(super) writes: Vec<Write>,
     /// Whether the stored state has been restored. The kernel is not reconciled until then.
     pub(super) is_resumed: bool,
@@ -80,7 +81,7 @@ pub(super) struct Process {
     pub(super) vanished: BTreeSet<EndpointId>,
     /// Table keys whose deletion this process has seen. The keys are endpoint ids, which are never
     /// reused, so a deleted key must not reappear.
-    pub(super) deleted_keys: BTreeSet<(NetworkId, String)>,
+    pub(super) deleted_keys: SortedSet<(NetworkId, String)>,
     /// Networks whose deletion this process has seen.
     pub(super) deleted: BTreeSet<NetworkId>,
     /// Nodes that this agent knows to have left, or to have been removed with `weft forget`.
@@ -114,7 +115,7 @@ impl Host {
             process: None,
             generation: 0,
             accepted: 0,
-            arrivals: BTreeMap::new(),
+            arrivals: SortedMap::new(),
             wake: None,
             crash_point: None,
             commits: 0,
@@ -122,7 +123,7 @@ impl Host {
             clock: Clock::default(),
             stalled: None,
             is_stale: false,
-            tunnels: BTreeMap::new(),
+            tunnels: SortedMap::new(),
         }
     }
 
@@ -174,14 +175,14 @@ impl Process {
             node,
             planner,
             knowledge: SyncState::Partial,
-            calls: BTreeMap::new(),
+            calls: SortedMap::new(),
             next_call: 0,
-            claims: BTreeMap::new(),
+            claims: SortedMap::new(),
             writes: Vec::new(),
             is_resumed: false,
             leaves: false,
             vanished: BTreeSet::new(),
-            deleted_keys: BTreeSet::new(),
+            deleted_keys: SortedSet::new(),
             deleted: BTreeSet::new(),
             directory: Directory::default(),
             catalog: Catalog::default(),

@@ -1,10 +1,11 @@
 //! Observes all disks, and checks the invariants that must hold after each write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
+use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
 use weft_networkdb::{FactKind, Join, Joined};
 use weft_node::endpoints::{Choice, Endpoint, Reservation};
@@ -47,34 +48,34 @@ pub(super) struct Ledger {
     /// Nodes that any member has removed with `weft forget`. The checks ignore these nodes' disks.
     pub(super) forgotten: BTreeSet<NodeId>,
     /// The author of each removal that the voters have decided.
-    pub(super) removed_by: BTreeMap<NodeId, NodeId>,
+    pub(super) removed_by: SortedMap<NodeId, NodeId>,
     /// The changes that needed the peers' agreement (claims) and have succeeded. Each is identified
     /// by the kind of record that it wrote, and the id of the network or node.
-    pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
+    pub(super) in_force: SortedSet<(FactKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
     /// Networks that became active on any node. If nodes recorded different creation timestamps
     /// (Lamport time and creator) for a network, the definition with the earliest is kept.
-    pub(super) defined: BTreeMap<NetworkId, Definition>,
+    pub(super) defined: SortedMap<NetworkId, Definition>,
     /// Networks whose creation was acknowledged to the client.
-    pub(super) acknowledged: BTreeMap<NetworkId, Definition>,
+    pub(super) acknowledged: SortedMap<NetworkId, Definition>,
     /// Networks whose deletion was acknowledged to the client.
     pub(super) acknowledged_gone: BTreeSet<NetworkId>,
     /// Why each endpoint received its address, if the reason is known before the endpoint is
     /// stored.
-    pub(super) given: BTreeMap<EndpointId, AllocationReason>,
+    pub(super) given: SortedMap<EndpointId, AllocationReason>,
     /// The addresses that each host's allocator has assigned to endpoints.
-    pub(super) allocated: BTreeMap<usize, BTreeMap<(NetworkId, IpAddr), EndpointId>>,
+    pub(super) allocated: SortedMap<usize, SortedMap<(NetworkId, IpAddr), EndpointId>>,
     /// When an allocator last released each address, and from which endpoint.
-    pub(super) released: BTreeMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
+    pub(super) released: SortedMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
     /// Endpoints that an agent restored after a restart. Their table entries may be deleted and
     /// then reappear on a peer, because a deletion sent before the restart can arrive late.
     pub(super) restored: BTreeSet<String>,
     /// The endpoints that hold each address, each with the kind of disk record that assigns it.
-    bound: BTreeMap<(NetworkId, IpAddr), BTreeSet<(EndpointId, Record)>>,
-    freed: BTreeMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
-    pub(super) vnis: BTreeMap<Vni, NetworkId>,
-    owned: BTreeMap<Vec<u8>, BTreeMap<usize, Owned>>,
+    bound: SortedMap<(NetworkId, IpAddr), SortedSet<(EndpointId, Record)>>,
+    freed: SortedMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
+    pub(super) vnis: SortedMap<Vni, NetworkId>,
+    owned: SortedMap<Vec<u8>, SortedMap<usize, Owned>>,
 }
 
 /// The ranges of addresses, pools or VNIs that a node owns according to its own disk.
@@ -298,10 +299,10 @@ impl Ledger {
                 // Each node that knew the deleted network adds the network's VNIs to the deletion
                 // record, so the set of VNIs may only grow.
                 FactKind::DELETED => {
-                    let vnis = |tombstone: &[u8]| -> BTreeSet<[u8; 4]> {
+                    let vnis = |tombstone: &[u8]| -> SortedSet<[u8; 4]> {
                         tombstone[1..].as_chunks().0.iter().copied().collect()
                     };
-                    !vnis(new).is_superset(&vnis(old))
+                    !vnis(old).is_subset(&vnis(new))
                 }
                 _ => new != old,
             },

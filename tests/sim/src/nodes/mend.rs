@@ -1,9 +1,10 @@
 //! Ends all simulated faults, and repairs the cluster as an operator would.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::{Member, MemberState, Reach};
 
 use super::Nodes;
@@ -58,7 +59,7 @@ impl Nodes {
 
     /// Returns the failed nodes that cannot come back, because no host has their node id any more.
     /// Each maps to a host that sees it as failed, preferably one that can run `weft forget`.
-    pub(super) fn lost(&self) -> BTreeMap<NodeId, usize> {
+    pub(super) fn lost(&self) -> SortedMap<NodeId, usize> {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         let mut hosts: Vec<usize> = self.members().collect();
         hosts.sort_by_key(|host| self.may_forget(*host));

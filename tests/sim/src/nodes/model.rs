@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space};
+use weft_collections::SortedMap;
 use weft_names::InNetwork;
 use weft_networkdb::{FactKind, MemberState};
 use weft_node::endpoints::Endpoint;
@@ -24,21 +25,21 @@ pub(super) struct View {
     /// Unreachable members that have neither left nor been removed with `weft forget`.
     pub(super) failed: BTreeSet<NodeId>,
     /// Active networks. The value is true if the network is frozen (accepts no new endpoints).
-    pub(super) networks: BTreeMap<NetworkId, bool>,
+    pub(super) networks: SortedMap<NetworkId, bool>,
     /// Deleted networks.
     pub(super) deleted: BTreeSet<NetworkId>,
     /// The value of every cluster-wide record, by record kind and subject.
-    pub(super) facts: BTreeMap<(FactKind, Vec<u8>), Vec<u8>>,
+    pub(super) facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
     /// The entries of each attached network, with their owners.
-    pub(super) tables: BTreeMap<NetworkId, BTreeMap<String, NodeId>>,
+    pub(super) tables: SortedMap<NetworkId, SortedMap<String, NodeId>>,
     /// The resolver's endpoint names and virtual IP backends, by network.
-    pub(super) resolver: BTreeMap<NetworkId, (EndpointNames, Backends)>,
+    pub(super) resolver: SortedMap<NetworkId, (EndpointNames, Backends)>,
     /// The kernel state, by namespace.
-    pub(super) kernel: BTreeMap<String, NamespaceState>,
+    pub(super) kernel: SortedMap<String, NamespaceState>,
 }
 
 /// The names of endpoints.
-pub(super) type EndpointNames = BTreeMap<EndpointId, Vec<String>>;
+pub(super) type EndpointNames = SortedMap<EndpointId, Vec<String>>;
 
 /// The backend addresses of each virtual IP.
 pub(super) type Backends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
@@ -55,8 +56,8 @@ pub(super) struct NamespaceState {
 pub(super) struct Model<'a> {
     nodes: &'a Nodes,
     alive: BTreeSet<NodeId>,
-    facts: BTreeMap<(FactKind, Vec<u8>), Vec<u8>>,
-    networks: BTreeMap<NetworkId, bool>,
+    facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
+    networks: SortedMap<NetworkId, bool>,
     deleted: BTreeSet<NetworkId>,
     /// Every endpoint, its host and its node.
     endpoints: Vec<(usize, NodeId, &'a Endpoint)>,
@@ -64,7 +65,7 @@ pub(super) struct Model<'a> {
 
 impl<'a> Model<'a> {
     pub(super) fn of(nodes: &'a Nodes) -> Self {
-        let mut facts = BTreeMap::new();
+        let mut facts = SortedMap::new();
         for host in nodes.members() {
             for (key, value) in nodes.hosts[host].disk.of(Space::Facts) {
                 if let Some((kind, subject)) = key.split_first() {
@@ -157,8 +158,8 @@ impl<'a> Model<'a> {
 
     /// The expected kernel state of a host: a namespace for each network with a local endpoint,
     /// with FDB and neighbour entries for each remote endpoint.
-    pub(super) fn kernel(&self, host: usize) -> BTreeMap<String, NamespaceState> {
-        let mut kernel: BTreeMap<String, NamespaceState> = BTreeMap::new();
+    pub(super) fn kernel(&self, host: usize) -> SortedMap<String, NamespaceState> {
+        let mut kernel: SortedMap<String, NamespaceState> = SortedMap::new();
         for here in self.of_host(host).filter(|here| here.sandbox.is_some()) {
             let wires = kernel.entry(names::namespace(here.network)).or_default();
             wires.ports.insert(names::port(here.id));
@@ -257,7 +258,7 @@ impl View {
     }
 
     /// The actual kernel state of a host, which need not be a member.
-    pub(super) fn kernel(nodes: &Nodes, host: usize) -> BTreeMap<String, NamespaceState> {
+    pub(super) fn kernel(nodes: &Nodes, host: usize) -> SortedMap<String, NamespaceState> {
         let observed = nodes.hosts[host].kernel.observe();
         let namespaces = observed.namespaces.into_iter().map(|(name, there)| {
             let mut wires = NamespaceState {

@@ -3,10 +3,9 @@
 //! The production code has no hooks for them. Instead, the simulated disk, kernel, controller or
 //! network misbehaves.
 
-use std::collections::BTreeMap;
-
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Space, Vni, Write};
+use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
 use weft_networkdb::FactKind;
 use weft_node::endpoints::Endpoint;
@@ -151,9 +150,9 @@ impl Mutation {
 pub(super) struct Planted {
     pub(super) mutation: Option<Mutation>,
     /// The record key and address of one existing endpoint in each network.
-    granted: BTreeMap<NetworkId, (Vec<u8>, IpNetwork)>,
+    granted: SortedMap<NetworkId, (Vec<u8>, IpNetwork)>,
     vni: Option<Vni>,
-    first: BTreeMap<(usize, Vec<u8>), Vec<u8>>,
+    first: SortedMap<(usize, Vec<u8>), Vec<u8>>,
     writes: u64,
 }
 

@@ -1,8 +1,9 @@
 //! The quorum's inputs, and the checks of removals.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_api::{NodeId, Space, Write};
+use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
 use weft_networkdb::{Change, FactKind, Reach};
 use weft_planner::op::FdbEntry;
@@ -101,7 +102,7 @@ impl Nodes {
         if self.planted.is(Mutation::ForwardsToDuplicates) {
             self.program_all_entries(host);
         }
-        let mut holders = BTreeMap::<_, Vec<_>>::new();
+        let mut holders = SortedMap::<_, Vec<_>>::new();
         for peer in (0..self.len()).filter(|peer| self.runs(*peer) && self.reaches(host, *peer)) {
             for one in self.node(peer).endpoints().all().filter(|one| one.sandbox.is_some()) {
                 holders.entry((one.network, one.address)).or_default().push((peer, one));

@@ -1,12 +1,12 @@
 //! Restarts the agents of a converged cluster, whose containers all keep running.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 use weft_names::ContainerRecord;
 
 use super::invariant::{Invariant, ensure};
@@ -22,8 +22,8 @@ const AGENTS_MAX: usize = 4;
 /// A host's forwarding entries, and each container's names and virtual IPs.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Baseline {
-    kernel: BTreeMap<String, NamespaceState>,
-    records: BTreeMap<EndpointId, ContainerRecord>,
+    kernel: SortedMap<String, NamespaceState>,
+    records: SortedMap<EndpointId, ContainerRecord>,
 }
 
 impl Nodes {
@@ -38,7 +38,7 @@ impl Nodes {
         let mut steps = hosts.repeat(2 * STOPS);
         steps.shuffle(&mut self.rng);
         let outage_after = self.rng.random_range(0..=steps.len());
-        let mut stopped = BTreeMap::new();
+        let mut stopped = SortedMap::new();
         for (step, host) in steps.into_iter().enumerate() {
             let before = stopped.remove(&host);
             if before.is_some() {
@@ -65,7 +65,7 @@ impl Nodes {
     }
 
     /// Returns the addresses to which a host sends the new connections of each virtual IP.
-    pub fn selected_backends(&self, host: usize) -> BTreeMap<(NetworkId, IpAddr), Vec<IpAddr>> {
+    pub fn selected_backends(&self, host: usize) -> SortedMap<(NetworkId, IpAddr), Vec<IpAddr>> {
         let all = self.node(host).catalog().networks().flat_map(|(id, network)| {
             network.backends().into_iter().map(move |(address, all)| {
                 ((id, address), all.into_iter().flat_map(|one| one.addresses.clone()).collect())

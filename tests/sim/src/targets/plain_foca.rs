@@ -1,6 +1,5 @@
 //! A baseline for comparison: the SWIM library foca, unmodified and with its LAN configuration.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use foca::{Config, Foca, Header, Member, NoCustomBroadcast, Notification, Runtim
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
+use weft_collections::SortedMap;
 
 use super::stalls::{SLOW, next};
 use super::world::{NODES, millis, scenario_rng, seconds};
@@ -124,7 +124,7 @@ enum Event {
 /// The simulated hosts, pending events and clock.
 struct FocaCluster {
     now: Instant,
-    events: BTreeMap<(Instant, u64), (usize, Event)>,
+    events: SortedMap<(Instant, u64), (usize, Event)>,
     serial: u64,
     hosts: Vec<Foca<Id, Codec, ChaCha8Rng, NoCustomBroadcast>>,
     network: Network,
@@ -146,7 +146,7 @@ impl FocaCluster {
         });
         Self {
             now,
-            events: BTreeMap::new(),
+            events: SortedMap::new(),
             serial: 0,
             hosts: hosts.collect(),
             network: Network::default(),

@@ -1,16 +1,16 @@
 //! Samples, their percentiles, and the comparison with targets.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
+use weft_collections::SortedMap;
 
 /// The times and counts that runs recorded, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
-    times: BTreeMap<&'static str, Vec<Duration>>,
-    counts: BTreeMap<&'static str, u64>,
+    times: SortedMap<&'static str, Vec<Duration>>,
+    counts: SortedMap<&'static str, u64>,
 }
 
 impl Tally {

@@ -1,12 +1,12 @@
 //! Helpers for the scenarios: cluster setup, writes, and observation of their propagation.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_networkdb::{Change, MemberEvent, Output};
 
 use super::Tally;
@@ -89,8 +89,8 @@ pub(super) fn all_alive(cluster: &Cluster) -> bool {
 /// Tracks how many hosts have received each entry, and when the last one did.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
-    written: BTreeMap<String, Duration>,
-    seen: BTreeMap<String, (usize, Duration)>,
+    written: SortedMap<String, Duration>,
+    seen: SortedMap<String, (usize, Duration)>,
     /// Failure detections, as (observer, subject, time).
     pub(super) failures: Vec<(usize, usize, Duration)>,
 }
@@ -104,7 +104,7 @@ impl Observations {
 
     /// Processes and consumes the hosts' outputs.
     pub(super) fn look(&mut self, cluster: &mut Cluster, hosts: Range<usize>) {
-        let index: BTreeMap<_, _> = hosts.clone().map(|host| (cluster.node(host), host)).collect();
+        let index: SortedMap<_, _> = hosts.clone().map(|host| (cluster.node(host), host)).collect();
         for host in hosts {
             for (at, output) in cluster.take_outputs(host) {
                 self.see(host, at, &output, &index);
@@ -114,7 +114,7 @@ impl Observations {
 
     /// Processes the hosts' outputs without consuming them.
     pub(super) fn peek(&mut self, cluster: &Cluster, hosts: Range<usize>) {
-        let index = BTreeMap::new();
+        let index = SortedMap::new();
         for host in hosts {
             for (at, output) in cluster.outputs(host) {
                 self.see(host, *at, output, &index);
@@ -122,7 +122,13 @@ impl Observations {
         }
     }
 
-    fn see(&mut self, host: usize, at: Duration, output: &Output, index: &BTreeMap<NodeId, usize>) {
+    fn see(
+        &mut self,
+        host: usize,
+        at: Duration,
+        output: &Output,
+        index: &SortedMap<NodeId, usize>,
+    ) {
         if let Output::Table(event) = output {
             if event.change == Change::Create && self.written.contains_key(&*event.key) {
                 let (count, last) = self.seen.entry(event.key.to_string()).or_default();

@@ -1,9 +1,9 @@
 //! Reads YAML, and so also JSON, into a tree that keeps line numbers and has bounded size.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
+use weft_collections::SortedMap;
 
 use super::FileError;
 
@@ -47,7 +47,7 @@ impl Open {
 /// Returns the file's only document.
 pub(super) fn parse(text: &str) -> Result<Node, FileError> {
     let (mut open, mut root) = (Vec::<Open>::new(), None);
-    let (mut anchors, mut values) = (BTreeMap::<usize, (Node, usize)>::new(), 0);
+    let (mut anchors, mut values) = (SortedMap::<usize, (Node, usize)>::new(), 0);
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| syntax(text, &error))?;
         let line = span.start.line();

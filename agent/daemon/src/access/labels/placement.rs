@@ -1,9 +1,8 @@
 //! Selects the networks in which a container's labels apply.
 
-use std::collections::BTreeMap;
-
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId};
+use weft_collections::SortedMap;
 use weft_node::access::declarations::Declaration;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
@@ -25,8 +24,8 @@ pub(super) fn place(
     request: &Request,
     places: &[Place<'_>],
     problems: &mut Vec<Problem>,
-) -> BTreeMap<EndpointId, Declaration> {
-    let mut all = BTreeMap::new();
+) -> SortedMap<EndpointId, Declaration> {
+    let mut all = SortedMap::new();
     let is_task = container.swarm_service.is_some();
     if request.service.is_some() || (is_task && request.prefer_local) {
         let label = if is_task { LOCAL_VIP } else { SERVICE };

@@ -1,13 +1,14 @@
 //! Compares the cluster's services and published ports with the containers' declarations.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_api::access::Publication;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::{self, Published, swarm_services};
@@ -44,14 +45,14 @@ pub(super) struct Plan {
     pub(super) problems: Vec<(EndpointId, Problem)>,
     /// For the ports that labels have published: the container that the record names, and whether
     /// any container still requests the ports.
-    pub(super) requested: BTreeMap<ServiceKey, (EndpointId, bool)>,
+    pub(super) requested: SortedMap<ServiceKey, (EndpointId, bool)>,
     /// The networks that the plan omits, because their declarations are still arriving.
     pub(super) syncing: BTreeSet<NetworkId>,
     /// The services whose ports an unknown container on a failed node may request, and no other
     /// service needs.
-    pub(super) uncertain: BTreeSet<ServiceKey>,
+    pub(super) uncertain: SortedSet<ServiceKey>,
     /// The services that have a declaration, each with whether it is a Swarm's.
-    declared: BTreeMap<ServiceKey, bool>,
+    declared: SortedMap<ServiceKey, bool>,
 }
 
 /// One service's declarations, in their order of precedence.
@@ -67,7 +68,7 @@ impl Plan {
         let misses_peers = node.db().members().any(|one| one.state == MemberState::Failed);
         let mut plan = Self::default();
         let published = access::published(node);
-        let mut groups: BTreeMap<_, _> =
+        let mut groups: SortedMap<_, _> =
             published.keys().map(|key| (key.clone(), Vec::new())).collect();
         for network in node.db().own_attachments() {
             for one in declarations::of_network(node, network) {
@@ -138,7 +139,7 @@ impl Plan {
             settings.is_some_and(|settings| settings.follows_labels && settings.port.is_some())
         };
         let checked = node.catalog().services().filter(is_checked);
-        let mut checked: BTreeSet<_> =
+        let mut checked: SortedSet<_> =
             checked.map(|it| (it.network, it.name.name.clone())).collect();
         // Release 0.3.0 writes no declarations.
         if checked.is_empty() || release::older_members(node).next().is_some() {
@@ -149,8 +150,10 @@ impl Plan {
                 continue;
             }
             for name in endpoint.hostnames().iter() {
-                let key = (endpoint.network, name.to_ascii_lowercase());
-                let Some(service) = checked.take(&key) else { continue };
+                let service = (endpoint.network, name.to_ascii_lowercase());
+                if !checked.remove(&service) {
+                    continue;
+                }
                 let is_met = self.declared.contains_key(&service)
                     || !declarations::are_current(node, service.0, now);
                 let setting = Setting::Service { port: None, addresses: Vec::new() };
@@ -169,7 +172,7 @@ impl Plan {
 
 /// Returns whether a local container of another service requests one of a service's ports.
 fn is_contended(
-    groups: &BTreeMap<ServiceKey, Vec<Declarer>>,
+    groups: &SortedMap<ServiceKey, Vec<Declarer>>,
     key: &ServiceKey,
     published: &Publication,
 ) -> bool {

@@ -1,10 +1,11 @@
 //! Keeps the declarations of this host's containers in line with their labels.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::EndpointId;
 use weft_api::control::ControlError;
+use weft_collections::{SortedMap, SortedSet};
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
@@ -39,7 +40,7 @@ pub(super) struct Reader {
     /// The agent's start time, in seconds since 1970.
     pub(super) started_s: u64,
     /// The latest readings, by container name.
-    pub(super) readings: BTreeMap<String, Reading>,
+    pub(super) readings: SortedMap<String, Reading>,
 }
 
 impl Reader {
@@ -47,7 +48,7 @@ impl Reader {
         let mut before = std::mem::take(&mut self.readings);
         let joined = node.endpoints().all().filter(|one| one.sandbox.is_some());
         let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
-        let joined: BTreeMap<_, _> = joined.filter_map(id_of).collect();
+        let joined: SortedMap<_, _> = joined.filter_map(id_of).collect();
         let services = swarm_services::all(node);
         let (published, is_mixed) =
             (access::published(node), release::older_members(node).next().is_some());
@@ -124,7 +125,7 @@ impl Reader {
 /// Reports the `deploy.labels` of Swarm services that have no task on a node that reads them. One
 /// node per network does so.
 pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
-    let older: BTreeSet<_> = release::older_members(node).map(|one| one.id).collect();
+    let older: SortedSet<_> = release::older_members(node).map(|one| one.id).collect();
     let live = || node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
     let mut subjects = Vec::new();
     for ((id, name), SwarmService { labels, .. }) in swarm_services::all(node) {
@@ -140,7 +141,7 @@ pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
         let reporter = upgraded.min_by_key(|member| (!attached.contains(member), *member));
         let known = node.catalog().network(id);
         let tasks = known.records().filter(|(_, it)| it.names.contains(&name));
-        let hosts: BTreeSet<_> = tasks.map(|(_, it)| it.node).collect();
+        let hosts: SortedSet<_> = tasks.map(|(_, it)| it.node).collect();
         if reporter != Some(node.id()) || !hosts.is_subset(&older) {
             continue;
         }
@@ -165,7 +166,7 @@ fn is_smaller(new: &BTreeSet<EndpointId>, old: &BTreeSet<EndpointId>) -> bool {
 /// an endpoint that has left, or whose network is deleted.
 fn places<'n>(
     node: &'n Node,
-    joined: &BTreeMap<String, EndpointId>,
+    joined: &SortedMap<String, EndpointId>,
     attachments: &[(String, String)],
 ) -> Option<Vec<Place<'n>>> {
     let mut places = Vec::new();
@@ -183,7 +184,7 @@ fn evaluate(
     of_swarm: Option<&SwarmService>,
     container: &Details,
     places: &[Place<'_>],
-) -> (Subject, BTreeMap<EndpointId, Declaration>) {
+) -> (Subject, SortedMap<EndpointId, Declaration>) {
     let (kind, noun, name) = match (&container.swarm_service, &container.compose_service) {
         (Some(service), _) => (Kind::Task, "service", service.clone()),
         (None, Some(service)) => (Kind::Container, "service", service.clone()),

@@ -1,11 +1,11 @@
 //! Reports labels without effect: in `weft doctor` while they exist, and once as an event.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::{Check, ControlError, ErrorKind};
+use weft_collections::SortedMap;
 
 use super::syntax::Labels;
 use crate::journal::Journal;
@@ -77,9 +77,9 @@ type Key = (String, String);
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// When each current problem began.
-    since: BTreeMap<Key, Instant>,
+    since: SortedMap<Key, Instant>,
     /// When each problem that has an event was last reported.
-    recorded: BTreeMap<Key, Instant>,
+    recorded: SortedMap<Key, Instant>,
 }
 
 impl Reports {
@@ -87,7 +87,7 @@ impl Reports {
     pub(super) fn update(&mut self, subjects: &[Subject], journal: &Journal) -> Vec<Check> {
         let (before, now) = (std::mem::take(&mut self.since), Instant::now());
         self.recorded.retain(|_, at| now < *at + MEMORY);
-        let mut checks = BTreeMap::new();
+        let mut checks = SortedMap::new();
         for Subject { noun, name, network, labels, problems } in subjects {
             for Problem { key, cause, reason, hint } in problems {
                 let Some(value) = labels.get(key) else { continue };

@@ -1,6 +1,6 @@
 //! Finds the hosts that are lost, and passes them and the failed tunnels to the data path (ADR 48).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::host_probe::HostProbe;
 use weft_agent_diagnostics::tunnels::Peer;
 use weft_api::NodeId;
+use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 use weft_planner::FailedHosts;
 
@@ -32,7 +33,7 @@ struct Suspect {
 
 impl Diagnostics {
     pub(super) async fn monitor_failed_peers(&self) {
-        let mut suspects: BTreeMap<NodeId, Suspect> = BTreeMap::new();
+        let mut suspects: SortedMap<NodeId, Suspect> = SortedMap::new();
         loop {
             let pause = sleep(ROUND_MIN);
             let failed = self.core.with_node(|node, _| {

@@ -3,7 +3,6 @@
 //! Only one node checks each network, so that a change causes only one event. That node is the one
 //! with the lowest id among the live nodes that are attached to the network.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
@@ -12,6 +11,7 @@ use weft_agent_diagnostics::health::pools::PoolUsage;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
 use weft_agent_diagnostics::health::{conflicts, services};
 use weft_api::{Definition, NodeId};
+use weft_collections::SortedMap;
 use weft_ipam::Space;
 use weft_networkdb::MemberState;
 use weft_node::Node;
@@ -149,7 +149,7 @@ pub(in crate::diagnostics) fn pool_usage(
     let own: Vec<ContainerView> = own.cloned().collect();
     let swarm = swarm.range((network.id, String::new())..);
     let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
-    let mut running = BTreeMap::<&str, u128>::new();
+    let mut running = SortedMap::<&str, u128>::new();
     for service in own.iter().filter_map(|one| services::swarm_service(&one.container)) {
         *running.entry(service).or_default() += 1;
     }

@@ -9,6 +9,7 @@ use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
+use weft_collections::SortedSet;
 use weft_networkdb::MemberState;
 
 use crate::control::Answer;
@@ -162,7 +163,7 @@ impl Diagnostics {
 
     /// Reports a peer that has no WireGuard session in two consecutive checks.
     pub(super) async fn monitor_wireguard(&self) {
-        let mut suspects = BTreeSet::new();
+        let mut suspects = SortedSet::new();
         loop {
             sleep(SESSION_INTERVAL).await;
             let sessions = self.wireguard.session_checks().await;

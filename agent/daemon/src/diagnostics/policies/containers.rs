@@ -1,11 +1,11 @@
 //! Reads the other interfaces and the open connections of this host's containers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_agent_diagnostics::doctor::policy::Bypass;
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::{Mac, NetworkId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -25,7 +25,7 @@ pub(super) struct Container {
     pub(super) endpoint: Endpoint,
     namespace: Namespace,
     /// Its interfaces outside the network that have a global address, by name.
-    pub(super) interfaces: BTreeMap<String, Interface>,
+    pub(super) interfaces: SortedMap<String, Interface>,
 }
 
 /// The containers of a network on this host.
@@ -40,8 +40,8 @@ impl Container {
     /// `weft` and `engine` classify the interfaces of Weft's networks and of Docker's bridges.
     async fn read_interfaces(
         &mut self,
-        weft: &BTreeMap<Mac, Via>,
-        engine: &BTreeMap<(u64, u32), Via>,
+        weft: &SortedMap<Mac, Via>,
+        engine: &SortedMap<(u64, u32), Via>,
     ) -> Result<(), NetlinkError> {
         let connection = &mut Connection::open(&self.namespace).await?;
         let mut links = link::list(connection).await?;
@@ -52,7 +52,7 @@ impl Container {
         }
         let addresses = address::list(connection).await?;
         // The kernel lists the routes to one destination in the order of their metrics.
-        let (mut routes, mut seen) = (route::list(connection).await?, BTreeSet::new());
+        let (mut routes, mut seen) = (route::list(connection).await?, SortedSet::new());
         routes.retain(|it| {
             let is_link_local =
                 matches!(it.route.to.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -119,7 +119,7 @@ impl Diagnostics {
     pub(super) async fn inspect_containers(&self, network: NetworkId) -> Answer<Inspection> {
         let protected = self.enforcer.networks();
         let found = self.core.with_node(move |node, _| {
-            let mut macs = BTreeMap::<&str, BTreeMap<Mac, Via>>::new();
+            let mut macs = SortedMap::<&str, SortedMap<Mac, Via>>::new();
             for one in node.endpoints().all() {
                 let via = match one.network {
                     own if own == network => Via::Network,
@@ -143,7 +143,7 @@ impl Diagnostics {
                 result.containers.push(Container {
                     endpoint,
                     namespace,
-                    interfaces: BTreeMap::new(),
+                    interfaces: SortedMap::new(),
                 });
                 macs.push(own_macs);
             } else if endpoint.engine.is_some() && since_s.is_some_and(|it| it < started_s) {
@@ -156,7 +156,7 @@ impl Diagnostics {
         result.error = hidden.filter(|_| of_engine.is_empty());
         let engine = engine_interfaces(&of_engine).await.unwrap_or_else(|error| {
             result.error = Some(error.to_string());
-            BTreeMap::new()
+            SortedMap::new()
         });
         for (container, macs) in result.containers.iter_mut().zip(&macs) {
             if let Err(error) = container.read_interfaces(macs, &engine).await {

@@ -1,11 +1,10 @@
 //! Inspects this host's containers for policy requests and for `weft doctor`.
 
-use std::collections::BTreeMap;
-
 use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
 use weft_agent_diagnostics::peer_messages::{Survey, SurveyDepth, SurveyedPaths};
 use weft_api::NetworkId;
 use weft_api::control::Check;
+use weft_collections::SortedMap;
 use weft_node::access::is_docker_id;
 use weft_node::endpoints::EgressProvider;
 use weft_node::{Node, policies, release};
@@ -67,7 +66,7 @@ impl Diagnostics {
             self.enforcer.perimeter.publish(network).await;
         }
         let inspection = self.inspect_containers(network).await?;
-        let (mut counts, mut interfaces) = (BTreeMap::<_, u64>::new(), Vec::new());
+        let (mut counts, mut interfaces) = (SortedMap::<_, u64>::new(), Vec::new());
         for container in inspection.containers {
             survey.bypasses.extend(container.bypasses());
             if depth == SurveyDepth::Connections {

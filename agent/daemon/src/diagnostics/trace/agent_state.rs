@@ -1,7 +1,6 @@
 //! The parts of a path trace from a local container ([`walk`](super::walk)) that need a running
 //! agent: the desired kernel state, the replicated tables and tunnel probes.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use weft_agent_diagnostics::tunnels::{Peer, ends};
 use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_node::Node;
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
@@ -87,11 +87,11 @@ impl Plan {
 }
 
 /// Returns the container that has each MAC in a network.
-fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
+fn mac_owners(node: &Node, network: &Definition) -> SortedMap<Mac, String> {
     let describe = |one: ContainerResource| {
         (one.endpoint.to_string(), format!("`{}` on `{}`", one.name, one.host))
     };
-    let mut names: BTreeMap<_, _> = containers(node, network).into_iter().map(describe).collect();
+    let mut names: SortedMap<_, _> = containers(node, network).into_iter().map(describe).collect();
     let entries = node.driver_entries(network.id, PEER_TABLE).into_iter();
     entries
         .filter_map(|entry| {
@@ -175,10 +175,10 @@ impl Diagnostics {
     }
 
     /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.
-    async fn ping_watches(&self, plan: &Plan) -> Answer<BTreeMap<NodeId, WatchRequest>> {
+    async fn ping_watches(&self, plan: &Plan) -> Answer<SortedMap<NodeId, WatchRequest>> {
         let protected = self.enforcer.networks();
         if protected.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(SortedMap::new());
         }
         let mut nodes = vec![self.core.with_node(|node, _| node.id()).await?];
         if let Location::Elsewhere(far) = &plan.far

@@ -3,7 +3,7 @@
 //! The trace resolves the destination's name, asks the hosts on the path to capture packets,
 //! connects to each address, and collects how far the packets got.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_api::control::{ControlError, TraceHop};
 use weft_api::{EndpointId, NodeId};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
 
 use super::client::Client;
@@ -71,7 +72,7 @@ impl Round<'_> {
         &self,
         source_ports: Vec<u16>,
         clients: BTreeSet<IpAddr>,
-    ) -> Answer<BTreeMap<NodeId, WatchRequest>> {
+    ) -> Answer<SortedMap<NodeId, WatchRequest>> {
         let Self { client, entrances, .. } = self;
         let ports = entrances.iter().map(|one| one.port).chain([self.port]);
         let mut probes = ExpectedProbes {
@@ -80,7 +81,7 @@ impl Round<'_> {
             ports: ports.map(|port| policy::port_of(Some(port))).collect(),
             ..ExpectedProbes::default()
         };
-        let mut roles = BTreeMap::from([((client.node, client.end.endpoint), Role::Transit)]);
+        let mut roles = SortedMap::from([((client.node, client.end.endpoint), Role::Transit)]);
         let backends = entrances.iter().flat_map(|one| &one.backends).map(|one| one.target());
         for target in self.targets.iter().copied().chain(backends) {
             probes.servers.insert(target.address);
@@ -227,7 +228,7 @@ impl Diagnostics {
     /// Connects and inspects the paths. Returns the results, and the number of untested backends.
     async fn test(&self, round: &Round<'_>) -> Answer<(Vec<Tested>, usize)> {
         let (Round { client, targets, entrances, port, .. }, begun) = (round, Instant::now());
-        let pairs: BTreeMap<_, _> =
+        let pairs: SortedMap<_, _> =
             targets.iter().filter_map(|one| Some((one.address, client.pair(one)?))).collect();
         let paths =
             pairs.into_iter().map(|(to, pair)| async move { (to, self.trace_path(&pair).await) });
@@ -275,7 +276,7 @@ impl Diagnostics {
     async fn connect(
         &self,
         round: &Round<'_>,
-    ) -> Answer<(Vec<Attempted>, BTreeMap<NodeId, Observations>)> {
+    ) -> Answer<(Vec<Attempted>, SortedMap<NodeId, Observations>)> {
         let Round { namespace, client, targets, port, .. } = *round;
         let clients = container::addresses(namespace).await;
         let open = |to: &Target<'_>| {
@@ -288,7 +289,7 @@ impl Diagnostics {
         let source_ports =
             connectors.iter().filter_map(|(_, one)| Some(one.as_ref().ok()?.source_port));
         let watches = round.watches(source_ports.collect(), clients)?;
-        let distinct = targets.iter().map(|one| one.address).collect::<BTreeSet<_>>().len();
+        let distinct = targets.iter().map(|one| one.address).collect::<SortedSet<_>>().len();
         let run = |(index, (to, opened)): (usize, (_, std::io::Result<Connector>))| async move {
             tokio::time::sleep(REPETITION_INTERVAL * (index + 1).saturating_sub(distinct) as u32)
                 .await;

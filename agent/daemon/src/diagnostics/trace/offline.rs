@@ -1,7 +1,6 @@
 //! A read-only trace that the CLI runs itself when the agent is down. Local containers come from
 //! the state file. Remote ones come from the kernel and the resolver, which both outlive the agent.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::observe_network;
 use weft_node::Node;
@@ -40,7 +40,7 @@ pub struct OfflineTracer {
     node: Node,
     run_dir: PathBuf,
     /// The kernel state of the networks that have local endpoints.
-    networks: BTreeMap<NetworkId, ObservedNamespace>,
+    networks: SortedMap<NetworkId, ObservedNamespace>,
 }
 
 impl OfflineTracer {
@@ -57,7 +57,7 @@ impl OfflineTracer {
         identity.next_boot().context("cannot get random bytes")?;
         let settings = Settings { name, advertise, rest: Duration::ZERO };
         let node = restore_node(&store, &identity, &settings, Instant::now())?;
-        let mut networks = BTreeMap::new();
+        let mut networks = SortedMap::new();
         for Definition { id, driver, .. } in node.db().definitions() {
             if Definition::is_built_in(driver) && node.endpoints().of(*id).next().is_some() {
                 let there = observe_network(&run_dir.join("netns"), &names::namespace(*id)).await?;
@@ -201,7 +201,7 @@ impl OfflineTracer {
                 End::Container(_) => Destination::Network(peer.and_then(|(_, vtep)| vtep)),
                 End::Outside(_) => Destination::Outside,
             },
-            owners: BTreeMap::new(),
+            owners: SortedMap::new(),
         };
         let far = async {
             let End::Container(other) = other else { return walk.outside().await };

@@ -1,7 +1,6 @@
 //! Names the policy rule that denied a traced connection or ping.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_agent_diagnostics::trace::locate::BY_PING;
 use weft_api::NetworkId;
 use weft_api::control::{HopState, TraceHop};
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::FlowRecord;
 use weft_policy::{Decision, Port, Predictor, Protocol, Selector, Site, Topology, Verdict, Zone};
 
@@ -57,8 +57,8 @@ async fn explain(
     network: Arc<Enforced>,
     site: Site,
     host: String,
-    flows: BTreeSet<Flow>,
-) -> BTreeMap<Flow, TraceHop> {
+    flows: SortedSet<Flow>,
+) -> SortedMap<Flow, TraceHop> {
     let explained = tokio::task::spawn_blocking(move || {
         let ends = |flow: &Flow| [flow.from, flow.to].map(|ip| Selector::Cidr(ip.into()));
         let selectors: Vec<_> = flows.iter().flat_map(ends).collect();
@@ -163,7 +163,7 @@ impl Diagnostics {
         id: NetworkId,
         (host, from): (&str, &[IpAddr]),
         (to, port): (&[IpAddr], Port),
-    ) -> Option<BTreeMap<IpAddr, TraceHop>> {
+    ) -> Option<SortedMap<IpAddr, TraceHop>> {
         let network = self.enforcer.networks().remove(&id)?;
         let definition = self.core.with_node(move |node, _| node.db().definition(id).cloned());
         let definition = definition.await.ok()??;
@@ -186,7 +186,7 @@ impl Diagnostics {
         let to = (&[address][..], port_of(Some(port)));
         let each =
             self.enforcer.networks().into_keys().map(|id| self.predict_denials(id, client, to));
-        let mut hops = join_all(each).await.into_iter().flatten().flat_map(BTreeMap::into_values);
+        let mut hops = join_all(each).await.into_iter().flatten().flat_map(SortedMap::into_values);
         hops.find(|hop| hop.state == HopState::Fault)
     }
 

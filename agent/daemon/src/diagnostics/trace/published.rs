@@ -3,7 +3,6 @@
 //! The forwarding node selects a backend at random, so a trace connects until it has reached each
 //! one. It inspects the path to every backend, whether or not a connection took that path.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
@@ -13,6 +12,7 @@ use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::summary::Tested;
 use weft_api::control::ContainerResource;
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_planner::access::PublishedService;
 
 use super::record::observation;
@@ -44,7 +44,7 @@ pub(super) struct Backend<'a> {
 }
 
 /// The path from a node to each address of a container.
-pub(super) type HostPaths = BTreeMap<(NodeId, IpAddr), HostPath>;
+pub(super) type HostPaths = SortedMap<(NodeId, IpAddr), HostPath>;
 
 impl<'a> Backend<'a> {
     pub(super) const fn target(self) -> Target<'a> {
@@ -105,7 +105,7 @@ impl<'a> Entrance<'a> {
         &self,
         backend: &Backend<'_>,
         paths: &HostPaths,
-        observations: &BTreeMap<NodeId, Observations>,
+        observations: &SortedMap<NodeId, Observations>,
     ) -> Tested {
         let Backend { container, address, is_healthy } = *backend;
         let seen = observation(observations, container.node, Some(container.endpoint));

@@ -1,6 +1,5 @@
 //! Turns the observations of a trace's connections into a result for each address.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use weft_agent_diagnostics::trace::locate::{Evidence, Party};
 use weft_agent_diagnostics::trace::summary::{Owner, Tested};
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 
 use super::access::fault;
 use super::client::Client;
@@ -35,16 +35,16 @@ pub(super) struct Attempted {
 pub(super) struct Record<'a> {
     pub(super) client: &'a Client,
     pub(super) port: Port,
-    pub(super) observations: BTreeMap<NodeId, Observations>,
+    pub(super) observations: SortedMap<NodeId, Observations>,
     /// The trace of the path to each address.
-    pub(super) paths: BTreeMap<IpAddr, TraceReport>,
+    pub(super) paths: SortedMap<IpAddr, TraceReport>,
     pub(super) host_paths: HostPaths,
     pub(super) entrances: &'a [Entrance<'a>],
 }
 
 /// Returns what a node observed in a container, or in its host's namespace.
 pub(super) fn observation(
-    all: &BTreeMap<NodeId, Observations>,
+    all: &SortedMap<NodeId, Observations>,
     node: NodeId,
     endpoint: Option<EndpointId>,
 ) -> Option<&Observation> {

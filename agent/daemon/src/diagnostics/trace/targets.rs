@@ -9,6 +9,7 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedSet;
 use weft_names::InNetwork;
 use weft_node::Node;
 
@@ -170,7 +171,7 @@ pub(super) fn expected(
     // An alias of a Swarm service is a name of its tasks, and resolves to the virtual address.
     let mut addresses: Vec<IpAddr> = of_services.flat_map(|one| one.addresses.clone()).collect();
     addresses.extend(named.flat_map(|one| one.serves.iter().chain(&one.addresses)));
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     addresses.retain(|address| seen.insert(*address));
     Expected { name: text.to_owned(), addresses }
 }

@@ -1,7 +1,6 @@
 //! Sends a trace's probes from one container and observes their path. This needs no agent.
 //! [`weft_agent_diagnostics::trace::side`] evaluates the result.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use weft_agent_diagnostics::trace::side::{
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
 use weft_api::control::{HopState, TraceHop};
 use weft_api::{Definition, Mac};
+use weft_collections::SortedMap;
 use weft_datapath::firewall::Handled;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
 use weft_datapath::kernel::namespace::Namespace;
@@ -43,7 +43,7 @@ pub(super) struct Walk {
     pub(super) to: Vec<IpAddr>,
     pub(super) destination: Destination,
     /// The container that has each MAC in the network, as far as that is known.
-    pub(super) owners: BTreeMap<Mac, String>,
+    pub(super) owners: SortedMap<Mac, String>,
     pub(super) ids: EchoIds,
 }
 

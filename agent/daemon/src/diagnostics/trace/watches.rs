@@ -1,7 +1,6 @@
 //! Captures the packets of a trace's test connections on this host, at the request of the node that
 //! makes the connections. The capture for one trace is called a watch.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::observer::{Observer, Role};
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NodeId};
+use weft_collections::SortedMap;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
 
 use crate::control::Answer;
@@ -34,7 +34,7 @@ type Observers = Vec<(Option<EndpointId>, Observer)>;
 
 /// The running watches, by id.
 #[derive(Debug, Default)]
-pub(in crate::diagnostics) struct Watches(Mutex<BTreeMap<u64, (Instant, Observers)>>);
+pub(in crate::diagnostics) struct Watches(Mutex<SortedMap<u64, (Instant, Observers)>>);
 
 impl Watches {
     pub(in crate::diagnostics) fn expire(&self) {
@@ -45,14 +45,14 @@ impl Watches {
 /// Builds the request for each node that has one of these namespaces. An endpoint of `None` stands
 /// for the host's namespace.
 pub(super) fn requests(
-    roles: BTreeMap<(NodeId, Option<EndpointId>), Role>,
+    roles: SortedMap<(NodeId, Option<EndpointId>), Role>,
     flows: Flows,
     probes: ExpectedProbes,
-) -> Answer<BTreeMap<NodeId, WatchRequest>> {
+) -> Answer<SortedMap<NodeId, WatchRequest>> {
     let id = crate::identity::random().map(u64::from_be_bytes);
     let id = id.map_err(|error| ControlError::internal(error.to_string()))?;
     let empty = WatchRequest { id, flows, host: Role::Transit, endpoints: Vec::new(), probes };
-    let mut all = BTreeMap::new();
+    let mut all = SortedMap::new();
     for ((node, endpoint), role) in roles {
         let request = all.entry(node).or_insert_with(|| empty.clone());
         match endpoint {
@@ -67,9 +67,9 @@ impl Diagnostics {
     /// Runs `probing` while these nodes watch, and returns its result with their observations.
     pub(super) async fn watched<T>(
         &self,
-        requests: BTreeMap<NodeId, WatchRequest>,
+        requests: SortedMap<NodeId, WatchRequest>,
         probing: impl Future<Output = T>,
-    ) -> (T, BTreeMap<NodeId, Observations>) {
+    ) -> (T, SortedMap<NodeId, Observations>) {
         let watch = |(node, request): (NodeId, WatchRequest)| async move {
             let id = request.id;
             self.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await.ok()?;

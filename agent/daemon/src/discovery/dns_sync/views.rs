@@ -1,12 +1,13 @@
 //! Builds each sandbox's DNS view: the networks in which its names are resolved, in search order.
 //! The inputs are the sandbox's endpoints and the Docker Engine's data about the container.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::{Definition, EndpointId, NetworkId, Stamp};
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
@@ -89,17 +90,17 @@ impl Joined {
 #[derive(Debug, Default)]
 pub(super) struct Views {
     /// The path of each endpoint's sandbox.
-    paths: BTreeMap<EndpointId, String>,
-    by_path: BTreeMap<String, Entry>,
+    paths: SortedMap<EndpointId, String>,
+    by_path: SortedMap<String, Entry>,
     /// The paths of the sandboxes whose view also depends on the engine's data.
     of_engine: BTreeSet<String>,
     /// The number of endpoints in each network of the built-in driver.
-    built_in: BTreeMap<NetworkId, usize>,
+    built_in: SortedMap<NetworkId, usize>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
-    endpoints: BTreeMap<EndpointId, Joined>,
+    endpoints: SortedMap<EndpointId, Joined>,
     sent: Option<(Sandbox, View)>,
 }
 
@@ -167,7 +168,7 @@ impl Views {
     }
 
     /// Returns the sets of the engine's own names that some sandbox searches.
-    pub(super) fn engine_sets(&self) -> BTreeSet<&String> {
+    pub(super) fn engine_sets(&self) -> SortedSet<&String> {
         let sent = self.of_engine.iter().filter_map(|path| self.by_path.get(path)?.sent.as_ref());
         sent.flat_map(|(sandbox, _)| &sandbox.others).collect()
     }
@@ -261,7 +262,7 @@ mod tests {
     }
 
     /// Applies changes, and keeps in `resolver` the last update for each sandbox.
-    fn apply(views: &mut Views, resolver: &mut BTreeMap<String, Update>, changes: &[(u8, u8)]) {
+    fn apply(views: &mut Views, resolver: &mut SortedMap<String, Update>, changes: &[(u8, u8)]) {
         let changes = changes.iter().map(|&(id, state)| {
             (EndpointId::from_bytes([id; 16]), (state < 12).then(|| joined(id, state)))
         });
@@ -297,11 +298,11 @@ mod tests {
         // State 12 stands for an endpoint without a sandbox.
         for code in 0..13_u32.pow(4) {
             let [a, b, next_a, next_b] = [1, 13, 169, 2197].map(|unit| (code / unit % 13) as u8);
-            let (mut views, mut resolver) = (Views::default(), BTreeMap::new());
+            let (mut views, mut resolver) = (Views::default(), SortedMap::new());
             apply(&mut views, &mut resolver, &[(1, a), (2, b)]);
             apply(&mut views, &mut resolver, &[(1, next_a)]);
             apply(&mut views, &mut resolver, &[(2, next_b)]);
-            let (mut rebuilt, mut expected) = (Views::default(), BTreeMap::new());
+            let (mut rebuilt, mut expected) = (Views::default(), SortedMap::new());
             apply(&mut rebuilt, &mut expected, &[(1, next_a), (2, next_b)]);
             assert_eq!(resolver, expected, "{a} {b}, then {next_a} {next_b}");
             assert_eq!(views.built_in_networks(), rebuilt.built_in_networks());

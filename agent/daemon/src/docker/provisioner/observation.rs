@@ -1,6 +1,6 @@
 //! Reads the state of the cluster and of the engine for one round.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
@@ -10,6 +10,7 @@ use weft_agent_client::engine::swarm::{items, text};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
 use weft_node::{Node, access, conflicts, policies, release};
 
@@ -29,7 +30,7 @@ pub(super) struct ClusterView {
     /// Those of them whose policies a node of an earlier release would lose in a replacement.
     pub(super) irreplaceable: BTreeSet<NetworkId>,
     /// The cluster's network behind each of the engine's network ids.
-    pub(super) holds: BTreeMap<String, NetworkId>,
+    pub(super) holds: SortedMap<String, NetworkId>,
     /// The engine's ids of the local networks that this agent created, and that have no endpoint.
     pub(super) idle_holds: BTreeSet<String>,
 }

@@ -1,11 +1,10 @@
 //! Decides what to change in the engine, without I/O.
 
-use std::collections::BTreeMap;
-
 use weft_agent_client::docker_networks::EngineState::{self, Failed, Pending, Ready, Unavailable};
 use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
+use weft_collections::SortedMap;
 use weft_node::swarm::swarm_network_id;
 
 use super::observation::{ClusterView, EngineNetwork, EngineView};
@@ -25,9 +24,9 @@ pub(super) enum Step<'a> {
 pub(super) fn steps<'a>(
     cluster: &'a ClusterView,
     engine: &'a EngineView,
-) -> BTreeMap<&'a str, Step<'a>> {
+) -> SortedMap<&'a str, Step<'a>> {
     let wanted = cluster.wanted.iter();
-    let mut steps: BTreeMap<_, _> =
+    let mut steps: SortedMap<_, _> =
         wanted.map(|one| (one.name.as_str(), step_towards(one, cluster, engine))).collect();
     let is_manager = engine.swarm.as_ref().is_some_and(|role| role.manager_of.is_some());
     for network in engine.networks.iter().filter(|one| one.is_owned) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_api::EndpointId;
+use weft_collections::SortedMap;
 
 use super::OverlayTask;
 
@@ -24,7 +25,7 @@ impl OverlayTask {
     pub(super) async fn allow_multihoming(&mut self) {
         let sandboxes: BTreeMap<_, _> =
             self.joined.iter().map(|(id, one)| (*id, one.sandbox_key.as_str())).collect();
-        let mut endpoints = BTreeMap::<&str, Vec<EndpointId>>::new();
+        let mut endpoints = SortedMap::<&str, Vec<EndpointId>>::new();
         for (id, key) in &sandboxes {
             endpoints.entry(key).or_default().push(*id);
         }

@@ -1,10 +1,10 @@
 //! Detects the endpoints whose sandbox no longer exists.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use weft_collections::SortedSet;
 use weft_planner::observed::Observed;
 use weft_planner::{ContainerEnd, HandOver, names};
 
@@ -79,12 +79,12 @@ impl OverlayTask {
     /// No request is served between reading `observed` from the kernel and this call, so `observed`
     /// covers every joined endpoint.
     pub(super) async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
-        let ports: BTreeSet<_> = observed
+        let ports: SortedSet<_> = observed
             .namespaces
             .values()
             .flat_map(|namespace| namespace.ports.keys().map(String::as_str))
             .collect();
-        let handed: BTreeSet<_> =
+        let handed: SortedSet<_> =
             self.planner.vanished(observed).into_iter().map(|(_, endpoint)| endpoint).collect();
         let gone: Vec<_> = self
             .joined

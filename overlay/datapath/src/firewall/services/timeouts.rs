@@ -4,12 +4,12 @@
 //! entry expires. An entry that outlives its socket does harm too: the next connection from the
 //! same source port inherits the backend, which may be gone.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use std::{fs, io};
 
 use nix::errno::Errno;
+use weft_collections::SortedSet;
 
 use super::ServiceBackends;
 use crate::firewall::message::{Attributes, Family, NftMessage, Tracked, find};
@@ -161,9 +161,9 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
 
 /// The local and remote address of each TCP socket in this thread's namespace. Sockets that are
 /// still connecting are omitted, because they may match the stale entry of an earlier connection.
-fn sockets() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+fn sockets() -> io::Result<SortedSet<(SocketAddr, SocketAddr)>> {
     const SYN_SENT: &str = "02";
-    let mut sockets = BTreeSet::new();
+    let mut sockets = SortedSet::new();
     for file in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
         let table = match fs::read_to_string(file) {
             // IPv6 may be disabled.

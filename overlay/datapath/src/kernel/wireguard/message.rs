@@ -1,6 +1,5 @@
 //! Generic netlink messages that configure WireGuard keys and peers.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -14,6 +13,7 @@ use netlink_packet_wireguard::{
     WireguardCmd, WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
 use netlink_proto::sys::protocols::NETLINK_GENERIC;
+use weft_collections::SortedMap;
 use weft_planner::wireguard::{DEVICE, Peer, PublicKey, Secret};
 
 use super::PeerState;
@@ -69,7 +69,7 @@ impl ParseableParametrized<[u8], GenlHeader> for Redacted {
 pub(super) struct Configured {
     pub(super) private: Option<Secret>,
     pub(super) port: u16,
-    pub(super) peers: BTreeMap<PublicKey, (PeerState, Secret)>,
+    pub(super) peers: SortedMap<PublicKey, (PeerState, Secret)>,
 }
 
 /// One change of a peer.

@@ -1,8 +1,8 @@
 //! The load balancer's flow tables.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use weft_collections::SortedSet;
 use weft_planner::publish::Protocol;
 
 use super::keys::Target;
@@ -57,7 +57,7 @@ impl Flows {
     pub(super) fn open(maps: &mut Maps) -> Result<Self, NetlinkError> {
         let tables =
             [maps.take("established_v1")?, maps.take("transient_v1")?, maps.take("datagrams_v1")?];
-        let established = Established { map: tables[0].try_clone()?, in_use: BTreeSet::new() };
+        let established = Established { map: tables[0].try_clone()?, in_use: SortedSet::new() };
         Ok(Self { connections: ConnectionTable::open(established, maps)?, tables })
     }
 
@@ -85,13 +85,13 @@ impl Flows {
 #[derive(Debug)]
 pub(super) struct Established {
     map: Map<Tuple, Flow>,
-    in_use: BTreeSet<Target>,
+    in_use: SortedSet<Target>,
 }
 
 impl Entries for Established {
     type Key = Tuple;
     /// The targets of the open connections.
-    type Summary = BTreeSet<Target>;
+    type Summary = SortedSet<Target>;
 
     fn capacity(&self) -> usize {
         self.map.capacity() / 2
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_sweep_deletes_both_directions_of_only_a_removed_clients_connections_as_root() {
-        let previous = (&BTreeSet::new(), "unused".as_ref());
+        let previous = (&SortedSet::new(), "unused".as_ref());
         let mut maps = Maps::create(&SPEC, previous, Capacities::default()).unwrap();
         let mut map: Map<Tuple, Flow> = maps.take("established_v1").unwrap();
         let (service, backend, kept, gone) = ((1, 80), (2, 80), (3, 40_000), (4, 40_000));
@@ -155,10 +155,10 @@ mod tests {
                 map.insert(&key, &Flow { translated, is_reply, ..Flow::default() }).unwrap();
             }
         }
-        let entries = Established { map, in_use: BTreeSet::new() };
+        let entries = Established { map, in_use: SortedSet::new() };
         let mut sweeper = Sweeper { entries, usage: Usage(maps.take("table_usage").unwrap()) };
         sweeper.sweep(&[User { network: 1, address: ip(gone.0) }].into()).unwrap();
-        let left: BTreeSet<_> = sweeper.entries.map.keys().collect();
+        let left: SortedSet<_> = sweeper.entries.map.keys().collect();
         assert_eq!(left, [tuple(kept, service), tuple(backend, kept)].into());
     }
 }

@@ -1,8 +1,7 @@
 //! Follows the backends that have left their service, so that the load balancer can reset their
 //! connections once they no longer exist (ADR 48).
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use weft_collections::{SortedMap, SortedSet};
 use weft_planner::{Network, Planner};
 
 use super::keys::{BackendKey, Target};
@@ -13,7 +12,7 @@ use crate::kernel::error::NetlinkError;
 #[derive(Debug)]
 pub(super) struct FormerBackends {
     map: Map<BackendKey, MacAddress>,
-    all: BTreeMap<Target, Former>,
+    all: SortedMap<Target, Former>,
 }
 
 #[derive(Debug, Default)]
@@ -25,7 +24,7 @@ struct Former {
 
 impl FormerBackends {
     pub(super) fn open(maps: &mut Maps) -> Result<Self, NetlinkError> {
-        Ok(Self { map: maps.take("former_backends")?, all: BTreeMap::new() })
+        Ok(Self { map: maps.take("former_backends")?, all: SortedMap::new() })
     }
 
     pub(super) fn add(&mut self, target: Target) {
@@ -38,7 +37,7 @@ impl FormerBackends {
     }
 
     /// Forgets the backends that two successive sweeps found without connections.
-    pub(super) fn expire(&mut self, in_use: &BTreeSet<Target>) -> Result<(), NetlinkError> {
+    pub(super) fn expire(&mut self, in_use: &SortedSet<Target>) -> Result<(), NetlinkError> {
         let mut expired = self.all.extract_if(.., |target, former| {
             let is_unused = !in_use.contains(target);
             std::mem::replace(&mut former.is_unused, is_unused) && is_unused

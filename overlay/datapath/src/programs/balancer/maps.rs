@@ -1,9 +1,9 @@
 //! The load balancer's maps of services and backends (`maps.h`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::former_backends::FormerBackends;
 use super::keys::{BackendKey, HeaderKey, Target};
@@ -70,8 +70,8 @@ impl ServiceMaps {
 
     /// Reads the services that the previous agent wrote. Entries that no service refers to are
     /// deleted; an agent leaves such entries if it is killed during an update.
-    pub(super) fn adopt(&mut self) -> Result<BTreeMap<ServiceKey, Vec<Backend>>, NetlinkError> {
-        let mut all = BTreeMap::new();
+    pub(super) fn adopt(&mut self) -> Result<SortedMap<ServiceKey, Vec<Backend>>, NetlinkError> {
+        let mut all = SortedMap::new();
         for (service, header) in self.services.entries() {
             let backends = (0..header.backends).map_while(|index| {
                 let slot = self.slots.get(&SlotKey { service, index })?;
@@ -141,7 +141,7 @@ impl ServiceMaps {
 
     /// Takes the targets of all open connections. Only they show the backends that left their
     /// service before this agent started.
-    pub(super) fn set_in_use(&mut self, in_use: &BTreeSet<Target>) -> Result<(), NetlinkError> {
+    pub(super) fn set_in_use(&mut self, in_use: &SortedSet<Target>) -> Result<(), NetlinkError> {
         for &target in in_use {
             if target.service != target.backend && self.backends.get(&target.into()).is_none() {
                 self.former_backends.add(target);

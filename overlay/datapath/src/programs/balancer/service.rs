@@ -1,9 +1,10 @@
 //! Writes one virtual IP's backends to the load balancer's maps, while packets use them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::Mac;
+use weft_collections::SortedMap;
 use weft_planner::{Network, Planner, Presence};
 
 use super::maps::{Backend, Header, ServiceKey, ServiceMaps};
@@ -42,7 +43,7 @@ impl Service {
         let is_wanted =
             |ip| is_unconfirmed(ip) || wanted.is_some_and(|wanted| wanted.contains(&ip));
         let kept = self.slots.iter().filter(|one| is_wanted(one.address));
-        let mut next_hops: BTreeMap<IpAddr, Mac> =
+        let mut next_hops: SortedMap<IpAddr, Mac> =
             kept.map(|one| (one.address, one.next_hop)).collect();
         let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());
         let located = of_family.filter_map(|ip| Some((*ip, network.next_hop(address, *ip)?)));
@@ -57,7 +58,7 @@ impl Service {
         &mut self,
         maps: &mut ServiceMaps,
         key: ServiceKey,
-        mut next_hops: BTreeMap<IpAddr, Mac>,
+        mut next_hops: SortedMap<IpAddr, Mac>,
         (gateway, owner): (Mac, Option<Mac>),
     ) -> Result<(), NetlinkError> {
         let (mut slots, mut removed) = (self.slots.clone(), Vec::new());

@@ -1,8 +1,9 @@
 //! Walks a connection table, and decides which connections to delete.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::bpf::map::Map;
 use crate::kernel::error::NetlinkError;
@@ -94,7 +95,7 @@ impl Usage {
 
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    pub(super) users: BTreeSet<User>,
+    pub(super) users: SortedSet<User>,
     pub(super) evicted: u64,
     /// After an eviction: the heaviest user, its connections, and how many of them it lost.
     pub(super) heaviest: Option<(User, usize, usize)>,
@@ -108,7 +109,7 @@ pub(crate) struct Sweeper<T> {
 
 impl<T: Entries> Sweeper<T> {
     /// Deletes the connections of the users that are `gone`, and more if the table is nearly full.
-    pub(crate) fn sweep(&mut self, gone: &BTreeSet<User>) -> Result<Outcome, NetlinkError> {
+    pub(crate) fn sweep(&mut self, gone: &SortedSet<User>) -> Result<Outcome, NetlinkError> {
         let growth = self.usage.get(GROWTH);
         let mut all = self.entries.connections();
         // A walk sees about half of the changes that happen during it.
@@ -119,7 +120,7 @@ impl<T: Entries> Sweeper<T> {
         for orphan in all.extract_if(.., |one| gone.contains(&one.user)) {
             size -= usize::from(self.entries.remove(&orphan.key)?);
         }
-        let mut users: BTreeMap<User, (usize, usize)> = BTreeMap::new();
+        let mut users: SortedMap<User, (usize, usize)> = SortedMap::new();
         for one in &all {
             users.entry(one.user).or_default().0 += 1;
         }
@@ -158,7 +159,7 @@ fn by_priority<K>(all: &[Connection<K>]) -> impl Iterator<Item = &Connection<K>>
 
 /// Interleaves groups, and keeps the order within each.
 fn take_turns<T, G: Ord>(ranked: &mut [(u32, &T)], group_of: impl Fn(&T) -> G) {
-    let mut counts = BTreeMap::new();
+    let mut counts = SortedMap::new();
     for (rank, item) in ranked.iter_mut() {
         *rank = *counts.entry(group_of(item)).and_modify(|count| *count += 1).or_insert(0);
     }

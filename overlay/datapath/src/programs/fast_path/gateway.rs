@@ -1,8 +1,7 @@
 //! The map of `gateway.h`, which routes between a network and its host (ADR 58).
 
-use std::collections::BTreeMap;
-
 use ipnetwork::IpNetwork;
+use weft_collections::SortedMap;
 
 use super::maps::{HostAddress, address};
 use crate::bpf::Maps;
@@ -26,12 +25,12 @@ c_struct! {
 #[derive(Debug)]
 pub(super) struct Gateways {
     map: Map<u32, Gateway>,
-    written: BTreeMap<u16, Option<Gateway>>,
+    written: SortedMap<u16, Option<Gateway>>,
 }
 
 impl Gateways {
     pub(super) fn take(maps: &mut Maps) -> Result<Self, NetlinkError> {
-        Ok(Self { map: maps.take("gateways")?, written: BTreeMap::new() })
+        Ok(Self { map: maps.take("gateways")?, written: SortedMap::new() })
     }
 
     /// Writes or deletes a segment's entry, given the devices of its network.

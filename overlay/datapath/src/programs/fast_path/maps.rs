@@ -1,12 +1,12 @@
 //! The maps of `maps.h`.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::{fmt, io};
 
 use aya::maps::{DevMap, MapData};
 use nix::sys::utsname::uname;
 use weft_api::Mac;
+use weft_collections::SortedMap;
 
 use crate::bpf::map::{Map, PerCpuMap, Port, c_struct};
 use crate::bpf::{self, failed};
@@ -199,7 +199,7 @@ impl Maps {
     }
 
     /// Walks the map of endpoints.
-    pub(super) fn locations(&self) -> BTreeMap<EndpointKey, Place> {
+    pub(super) fn locations(&self) -> SortedMap<EndpointKey, Place> {
         let entries = self.locations.entries().map(|(key, Location { port, host })| {
             let place = if port == 0 { Place::Host(ip(host)) } else { Place::Port(port) };
             ((key.segment, Mac::from_bytes(key.mac)), place)

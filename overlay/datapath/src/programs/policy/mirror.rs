@@ -1,6 +1,6 @@
 //! An eBPF map with a copy of its entries, so that an update writes only the differences.
 
-use std::collections::BTreeMap;
+use weft_collections::SortedMap;
 
 use crate::bpf::map::{CType, Map};
 use crate::kernel::error::NetlinkError;
@@ -9,13 +9,13 @@ use crate::kernel::error::NetlinkError;
 pub(super) struct Mirror<K: CType, V: CType> {
     map: Map<K, V>,
     /// The entries of each network, by its number.
-    entries: BTreeMap<u16, BTreeMap<K, V>>,
+    entries: SortedMap<u16, SortedMap<K, V>>,
 }
 
 impl<K: CType, V: CType> Mirror<K, V> {
     /// Reads what the previous agent wrote. `network` returns the number in a key.
     pub(super) fn new(map: Map<K, V>, network: fn(&K) -> u32) -> Self {
-        let mut entries = BTreeMap::<u16, BTreeMap<K, V>>::new();
+        let mut entries = SortedMap::<u16, SortedMap<K, V>>::new();
         for (key, value) in map.entries() {
             entries.entry(network(&key).try_into().unwrap_or(0)).or_default().insert(key, value);
         }
@@ -35,7 +35,11 @@ impl<K: CType, V: CType> Mirror<K, V> {
     }
 
     /// Adds or replaces entries of a network.
-    pub(super) fn insert(&mut self, number: u16, new: &BTreeMap<K, V>) -> Result<(), NetlinkError> {
+    pub(super) fn insert(
+        &mut self,
+        number: u16,
+        new: &SortedMap<K, V>,
+    ) -> Result<(), NetlinkError> {
         let entries = self.entries.entry(number).or_default();
         for (key, value) in new {
             if entries.get(key) != Some(value) {

@@ -3,9 +3,10 @@
 //! The filter tags each record whose source port a running trace uses. A tagged record goes to that
 //! trace only if the trace also recognises its addresses. Otherwise it counts as real traffic.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
+
+use weft_collections::SortedMap;
 
 use super::FlowRecord;
 use crate::bpf::map::{Map, Port};
@@ -29,12 +30,12 @@ struct Expected {
 /// The probes of the running traces, by trace id.
 pub(super) struct Probes {
     ports: Map<Port, u8>,
-    traces: BTreeMap<u64, Expected>,
+    traces: SortedMap<u64, Expected>,
 }
 
 impl Probes {
     pub(super) const fn new(ports: Map<Port, u8>) -> Self {
-        Self { ports, traces: BTreeMap::new() }
+        Self { ports, traces: SortedMap::new() }
     }
 
     pub(super) fn add(

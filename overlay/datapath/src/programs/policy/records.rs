@@ -1,10 +1,10 @@
 //! Reads what the policy filter has counted: new flows, and denials.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weft_api::{Mac, NetworkId};
+use weft_collections::SortedMap;
 use weft_policy::{Port, Protocol, Verdict};
 
 use super::probes::Probes;
@@ -102,7 +102,7 @@ impl Records {
         Ok(Self { flows, denials: maps.take("denials_v1")? })
     }
 
-    pub(super) fn reader(&self, networks: BTreeMap<u16, NetworkId>) -> FlowReader {
+    pub(super) fn reader(&self, networks: SortedMap<u16, NetworkId>) -> FlowReader {
         FlowReader { flows: self.flows.clone(), networks }
     }
 
@@ -120,7 +120,7 @@ impl Records {
 #[derive(Debug)]
 pub struct FlowReader {
     flows: Arc<Mutex<Flows>>,
-    networks: BTreeMap<u16, NetworkId>,
+    networks: SortedMap<u16, NetworkId>,
 }
 
 impl FlowReader {
@@ -164,7 +164,7 @@ impl FlowReader {
     /// Ends [`Self::expect_probes`], and returns the probes' records with their source ports.
     pub fn take_probes(&self, id: u64) -> Vec<(u16, FlowRecord)> {
         let Flows { counts, probes } = &mut *self.lock();
-        for (key, count) in counts.entries().collect::<BTreeMap<_, _>>() {
+        for (key, count) in counts.entries().collect::<SortedMap<_, _>>() {
             let Some(mut record) = self.decode(&key, count) else { continue };
             if probes.claim(key.probe_port.get(), &mut record) {
                 drop(counts.remove(&key));

@@ -1,8 +1,9 @@
 //! Writes compiled policies into the eBPF maps. The layouts are those of `maps.h`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_api::Mac;
+use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{Class, MESH_CLASS, MESH_MAC, Table};
 
 use super::NETWORKS;
@@ -54,7 +55,7 @@ impl EngineBridge {
 
 /// The container behind each filtered port of a bridge, by network number and link index. It is
 /// given by its MAC address in that network.
-pub(crate) type EnginePorts = BTreeMap<(u16, u32), Mac>;
+pub(crate) type EnginePorts = SortedMap<(u16, u32), Mac>;
 
 #[derive(Debug)]
 pub(crate) struct Tables {
@@ -126,7 +127,7 @@ impl Tables {
         &mut self,
         number: u16,
         unknown: Party,
-        members: &BTreeSet<Mac>,
+        members: &SortedSet<Mac>,
     ) -> Result<(), NetlinkError> {
         let has_left = |mac: MacAddress| mac.get().is_some_and(|mac| !members.contains(&mac));
         let left = self.addresses.entries(number).filter(|(_, party)| has_left(party.owner));
@@ -175,7 +176,7 @@ impl Tables {
     pub(super) fn keep_links(
         &mut self,
         number: u16,
-        links: &BTreeSet<u32>,
+        links: &SortedSet<u32>,
     ) -> Result<(), NetlinkError> {
         self.links
             .retain(number, |key| key.network != u32::from(number) || links.contains(&key.index))
@@ -195,7 +196,7 @@ impl Tables {
         &mut self,
         bridge: EngineBridge,
         ports: &EnginePorts,
-        peers: &BTreeMap<u32, Mac>,
+        peers: &SortedMap<u32, Mac>,
     ) -> Result<(), NetlinkError> {
         for (&(number, index), mac) in ports {
             let entry = |kind, mac: &Mac| {
@@ -229,7 +230,7 @@ fn party(class: Class, owner: Option<Mac>) -> Party {
     Party { class: class.id, owner: owner.into(), zone, isolation }
 }
 
-fn macs(number: u16, table: &Table) -> BTreeMap<MacKey, Party> {
+fn macs(number: u16, table: &Table) -> SortedMap<MacKey, Party> {
     let (network, version) = (number.into(), table.version);
     let key = |mac: Mac| MacKey { network, version, mac: mac.into(), padding: 0 };
     let mesh = Party { class: MESH_CLASS, zone: 0, isolation: 0, ..party(table.unknown, None) };
@@ -237,7 +238,7 @@ fn macs(number: u16, table: &Table) -> BTreeMap<MacKey, Party> {
     containers.chain(table.covers_all().then(|| (key(MESH_MAC), mesh))).collect()
 }
 
-fn addresses(number: u16, table: &Table) -> BTreeMap<AddressKey, Party> {
+fn addresses(number: u16, table: &Table) -> SortedMap<AddressKey, Party> {
     let (network, version) = (number.into(), table.version);
     let entries = table.addresses.iter().map(|(range, end)| {
         let length = 64 + u32::from(range.prefix()) + if range.is_ipv4() { 96 } else { 0 };
@@ -247,7 +248,7 @@ fn addresses(number: u16, table: &Table) -> BTreeMap<AddressKey, Party> {
     entries.collect()
 }
 
-fn pairs(number: u16, table: &Table) -> BTreeMap<PairKey, Pair> {
+fn pairs(number: u16, table: &Table) -> SortedMap<PairKey, Pair> {
     let entries = table.pairs().iter().map(|(&(from, to), pair)| {
         let key = PairKey { network: number.into(), version: table.version, from, to };
         (key, Pair { port_set: pair.port_set, any_port: pair.any_port.0.into() })
@@ -255,7 +256,7 @@ fn pairs(number: u16, table: &Table) -> BTreeMap<PairKey, Pair> {
     entries.collect()
 }
 
-fn ports(number: u16, table: &Table) -> BTreeMap<PortKey, u8> {
+fn ports(number: u16, table: &Table) -> SortedMap<PortKey, u8> {
     let entries = table.ports().iter().map(|(prefix, flags)| {
         let key = PortKey {
             length: 112 + u32::from(prefix.length),

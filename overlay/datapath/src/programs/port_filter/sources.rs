@@ -1,6 +1,6 @@
 //! The allocated addresses of one network, mirrored into the port filter's map.
 
-use std::collections::{BTreeMap, BTreeSet};
+use weft_collections::{SortedMap, SortedSet};
 
 use super::Source;
 use super::maps::{ALLOCATED, SourceMaps};
@@ -23,8 +23,8 @@ pub(super) enum Owner {
 #[derive(Debug, Default)]
 pub(super) struct Sources {
     network: u16,
-    by_owner: BTreeMap<Owner, BTreeSet<Source>>,
-    owner_counts: BTreeMap<Source, usize>,
+    by_owner: SortedMap<Owner, SortedSet<Source>>,
+    owner_counts: SortedMap<Source, usize>,
 }
 
 impl Sources {
@@ -84,7 +84,7 @@ impl Sources {
         owner: &Owner,
         sources: impl IntoIterator<Item = Source>,
     ) -> Result<(), NetlinkError> {
-        let new: BTreeSet<_> = sources.into_iter().collect();
+        let new: SortedSet<_> = sources.into_iter().collect();
         let old = self.by_owner.get(owner).cloned().unwrap_or_default();
         old.difference(&new).try_for_each(|source| self.remove(maps, owner, *source))?;
         new.difference(&old).try_for_each(|source| self.add(maps, owner, *source))

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
+use weft_collections::SortedSet;
 
 use super::aggregate::{covers, merge};
 use super::{GROUP, default_prefix_max, precedence};
@@ -56,7 +57,7 @@ pub(super) fn own_route_prefixes(
         let is_initial = KERNELS_OWN.contains(&priority) && rule.is_protected;
         priority >= OWN_ROUTES_PRIORITY && !is_wefts && !is_initial
     };
-    let families: BTreeSet<_> =
+    let families: SortedSet<_> =
         present.iter().filter(follows).map(|rule| everything(rule.lookup.to)).collect();
     let (separate, mergeable): (Vec<_>, Vec<_>) =
         pools.partition(|pool| families.contains(&everything(*pool)));
@@ -118,7 +119,7 @@ fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
 
 /// Whether all routing rules that an address pool needs are `present`, and none that an earlier
 /// release created for the pool is left.
-pub(crate) fn is_complete(present: &BTreeSet<Policy>, pool: IpNetwork) -> bool {
+pub(crate) fn is_complete(present: &SortedSet<Policy>, pool: IpNetwork) -> bool {
     let [marked, _, local, discard] = rules(pool);
     [marked, local, discard].iter().all(|rule| present.contains(rule))
         && present.iter().any(|rule| covers(rule.lookup.to, pool) && is_own_routes_first(rule))

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
 use nix::errno::Errno;
+use weft_collections::SortedSet;
 
 use super::rules::{lookup, own_route_prefixes, own_routes_first};
 use crate::kernel::connection::Connection;
@@ -42,7 +43,7 @@ pub async fn set(
     let all = rule::policies(host).await?;
     let routes = if subnets.len() > 1 { route::of_others(host).await? } else { Vec::new() };
     let prefixes = own_route_prefixes(subnets.iter().copied(), &all, &routes);
-    let wanted: BTreeSet<Policy> = prefixes.into_iter().flat_map(rules).collect();
+    let wanted: SortedSet<Policy> = prefixes.into_iter().flat_map(rules).collect();
     let present = all.into_iter().filter(|rule| rules(rule.lookup.to).contains(rule)).collect();
     let mut subnets = subnets.clone();
     for rule in wanted.difference(&present) {

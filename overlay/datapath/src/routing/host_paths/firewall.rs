@@ -1,7 +1,6 @@
 //! Sends packets through the host's firewall: a request and a reply for each pool's egress, and a
 //! request for each published port. No probe leaves the host.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, sendto};
 use tokio::time::Instant;
 use weft_api::Mac;
+use weft_collections::SortedSet;
 use weft_planner::publish::Protocol;
 
 use super::{Outcome, Pool, middle, pools};
@@ -68,7 +68,7 @@ pub async fn probe_firewall(host: &Namespace, own: IpAddr) -> Result<Vec<Probe>,
     let connection = &mut Connection::open(host).await?;
     let mut probes = plan(host, &pools(connection, own).await?).await?;
     let egress = probes.iter().filter(|probe| matches!(probe.subject, Subject::Egress(_)));
-    let outside = Vec::from_iter(egress.map(|probe| probe.to.ip()).collect::<BTreeSet<_>>());
+    let outside = Vec::from_iter(egress.map(|probe| probe.to.ip()).collect::<SortedSet<_>>());
     if outside.is_empty() {
         return Ok(Vec::new());
     }
@@ -115,7 +115,7 @@ async fn plan(host: &Namespace, pools: &[Pool]) -> Result<Vec<Probe>, NetlinkErr
         let is_public = |ip: IpAddr| {
             ip == outside.host || ip.is_unspecified() && ip.is_ipv4() == outside.host.is_ipv4()
         };
-        let public: BTreeSet<_>;
+        let public: SortedSet<_>;
         (public, ports) = ports.into_iter().partition(|(to, _)| is_public(to.ip()));
         let public = public.into_iter().take(PORTS_MAX);
         probes.extend(

@@ -1,5 +1,7 @@
 //! Encrypted networks never send directly from the host's namespace.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::op::Origin;
 use crate::reconcile::Kind;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::*;
 use crate::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
@@ -89,11 +90,11 @@ enum Far {
 /// The inputs that the planner accepted.
 #[derive(Default)]
 struct Model {
-    endpoints: BTreeMap<(u8, u8), (Addresses, Far)>,
-    records: BTreeMap<(u8, u8), PeerRecord>,
+    endpoints: SortedMap<(u8, u8), (Addresses, Far)>,
+    records: SortedMap<(u8, u8), PeerRecord>,
     /// The published ports in `open_network`, by endpoint. `closed_network` has no egress, so it
     /// cannot publish ports.
-    published: BTreeMap<u8, BTreeSet<PublishedPort>>,
+    published: SortedMap<u8, BTreeSet<PublishedPort>>,
 }
 
 /// One endpoint's claim to its addresses and MAC, in the reference model.
@@ -311,7 +312,7 @@ impl Model {
 fn vni_of(network: u8, record: &PeerRecord) -> Option<u32> {
     let own: &[u32] = if network == 1 { &[1001, 1002] } else { &[2001] };
     let vni = |a: IpNetwork| V4.iter().chain(&V6).find(|(text, _)| net(text) == a).unwrap().1;
-    let vnis: BTreeSet<u32> = record.v4.into_iter().chain(record.v6).map(vni).collect();
+    let vnis: SortedSet<u32> = record.v4.into_iter().chain(record.v6).map(vni).collect();
     match vnis.into_iter().collect::<Vec<_>>()[..] {
         [one] if own.contains(&one) => Some(one),
         _ => None,
@@ -339,7 +340,7 @@ fn vxlan(vni: u32, claims: &[Claim]) -> ObservedVxlan {
         bridge: format!("wb{vni}"),
     };
     let claims: Vec<&Claim> = claims.iter().filter(|c| c.vni == vni).collect();
-    let macs: BTreeSet<Mac> = claims.iter().map(|c| c.record.mac).collect();
+    let macs: SortedSet<Mac> = claims.iter().map(|c| c.record.mac).collect();
     let fdb = macs.into_iter().filter_map(|mac| {
         let winner = winner(claims.iter().filter(|c| c.record.mac == mac));
         (!winner.here).then_some(FdbEntry { mac, vtep: winner.record.vtep })

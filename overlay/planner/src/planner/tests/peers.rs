@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::peer_db::{Claimant, Subject};
 use crate::record::decode_table_entry;

@@ -9,6 +9,7 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NodeId;
+use weft_collections::SortedSet;
 use weft_networkdb::quorum::Evidence;
 use weft_networkdb::{MemberState, Reach};
 
@@ -226,7 +227,7 @@ impl Autoscaler<'_> {
     fn has_caught_up(&self) -> bool {
         let nodes: Vec<_> = self.nodes.members().map(|host| self.nodes.node(host)).collect();
         let ids: BTreeSet<NodeId> = nodes.iter().map(|node| node.id()).collect();
-        let views: BTreeSet<_> = nodes.iter().map(|node| node.quorum_status().voters).collect();
+        let views: SortedSet<_> = nodes.iter().map(|node| node.quorum_status().voters).collect();
         let spare = usize::from(ids.len().is_multiple_of(2));
         let is_complete =
             |voters: &BTreeSet<NodeId>| voters.is_subset(&ids) && voters.len() + spare >= ids.len();

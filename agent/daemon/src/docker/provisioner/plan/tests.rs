@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use weft_api::{NetworkId, Stamp, Subnet, Vni};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 

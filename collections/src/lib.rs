@@ -1,0 +1,16 @@
+//! Sorted maps and sets that compile to little code.
+//!
+//! The compiler generates a collection's code again for each element type. [`SortedMap`] and
+//! [`SortedSet`] need a fraction of the code of the standard library's B-trees, and have the same
+//! methods, iteration order and serialised form (ADR 64).
+//!
+//! This crate is internal, so its types must not appear in a public API.
+
+pub mod map;
+mod serialization;
+pub mod set;
+#[cfg(test)]
+mod tests;
+
+pub use map::SortedMap;
+pub use set::SortedSet;
