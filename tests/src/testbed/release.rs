@@ -5,11 +5,14 @@ use std::process::{Command, Stdio};
 
 /// An earlier release. Its first use on a machine builds it, which takes minutes, so get its paths
 /// before you start anything that expires.
+///
+/// `make test` may use no release, and `make ci` only [`Release::Last`]. A test of an older release
+/// belongs in a module `tier_long`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
     /// The last release in the changelog, or the version or commit in `WEFT_RELEASE`.
     Last,
-    /// For tests of what only this version lacks or does. `make ci` does not build it.
+    /// For tests of what only this version lacks or does.
     V0_1_0,
     /// For tests of what only this version lacks or does.
     V0_2_0,
@@ -21,7 +24,7 @@ impl Release {
     /// Returns the release's statically linked `weft`. Its systemd unit is in the same directory.
     ///
     /// # Panics
-    /// The release cannot be built.
+    /// The release cannot be built, or the running tier must not use it.
     pub fn binary(self) -> PathBuf {
         self.part("agent").join("weft")
     }
@@ -29,7 +32,7 @@ impl Release {
     /// Returns a directory with the release's `weft.deb` and its managed plugin, `plugin`.
     ///
     /// # Panics
-    /// The release cannot be built.
+    /// The release cannot be built, or the running tier must not use it.
     pub fn packages(self) -> PathBuf {
         self.part("packages")
     }
@@ -37,7 +40,7 @@ impl Release {
     /// Returns the release's RPM package.
     ///
     /// # Panics
-    /// The release cannot be built.
+    /// The release cannot be built, or the running tier must not use it.
     pub fn rpm(self) -> PathBuf {
         self.part("rpm").join("weft.rpm")
     }

@@ -324,16 +324,6 @@ async fn nameserver_lines_may_have_comments_and_zones() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
-    roll_back_and_upgrade(Release::Last).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn no_lookup_fails_in_a_rollback_to_0_2_0_and_an_upgrade() {
-    roll_back_and_upgrade(Release::V0_2_0).await;
-}
-
 async fn roll_back_and_upgrade(release: Release) {
     let released = release.binary();
     let mut testbed = with_networks(&["blue"]).await;
@@ -391,4 +381,22 @@ async fn forwarded_queries_have_random_ports_and_get_no_earlier_response() {
     }
     let close = ports.windows(3).filter(|three| three[0].abs_diff(three[2]) < 16).count();
     assert!(close < 8, "{ports:?}");
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
+        roll_back_and_upgrade(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_lookup_fails_in_a_rollback_to_0_2_0_and_an_upgrade() {
+        roll_back_and_upgrade(Release::V0_2_0).await;
+    }
 }

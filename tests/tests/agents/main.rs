@@ -45,6 +45,7 @@ mod restart;
 mod service_connections;
 mod service_inspect;
 mod strangers;
+mod tiers;
 mod trace;
 mod trace_connections;
 mod tunnels;

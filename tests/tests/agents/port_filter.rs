@@ -52,17 +52,6 @@ impl Fixture {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
-    upgrade_from(Release::Last).await;
-}
-
-/// Release 0.2.0 has no port filter, so the upgrade adds one to ports that carry traffic.
-#[tokio::test(flavor = "multi_thread")]
-async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade_from_0_2_0() {
-    upgrade_from(Release::V0_2_0).await;
-}
-
 async fn upgrade_from(release: Release) {
     let mut testbed = Testbed::cluster(2).await;
     testbed.upgrade_to(&release.binary()).await;
@@ -89,4 +78,23 @@ async fn networks_and_bandwidth_limits_work_without_ebpf() {
     host.weft(&["attach", "blue", "--netns", limited.text(), "-o", limit]).done();
     limited.reaches(&[fixture.targets[0], testbed.hosts[1].address()]).await;
     assert!(host.log().contains("port filter"), "no warning: {}", host.log());
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
+        upgrade_from(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    /// Release 0.2.0 has no port filter, so the upgrade adds one to ports that carry traffic.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade_from_0_2_0() {
+        upgrade_from(Release::V0_2_0).await;
+    }
 }

@@ -237,17 +237,6 @@ async fn services_return_after_a_container_flushes_its_ruleset() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_survive_a_rollback_and_an_upgrade() {
-    roll_back_and_upgrade(Release::Last).await;
-}
-
-/// Release 0.2.0 balances with nftables, beside the eBPF filters that it does not know.
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_survive_a_rollback_to_0_2_0_and_an_upgrade() {
-    roll_back_and_upgrade(Release::V0_2_0).await;
-}
-
 async fn roll_back_and_upgrade(release: Release) {
     let released = release.binary();
     let mut fixture = Fixture::new(Balancer::Ebpf, &[]).await;
@@ -260,5 +249,24 @@ async fn roll_back_and_upgrade(release: Release) {
         let _attached = fixture.testbed.attach(0, "blue", name).await;
         connections.extend(fixture.connect([ANY_PORT; 2]).await);
         assert_open(&connections);
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_survive_a_rollback_and_an_upgrade() {
+        roll_back_and_upgrade(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    /// Release 0.2.0 balances with nftables, beside the eBPF filters that it does not know.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_survive_a_rollback_to_0_2_0_and_an_upgrade() {
+        roll_back_and_upgrade(Release::V0_2_0).await;
     }
 }

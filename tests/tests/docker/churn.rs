@@ -109,48 +109,53 @@ async fn remove_network(engine: &mut Engine) {
     engine.remove_network(NETWORK);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn container_churn_on_three_engines_leaks_nothing() {
-    let mut docker = Docker::cluster(3).await;
-    for engine in &docker.engines {
-        engine.create_network(NETWORK, &["--ipv6"]);
-    }
-    let mut before = Vec::new();
-    for host in 0..docker.engines.len() {
-        before.push(used(&docker, host).await);
-    }
-    let files = || docker.testbed.hosts.iter().map(Host::resolvers_files).collect::<Vec<_>>();
-    let resolvers = files();
-    assert!(resolvers.iter().all(|files| *files > 0), "{resolvers:?}");
-    let holders = Holders::default();
-    let held = tokio::task::block_in_place(|| churn(&docker, &holders));
-    assert!(held.len() > docker.engines.len() * WORKERS, "{} run", held.len());
-    wait_for_matching_state(&docker, &held).await;
-    let all: Vec<IpAddr> = holders.lock().expect("a lock").keys().copied().collect();
-    for number in 0..docker.engines.len() {
-        let (_, one) = held.iter().find(|(engine, _)| *engine == number).expect("one that runs");
-        one.sandbox().reaches(&all).await;
-    }
-    tokio::task::block_in_place(|| {
-        thread::scope(|scope| {
-            for (_, container) in &held {
-                scope.spawn(|| remove(container, &holders));
-            }
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn container_churn_on_three_engines_leaks_nothing() {
+        let mut docker = Docker::cluster(3).await;
+        for engine in &docker.engines {
+            engine.create_network(NETWORK, &["--ipv6"]);
+        }
+        let mut before = Vec::new();
+        for host in 0..docker.engines.len() {
+            before.push(used(&docker, host).await);
+        }
+        let files = || docker.testbed.hosts.iter().map(Host::resolvers_files).collect::<Vec<_>>();
+        let resolvers = files();
+        assert!(resolvers.iter().all(|files| *files > 0), "{resolvers:?}");
+        let holders = Holders::default();
+        let held = tokio::task::block_in_place(|| churn(&docker, &holders));
+        assert!(held.len() > docker.engines.len() * WORKERS, "{} run", held.len());
+        wait_for_matching_state(&docker, &held).await;
+        let all: Vec<IpAddr> = holders.lock().expect("a lock").keys().copied().collect();
+        for number in 0..docker.engines.len() {
+            let (_, one) =
+                held.iter().find(|(engine, _)| *engine == number).expect("one that runs");
+            one.sandbox().reaches(&all).await;
+        }
+        tokio::task::block_in_place(|| {
+            thread::scope(|scope| {
+                for (_, container) in &held {
+                    scope.spawn(|| remove(container, &holders));
+                }
+            });
         });
-    });
-    wait_for_matching_state(&docker, &[]).await;
-    for (host, before) in before.iter().enumerate() {
-        let now = used(&docker, host).await;
-        assert_eq!(now, *before, "addresses in use as h{} sees them", host + 1);
+        wait_for_matching_state(&docker, &[]).await;
+        for (host, before) in before.iter().enumerate() {
+            let now = used(&docker, host).await;
+            assert_eq!(now, *before, "addresses in use as h{} sees them", host + 1);
+        }
+        eventually("resolvers have no more open files than before", async || {
+            files().iter().zip(&resolvers).all(|(now, before)| now <= before).then_some(())
+        })
+        .await;
+        let network = docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
+        for engine in &mut docker.engines {
+            remove_network(engine).await;
+        }
+        docker.nothing_is_left_of(&network.expect("the network")).await;
+        docker.nothing_is_left().await;
     }
-    eventually("resolvers have no more open files than before", async || {
-        files().iter().zip(&resolvers).all(|(now, before)| now <= before).then_some(())
-    })
-    .await;
-    let network = docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
-    for engine in &mut docker.engines {
-        remove_network(engine).await;
-    }
-    docker.nothing_is_left_of(&network.expect("the network")).await;
-    docker.nothing_is_left().await;
 }

@@ -70,14 +70,18 @@ fn compose_agrees_with_the_model() {
     run_seeds(Mode::Compose);
 }
 
-#[test]
-fn overlay_agrees_with_the_model() {
-    run_seeds(Mode::Overlay);
-}
+mod tier_long {
+    use super::*;
 
-#[test]
-fn redeployments_work_like_the_first_deployment() {
-    let count = std::env::var("WEFT_REDEPLOYMENTS")
-        .map_or(2, |text| text.parse().expect("WEFT_REDEPLOYMENTS is a number"));
-    run(Mode::Swarm, DEFAULT_SEED, &plan::redeployments(count));
+    #[test]
+    fn overlay_agrees_with_the_model() {
+        run_seeds(Mode::Overlay);
+    }
+
+    #[test]
+    fn redeployments_work_like_the_first_deployment() {
+        let count = std::env::var("WEFT_REDEPLOYMENTS")
+            .map_or(2, |text| text.parse().expect("WEFT_REDEPLOYMENTS is a number"));
+        run(Mode::Swarm, DEFAULT_SEED, &plan::redeployments(count));
+    }
 }

@@ -29,12 +29,6 @@ async fn published_and_egress_connections_survive_upgrade_and_rollback() {
     upgrade_and_roll_back(Release::Last).await;
 }
 
-/// Release 0.2.0 uses another packet mark and other routing rules.
-#[tokio::test(flavor = "multi_thread")]
-async fn published_and_egress_connections_survive_upgrade_and_rollback_to_0_2_0() {
-    upgrade_and_roll_back(Release::V0_2_0).await;
-}
-
 async fn upgrade_and_roll_back(release: Release) {
     let (today, before) = (weft_binary(), release.binary());
     let mut docker = Docker::hosts(1).await;
@@ -71,4 +65,14 @@ async fn upgrade_and_roll_back(release: Release) {
     // rule would let outside traffic into the network.
     docker.testbed.hosts[0].run("sh", &["-c", "! ip -d rule | grep -v 'proto kernel'"]);
     container.remove();
+}
+
+mod tier_long {
+    use super::*;
+
+    /// Release 0.2.0 uses another packet mark and other routing rules.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_and_egress_connections_survive_upgrade_and_rollback_to_0_2_0() {
+        upgrade_and_roll_back(Release::V0_2_0).await;
+    }
 }

@@ -247,47 +247,6 @@ async fn network_and_service_can_be_recreated_immediately() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
-    let mut steps = Distribution::up_to_the_one_under_test();
-    let mut docker = Docker::swarm_of(3, &steps.remove(0)).await;
-    create_network(&docker, 0);
-    docker.engines[0].create_service(&["--name", SERVICE, "--network", NETWORK, "--replicas", "3"]);
-    connected_tasks(&docker, 3).await;
-    let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
-    let before = of_cluster().await.expect("the network");
-    // Add a standalone container, which the engine's restart policy restarts instead of the Swarm.
-    let guest = docker.engines[2].run(&["--network", NETWORK, "--restart", "always"]);
-    for (step, host) in steps.iter().flat_map(|step| [2, 1, 0].map(|host| (step, host))) {
-        // Test both kinds of shutdown. An engine that stops cleanly releases its networks. A killed
-        // engine does not, and requests them again with the calls of its new version.
-        if host == 2 {
-            docker.engines[host].kill()
-        } else {
-            docker.engines[host].stop()
-        }
-        docker.upgrade(host, step).await;
-        docker.agents_know(3).await;
-        let tasks = connected_tasks(&docker, 3).await;
-        eventually("the guest runs", async || guest.runs().then_some(())).await;
-        guest.sandbox().reaches(&addresses(&tasks)).await;
-    }
-    let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
-    assert_eq!(of_cluster().await.expect("the network").id, before.id);
-    // Puts a task on every engine, including those whose tasks were rescheduled.
-    update(&docker, 0, &["--force", "--replicas", "6"]);
-    let tasks = connected_tasks(&docker, 6).await;
-    guest.sandbox().reaches(&addresses(&tasks)).await;
-    guest.remove();
-    docker.engines[0].docker(&["service", "rm", SERVICE]).done();
-    eventually("the network is removed", async || {
-        let removed = docker.engines[0].docker(&["network", "rm", NETWORK]);
-        (removed.code == 0).then_some(())
-    })
-    .await;
-    docker.nothing_is_left_of(&before).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_running_swarm_forms_a_cluster_without_seeds() {
     let docker = Docker::swarm_before_weft().await;
     create_network(&docker, 0);
@@ -314,4 +273,59 @@ async fn a_workers_agent_finds_the_managers_without_a_call_from_its_engine() {
     docker.testbed.hosts[1].kill();
     docker.testbed.hosts[1].start(&["--token-file", &token]);
     docker.agents_know(2).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
+        let mut steps = Distribution::up_to_the_one_under_test();
+        let mut docker = Docker::swarm_of(3, &steps.remove(0)).await;
+        create_network(&docker, 0);
+        docker.engines[0].create_service(&[
+            "--name",
+            SERVICE,
+            "--network",
+            NETWORK,
+            "--replicas",
+            "3",
+        ]);
+        connected_tasks(&docker, 3).await;
+        let of_cluster =
+            async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
+        let before = of_cluster().await.expect("the network");
+        // Add a standalone container, which the engine's restart policy restarts instead of the
+        // Swarm.
+        let guest = docker.engines[2].run(&["--network", NETWORK, "--restart", "always"]);
+        for (step, host) in steps.iter().flat_map(|step| [2, 1, 0].map(|host| (step, host))) {
+            // Test both kinds of shutdown. An engine that stops cleanly releases its networks. A
+            // killed engine does not, and requests them again with the calls of its new version.
+            if host == 2 {
+                docker.engines[host].kill()
+            } else {
+                docker.engines[host].stop()
+            }
+            docker.upgrade(host, step).await;
+            docker.agents_know(3).await;
+            let tasks = connected_tasks(&docker, 3).await;
+            eventually("the guest runs", async || guest.runs().then_some(())).await;
+            guest.sandbox().reaches(&addresses(&tasks)).await;
+        }
+        let of_cluster =
+            async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
+        assert_eq!(of_cluster().await.expect("the network").id, before.id);
+        // Puts a task on every engine, including those whose tasks were rescheduled.
+        update(&docker, 0, &["--force", "--replicas", "6"]);
+        let tasks = connected_tasks(&docker, 6).await;
+        guest.sandbox().reaches(&addresses(&tasks)).await;
+        guest.remove();
+        docker.engines[0].docker(&["service", "rm", SERVICE]).done();
+        eventually("the network is removed", async || {
+            let removed = docker.engines[0].docker(&["network", "rm", NETWORK]);
+            (removed.code == 0).then_some(())
+        })
+        .await;
+        docker.nothing_is_left_of(&before).await;
+    }
 }

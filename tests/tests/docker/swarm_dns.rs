@@ -178,79 +178,84 @@ async fn works_beside_the_last_release(docker: &mut Docker, client: &Sandbox) {
     calls.all_succeeded();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn tasks_get_a_healthy_engines_answers_without_dockers_gossip() {
-    let mut docker = swarm().await;
-    let [_, forwarded] = [1, 2].map(|host| upstream(&docker.testbed.hosts[host]));
-    for network in ["overlay amber", "weft:latest --label=weft.service=x blue", "overlay cyan"] {
-        manage(&docker, &format!("network create --driver={network}"));
-    }
-    let all = "--endpoint-mode=dnsrr --network=amber --network=name=cyan,alias=late";
-    create(&docker, 1, "client", &format!("{all} --network=blue"));
-    let db = "--endpoint-mode=dnsrr --stop-grace-period=10m --network=name=amber,alias=early \
-        --network=name=blue,alias=shared,alias=late --network=cyan";
-    create(&docker, 2, "db", db);
-    let web = "--replicas=2 --network=name=blue,alias=www,alias=shared,alias=early";
-    create(&docker, 2, "my_web", web);
-    create(&docker, 2, "sick", "--network=blue --health-cmd=false --health-start-period=1h");
-    let client = &task(&docker, 1, "client").await.sandbox();
-    answers_equal_the_engines(&docker, client).await;
+mod tier_long {
+    use super::*;
 
-    docker.testbed.hosts[1].finds("label", "network `blue` has an unusable label").await;
-    works_beside_the_last_release(&mut docker, client).await;
-    answers_equal_the_engines(&docker, client).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tasks_get_a_healthy_engines_answers_without_dockers_gossip() {
+        let mut docker = swarm().await;
+        let [_, forwarded] = [1, 2].map(|host| upstream(&docker.testbed.hosts[host]));
+        for network in ["overlay amber", "weft:latest --label=weft.service=x blue", "overlay cyan"]
+        {
+            manage(&docker, &format!("network create --driver={network}"));
+        }
+        let all = "--endpoint-mode=dnsrr --network=amber --network=name=cyan,alias=late";
+        create(&docker, 1, "client", &format!("{all} --network=blue"));
+        let db = "--endpoint-mode=dnsrr --stop-grace-period=10m --network=name=amber,alias=early \
+            --network=name=blue,alias=shared,alias=late --network=cyan";
+        create(&docker, 2, "db", db);
+        let web = "--replicas=2 --network=name=blue,alias=www,alias=shared,alias=early";
+        create(&docker, 2, "my_web", web);
+        create(&docker, 2, "sick", "--network=blue --health-cmd=false --health-start-period=1h");
+        let client = &task(&docker, 1, "client").await.sandbox();
+        answers_equal_the_engines(&docker, client).await;
 
-    // Policies select containers by the names that `weft ps` lists.
-    assert!(docker.testbed.hosts[1].weft(&["ps", "--json"]).stdout.contains("\"www\""));
+        docker.testbed.hosts[1].finds("label", "network `blue` has an unusable label").await;
+        works_beside_the_last_release(&mut docker, client).await;
+        answers_equal_the_engines(&docker, client).await;
 
-    // A stopping task has no names.
-    let db = task(&docker, 2, "db").await;
-    manage(&docker, "service scale --detach db=0");
-    for name in names_of(&db).iter().map(String::as_str).chain(["db.blue", "tasks.db"]) {
-        resolves(client, ENGINE, name, 0).await;
-        resolves(client, WEFT, name, 0).await;
-    }
-    assert!(db.runs());
-    ask(&db.sandbox(), WEFT, "example.test");
-    db.remove();
+        // Policies select containers by the names that `weft ps` lists.
+        assert!(docker.testbed.hosts[1].weft(&["ps", "--json"]).stdout.contains("\"www\""));
 
-    // Without Docker's gossip, and after a restart of the manager's agent.
-    for host in &docker.testbed.hosts {
-        host.nft(BLOCK_GOSSIP).done();
-    }
-    docker.testbed.hosts[0].stop();
-    docker.start_packaged_agent(0).await;
-    let calls = Caller::inside(client.namespace()).goes_on(reaches(client, "www").await);
-    create(&docker, 2, "new", "--network=name=blue,alias=fresh");
-    create(&docker, 2, "plain", "--network=name=blue,alias=direct --endpoint-mode=dnsrr");
-    let update = "service update --detach --no-resolve-image --force --update-parallelism=0";
-    let old = docker.engines[2].tasks("my_web");
-    manage(&docker, &format!("{update} --update-order=start-first my_web"));
-    let replaced = eventually("the tasks are replaced", async || {
-        let tasks = docker.engines[2].tasks("my_web");
-        tasks.iter().all(|new| old.iter().all(|old| old.id != new.id)).then_some(tasks)
-    });
-    let replaced = replaced.await;
-    calls.all_succeeded();
-    let addresses = replaced.iter().map(|task| task.addresses("blue")[0].to_string());
-    assert_eq!(resolves(client, WEFT, "tasks.www", 2).await, addresses.collect());
-    assert_ne!(reaches(client, "fresh").await, reaches(client, "tasks.new").await);
-    assert_eq!(reaches(client, "direct").await, reaches(client, "tasks.plain").await);
-    assert_eq!(ask(client, ENGINE, "new"), Answer::new());
-    let [qualified, name, id, address] = names_of(&replaced[0]);
-    assert_eq!(ask(client, WEFT, &address), [qualified.clone()].into());
-    for name in [qualified, name, id] {
-        assert_eq!(ask(client, WEFT, &name), [address.clone()].into());
-    }
+        // A stopping task has no names.
+        let db = task(&docker, 2, "db").await;
+        manage(&docker, "service scale --detach db=0");
+        for name in names_of(&db).iter().map(String::as_str).chain(["db.blue", "tasks.db"]) {
+            resolves(client, ENGINE, name, 0).await;
+            resolves(client, WEFT, name, 0).await;
+        }
+        assert!(db.runs());
+        ask(&db.sandbox(), WEFT, "example.test");
+        db.remove();
 
-    // Without a manager, the records outlive a worker's agent and resolver.
-    docker.engines[0].kill();
-    docker.testbed.hosts[0].kill();
-    docker.testbed.hosts[1].stop();
-    docker.testbed.hosts[1].kill_resolver();
-    docker.start_packaged_agent(1).await;
-    for name in ["www", "fresh", "direct"] {
-        reaches(client, name).await;
+        // Without Docker's gossip, and after a restart of the manager's agent.
+        for host in &docker.testbed.hosts {
+            host.nft(BLOCK_GOSSIP).done();
+        }
+        docker.testbed.hosts[0].stop();
+        docker.start_packaged_agent(0).await;
+        let calls = Caller::inside(client.namespace()).goes_on(reaches(client, "www").await);
+        create(&docker, 2, "new", "--network=name=blue,alias=fresh");
+        create(&docker, 2, "plain", "--network=name=blue,alias=direct --endpoint-mode=dnsrr");
+        let update = "service update --detach --no-resolve-image --force --update-parallelism=0";
+        let old = docker.engines[2].tasks("my_web");
+        manage(&docker, &format!("{update} --update-order=start-first my_web"));
+        let replaced = eventually("the tasks are replaced", async || {
+            let tasks = docker.engines[2].tasks("my_web");
+            tasks.iter().all(|new| old.iter().all(|old| old.id != new.id)).then_some(tasks)
+        });
+        let replaced = replaced.await;
+        calls.all_succeeded();
+        let addresses = replaced.iter().map(|task| task.addresses("blue")[0].to_string());
+        assert_eq!(resolves(client, WEFT, "tasks.www", 2).await, addresses.collect());
+        assert_ne!(reaches(client, "fresh").await, reaches(client, "tasks.new").await);
+        assert_eq!(reaches(client, "direct").await, reaches(client, "tasks.plain").await);
+        assert_eq!(ask(client, ENGINE, "new"), Answer::new());
+        let [qualified, name, id, address] = names_of(&replaced[0]);
+        assert_eq!(ask(client, WEFT, &address), [qualified.clone()].into());
+        for name in [qualified, name, id] {
+            assert_eq!(ask(client, WEFT, &name), [address.clone()].into());
+        }
+
+        // Without a manager, the records outlive a worker's agent and resolver.
+        docker.engines[0].kill();
+        docker.testbed.hosts[0].kill();
+        docker.testbed.hosts[1].stop();
+        docker.testbed.hosts[1].kill_resolver();
+        docker.start_packaged_agent(1).await;
+        for name in ["www", "fresh", "direct"] {
+            reaches(client, name).await;
+        }
+        assert_eq!(forwarded.try_iter().collect::<Vec<_>>(), ["example.test"]);
     }
-    assert_eq!(forwarded.try_iter().collect::<Vec<_>>(), ["example.test"]);
 }

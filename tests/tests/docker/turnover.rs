@@ -81,63 +81,68 @@ async fn replace(docker: &mut Docker, host: usize, token: &str) {
     pings.lost_nothing().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn docker_node_rm_recovers_all_capacity_and_spares_another_swarm() {
-    let mut docker = Docker::without_weft(NODES + 1).await;
-    docker.join_swarm(1, Role::Manager);
-    docker.join_swarm(2, Role::Worker);
-    let token = docker.testbed.path("token").display().to_string();
-    for host in 0..=NODES {
-        docker.start_packaged_agent(host).await;
-    }
-    docker.weft_swarm(0, &["setup", "--init"]).done();
-    docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
-    for host in 1..NODES {
-        docker.weft_swarm(host, &["setup", "--token-file", &token]).done();
-    }
-    let address = docker.testbed.hosts[OUTSIDER].address();
-    manage(&docker.engines[OUTSIDER], &format!("swarm init --advertise-addr {address}")).await;
-    docker.testbed.join(OUTSIDER).await;
-    let service = "service create --detach --no-resolve-image --endpoint-mode dnsrr --mode global";
-    for line in [
-        "network create --driver weft:latest --ipam-driver weft:latest blue",
-        &format!("{service} --name web --network blue {IMAGE}"),
-    ] {
-        manage(&docker.engines[0], line).await;
-    }
-    let (outsider, _) = identify(&docker, OUTSIDER, 0).await;
-    docker.power_off(OUTSIDER);
+mod tier_long {
+    use super::*;
 
-    // The worker is first, because two managers cannot lose one.
-    for host in [2, 0, 1].repeat(replacement_rounds()) {
-        replace(&mut docker, host, &token).await;
-    }
-    assert!(listed(&docker, 0, outsider).await.is_some(), "the other Swarm's node was removed");
-    docker.start_packaged_agent(OUTSIDER).await;
-    docker.testbed.settled().await;
-    docker.testbed.has_all_capacity().await;
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn docker_node_rm_recovers_all_capacity_and_spares_another_swarm() {
+        let mut docker = Docker::without_weft(NODES + 1).await;
+        docker.join_swarm(1, Role::Manager);
+        docker.join_swarm(2, Role::Worker);
+        let token = docker.testbed.path("token").display().to_string();
+        for host in 0..=NODES {
+            docker.start_packaged_agent(host).await;
+        }
+        docker.weft_swarm(0, &["setup", "--init"]).done();
+        docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
+        for host in 1..NODES {
+            docker.weft_swarm(host, &["setup", "--token-file", &token]).done();
+        }
+        let address = docker.testbed.hosts[OUTSIDER].address();
+        manage(&docker.engines[OUTSIDER], &format!("swarm init --advertise-addr {address}")).await;
+        docker.testbed.join(OUTSIDER).await;
+        let service =
+            "service create --detach --no-resolve-image --endpoint-mode dnsrr --mode global";
+        for line in [
+            "network create --driver weft:latest --ipam-driver weft:latest blue",
+            &format!("{service} --name web --network blue {IMAGE}"),
+        ] {
+            manage(&docker.engines[0], line).await;
+        }
+        let (outsider, _) = identify(&docker, OUTSIDER, 0).await;
+        docker.power_off(OUTSIDER);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_former_swarm_is_no_evidence_against_a_host_with_containers() {
-    let mut docker = Docker::without_weft(1).await;
-    docker.start_packaged_agent(0).await;
-    let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
-    host.weft(&["init"]).done();
-    engine.create_network("blue", &[]);
-    let (id, first) = identify(&docker, 0, 0).await;
-    let declares = async |expected: Option<&String>| {
-        eventually(&format!("the Swarm node is {expected:?}"), async || {
-            listed(&docker, 0, id).await.filter(|node| node.swarm_node.as_ref() == expected)
-        })
-        .await
-    };
-    manage(engine, "swarm leave --force").await;
-    let container = engine.run(&["--network", "blue"]);
-    declares(None).await;
-    container.remove();
-    declares(Some(&first)).await;
-    manage(engine, &format!("swarm init --advertise-addr {}", host.address())).await;
-    engine.run(&["--network", "blue"]);
-    declares(Some(&manage(engine, "node ls --quiet").await)).await;
+        // The worker is first, because two managers cannot lose one.
+        for host in [2, 0, 1].repeat(replacement_rounds()) {
+            replace(&mut docker, host, &token).await;
+        }
+        assert!(listed(&docker, 0, outsider).await.is_some(), "the other Swarm's node was removed");
+        docker.start_packaged_agent(OUTSIDER).await;
+        docker.testbed.settled().await;
+        docker.testbed.has_all_capacity().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_former_swarm_is_no_evidence_against_a_host_with_containers() {
+        let mut docker = Docker::without_weft(1).await;
+        docker.start_packaged_agent(0).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        host.weft(&["init"]).done();
+        engine.create_network("blue", &[]);
+        let (id, first) = identify(&docker, 0, 0).await;
+        let declares = async |expected: Option<&String>| {
+            eventually(&format!("the Swarm node is {expected:?}"), async || {
+                listed(&docker, 0, id).await.filter(|node| node.swarm_node.as_ref() == expected)
+            })
+            .await
+        };
+        manage(engine, "swarm leave --force").await;
+        let container = engine.run(&["--network", "blue"]);
+        declares(None).await;
+        container.remove();
+        declares(Some(&first)).await;
+        manage(engine, &format!("swarm init --advertise-addr {}", host.address())).await;
+        engine.run(&["--network", "blue"]);
+        declares(Some(&manage(engine, "node ls --quiet").await)).await;
+    }
 }

@@ -177,21 +177,25 @@ async fn policies_apply_on_the_fast_path() {
     assert_eq!(sinks.map(|mut sink| sink.count("denied")), [0, 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_survive_a_rollback_and_an_upgrade() {
-    let (mut fixture, _server) = start(Underlay::V4).await;
-    is_accelerated(&fixture).await;
-    let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
-    for binary in [Release::Last.binary(), weft_binary()] {
-        for index in 0..2 {
-            let host = &mut fixture.testbed.hosts[index];
-            host.kill();
-            host.install(&binary);
-            host.start(&[]);
-            host.answers().await;
-            open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
-            paths(&fixture).into_iter().map(connect).for_each(drop);
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_survive_a_rollback_and_an_upgrade() {
+        let (mut fixture, _server) = start(Underlay::V4).await;
+        is_accelerated(&fixture).await;
+        let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
+        for binary in [Release::Last.binary(), weft_binary()] {
+            for index in 0..2 {
+                let host = &mut fixture.testbed.hosts[index];
+                host.kill();
+                host.install(&binary);
+                host.start(&[]);
+                host.answers().await;
+                open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
+                paths(&fixture).into_iter().map(connect).for_each(drop);
+            }
         }
+        is_accelerated(&fixture).await;
     }
-    is_accelerated(&fixture).await;
 }

@@ -60,45 +60,6 @@ async fn no_connection_is_lost_in_a_rolling_restart_of_the_agents() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold() {
-    let mut testbed = Testbed::cluster(NODES).await;
-    testbed.upgrade_to(&Release::Last.binary()).await;
-    let mut fixture = Fixture::on(testbed).await;
-    let mut idle = idle_connection(&fixture).await;
-    fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");
-    let host = &mut fixture.testbed.hosts[1];
-    host.stop();
-    host.install(&weft_binary());
-    host.start(&[]);
-    fixture.testbed.settled().await;
-    // Make the backend drop the test's packets, so that it sends no TCP resets.
-    let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
-                   tcp dport 83-85 drop; }; }'";
-    sh(fixture.web.sandbox.namespace(), silence);
-    let outside = fixture.outside();
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (outside.address(), fixture.nodes()[0].address())
-    else {
-        panic!("an IPv4 underlay");
-    };
-    let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
-    let raw = run_in(&outside.namespace, open).unwrap().unwrap();
-    for (source, port) in (20_000..60_000).flat_map(|one| [8083, 8084, 8085].map(|to| (one, to))) {
-        let mut header = TcpHeader::new(source, port, 1, 1000);
-        header.ack = true;
-        header.checksum = header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).unwrap();
-        // A raw socket does not block when its buffer is full. It fails with ENOBUFS.
-        let send = async || match raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into())
-        {
-            Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => None,
-            sent => Some(sent.unwrap()),
-        };
-        eventually("the segment is sent", send).await;
-    }
-    assert_server_can_speak_first(&mut idle);
-    fixture.nodes()[1].finds_well("host-access").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
     const CLIENT_PORT: u16 = 15_001;
     let fixture = Fixture::new().await;
@@ -118,26 +79,6 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
     }
     let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
     assert!(doctor.contains("connection attempts were dropped"), "{doctor}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_full_flow_table_costs_only_the_heaviest_client_its_connections() {
-    let fixture = Fixture::new().await;
-    let (mut idle, nodes) = (idle_connection(&fixture).await, fixture.nodes());
-    let ports = connections::PORTS.map(|port| format!("-p {port}:{port}")).join(" ");
-    fixture.create_service(&format!("-p 8082:82 -p 8081:80 {ports}"));
-    let (heavy, server) = (&nodes[2], fixture.web.sandbox.namespace());
-    let entrance = nodes[0].address();
-    reporter::reaches(&heavy.namespace, (entrance, 8081).into()).await;
-    let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
-    let client = reporter::open(&heavy.namespace, 0, (entrance, 8082).into(), PATIENCE).unwrap();
-    let mut evicted = (client, listener.unwrap().unwrap().accept().unwrap().0);
-    connections::hold(&heavy.namespace, connections::TOO_MANY, entrance, server);
-    nodes[1].finds("host-access", "container `web` in `blue`").await;
-    assert_server_can_speak_first(&mut idle);
-    // A segment from the client restores an evicted connection.
-    evicted.0.write_all(b"ping").unwrap();
-    assert_server_can_speak_first(&mut evicted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,4 +117,72 @@ async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
     sh(server, "nft delete table ip wall");
 
     reporter::report_of(&open(second, PATIENCE).expect("the port is free")).unwrap();
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold()
+    {
+        let mut testbed = Testbed::cluster(NODES).await;
+        testbed.upgrade_to(&Release::Last.binary()).await;
+        let mut fixture = Fixture::on(testbed).await;
+        let mut idle = idle_connection(&fixture).await;
+        fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");
+        let host = &mut fixture.testbed.hosts[1];
+        host.stop();
+        host.install(&weft_binary());
+        host.start(&[]);
+        fixture.testbed.settled().await;
+        // Make the backend drop the test's packets, so that it sends no TCP resets.
+        let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
+                       tcp dport 83-85 drop; }; }'";
+        sh(fixture.web.sandbox.namespace(), silence);
+        let outside = fixture.outside();
+        let (IpAddr::V4(from), IpAddr::V4(to)) = (outside.address(), fixture.nodes()[0].address())
+        else {
+            panic!("an IPv4 underlay");
+        };
+        let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
+        let raw = run_in(&outside.namespace, open).unwrap().unwrap();
+        for (source, port) in
+            (20_000..60_000).flat_map(|one| [8083, 8084, 8085].map(|to| (one, to)))
+        {
+            let mut header = TcpHeader::new(source, port, 1, 1000);
+            header.ack = true;
+            header.checksum =
+                header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).unwrap();
+            // A raw socket does not block when its buffer is full. It fails with ENOBUFS.
+            let send =
+                async || match raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()) {
+                    Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => None,
+                    sent => Some(sent.unwrap()),
+                };
+            eventually("the segment is sent", send).await;
+        }
+        assert_server_can_speak_first(&mut idle);
+        fixture.nodes()[1].finds_well("host-access").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_full_flow_table_costs_only_the_heaviest_client_its_connections() {
+        let fixture = Fixture::new().await;
+        let (mut idle, nodes) = (idle_connection(&fixture).await, fixture.nodes());
+        let ports = connections::PORTS.map(|port| format!("-p {port}:{port}")).join(" ");
+        fixture.create_service(&format!("-p 8082:82 -p 8081:80 {ports}"));
+        let (heavy, server) = (&nodes[2], fixture.web.sandbox.namespace());
+        let entrance = nodes[0].address();
+        reporter::reaches(&heavy.namespace, (entrance, 8081).into()).await;
+        let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
+        let client =
+            reporter::open(&heavy.namespace, 0, (entrance, 8082).into(), PATIENCE).unwrap();
+        let mut evicted = (client, listener.unwrap().unwrap().accept().unwrap().0);
+        connections::hold(&heavy.namespace, connections::TOO_MANY, entrance, server);
+        nodes[1].finds("host-access", "container `web` in `blue`").await;
+        assert_server_can_speak_first(&mut idle);
+        // A segment from the client restores an evicted connection.
+        evicted.0.write_all(b"ping").unwrap();
+        assert_server_can_speak_first(&mut evicted);
+    }
 }

@@ -82,12 +82,16 @@ async fn a_node_without_ebpf_is_named_and_services_keep_working() {
     reporter::reaches(client.namespace(), (service.addresses[0], PORT).into()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_reports_an_ipv6_port_of_an_ipv4_network_after_an_upgrade() {
-    let mut testbed = Testbed::cluster(1).await;
-    testbed.upgrade_to(&Release::Last.binary()).await;
-    weft(&testbed.hosts[0], "network create blue").done();
-    weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
-    testbed.upgrade_to(&weft_binary()).await;
-    testbed.hosts[0].finds("host-access", "has no IPv6 subnet").await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_reports_an_ipv6_port_of_an_ipv4_network_after_an_upgrade() {
+        let mut testbed = Testbed::cluster(1).await;
+        testbed.upgrade_to(&Release::Last.binary()).await;
+        weft(&testbed.hosts[0], "network create blue").done();
+        weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
+        testbed.upgrade_to(&weft_binary()).await;
+        testbed.hosts[0].finds("host-access", "has no IPv6 subnet").await;
+    }
 }

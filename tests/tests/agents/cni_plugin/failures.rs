@@ -267,39 +267,43 @@ const CONTAINERS: usize = 1000;
 /// The number of concurrent containers.
 const CONCURRENCY: usize = 50;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_containers_come_and_go_in_parallel_without_a_leak() {
-    let testbed = Testbed::cluster(3).await;
-    let runtimes: Vec<_> = (0..3)
-        .map(|host| {
-            let runtime = Runtime::on(&testbed, host);
-            let list = runtime.list("pods", NEWEST, json!({"subnet": "10.76.0.0/20"}), &[]);
-            (runtime, list)
-        })
-        .collect();
-    let (next, in_use) = (AtomicUsize::new(0), Mutex::default());
-    std::thread::scope(|scope| {
-        for _ in 0..CONCURRENCY {
-            scope.spawn(|| churn(&testbed, &runtimes, &next, &in_use));
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_thousand_containers_come_and_go_in_parallel_without_a_leak() {
+        let testbed = Testbed::cluster(3).await;
+        let runtimes: Vec<_> = (0..3)
+            .map(|host| {
+                let runtime = Runtime::on(&testbed, host);
+                let list = runtime.list("pods", NEWEST, json!({"subnet": "10.76.0.0/20"}), &[]);
+                (runtime, list)
+            })
+            .collect();
+        let (next, in_use) = (AtomicUsize::new(0), Mutex::default());
+        std::thread::scope(|scope| {
+            for _ in 0..CONCURRENCY {
+                scope.spawn(|| churn(&testbed, &runtimes, &next, &in_use));
+            }
+        });
+        for host in &testbed.hosts {
+            assert_eq!(attached(host).await, 0);
+            let entries = std::fs::read_dir(host.run_dir().join("cni-detached"));
+            assert_eq!(entries.into_iter().flatten().count(), 0);
         }
-    });
-    for host in &testbed.hosts {
-        assert_eq!(attached(host).await, 0);
-        let entries = std::fs::read_dir(host.run_dir().join("cni-detached"));
-        assert_eq!(entries.into_iter().flatten().count(), 0);
-    }
-    eventually("the network goes", async || {
-        testbed.hosts[0].client.delete_network("pods", HeldByEngine::Refuse).await.ok()
-    })
-    .await;
-    for host in &testbed.hosts {
-        eventually(&format!("nothing is left on {}", host.name), async || {
-            host.kernel().await.is_clean().then_some(())
+        eventually("the network goes", async || {
+            testbed.hosts[0].client.delete_network("pods", HeldByEngine::Refuse).await.ok()
         })
         .await;
-    }
-    for (runtime, _) in &runtimes {
-        let results = std::fs::read_dir(runtime.cache.join("results")).expect("the cache");
-        assert_eq!(results.count(), 0);
+        for host in &testbed.hosts {
+            eventually(&format!("nothing is left on {}", host.name), async || {
+                host.kernel().await.is_clean().then_some(())
+            })
+            .await;
+        }
+        for (runtime, _) in &runtimes {
+            let results = std::fs::read_dir(runtime.cache.join("results")).expect("the cache");
+            assert_eq!(results.count(), 0);
+        }
     }
 }

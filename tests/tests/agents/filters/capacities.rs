@@ -178,24 +178,28 @@ async fn a_limit_below_the_current_use_is_refused_and_the_previous_one_applies()
     ran.fails(2, "a number from 2048 to 524288");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn limits_stay_in_an_upgrade_and_resized_maps_survive_a_rollback() {
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..2 {
-        let host = testbed.add_host().await;
-        testbed.hosts[host].install(&Release::Last.binary());
-    }
-    testbed.found(&[]).await;
-    let mut fixture = Fixture::on(testbed).await;
-    let (mut idle, flood) = (fixture.idle_flows().await, fixture.flood());
-    preload(&mut fixture.testbed, include_str!("small_host.c"));
-    assert_eq!(fixture.resize("max_flows = 4096").await.max_connections, 98_304);
-    idle.assert_open();
-    assert!(fixture.resize(SMALLEST).await.bytes <= SMALL_HOST_BYTES_MAX);
-    for program in [Release::Last.binary(), weft_binary()] {
-        fixture.testbed.upgrade_to(&program).await;
-        fixture.assert_working(&fixture.connect().await).await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn limits_stay_in_an_upgrade_and_resized_maps_survive_a_rollback() {
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].install(&Release::Last.binary());
+        }
+        testbed.found(&[]).await;
+        let mut fixture = Fixture::on(testbed).await;
+        let (mut idle, flood) = (fixture.idle_flows().await, fixture.flood());
+        preload(&mut fixture.testbed, include_str!("small_host.c"));
+        assert_eq!(fixture.resize("max_flows = 4096").await.max_connections, 98_304);
         idle.assert_open();
+        assert!(fixture.resize(SMALLEST).await.bytes <= SMALL_HOST_BYTES_MAX);
+        for program in [Release::Last.binary(), weft_binary()] {
+            fixture.testbed.upgrade_to(&program).await;
+            fixture.assert_working(&fixture.connect().await).await;
+            idle.assert_open();
+        }
+        assert!(flood.end() > 0);
     }
-    assert!(flood.end() > 0);
 }

@@ -66,40 +66,6 @@ async fn a_connecting_client_reaches_another_backend_when_it_retransmits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_outlive_a_flood_of_other_flows() {
-    let mut fixture = Fixture::new().await;
-    let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
-    let service = fixture.service()[0];
-    client.reaches(service, &["far"]).await;
-    let server = backend.sandbox.namespace();
-    let listener = run_in(server, || TcpListener::bind(("0.0.0.0", PORT + 1))).unwrap().unwrap();
-    let connect = || {
-        let to = (service.ip(), PORT + 1).into();
-        let stream = reporter::open(client.sandbox.namespace(), 0, to, PATIENCE).unwrap();
-        (stream, listener.accept().unwrap().0)
-    };
-    // The server sends first, because the client's segment would restore an evicted flow.
-    let assert_open = |(client, server): &mut (TcpStream, TcpStream)| {
-        server.write_all(b"push").expect("the connection is open");
-        client.read_exact(&mut [0; 4]).expect("the data arrives");
-    };
-    let mut idle = connect();
-    let heavy = fixture.testbed.container(0, "heavy", "blue");
-    reporter::reaches(heavy.namespace(), service).await;
-    let hold = |ports| connections::hold(heavy.namespace(), ports, service.ip(), server);
-    // Even without an agent, more connections than the table holds leave room for other clients.
-    fixture.testbed.hosts[0].freeze();
-    hold(2000..35_000);
-    let mut late = connect();
-    hold(35_000..41_000);
-    assert_open(&mut late);
-    fixture.testbed.hosts[0].thaw();
-    fixture.testbed.hosts[0].finds("services", "container `heavy` in `blue`").await;
-    assert_open(&mut idle);
-    assert_open(&mut late);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_direct_connection_that_is_older_than_the_service_keeps_its_port() {
     let fixture = Fixture::new().await;
     let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
@@ -132,5 +98,45 @@ async fn overlapping_udp_requests_get_replies_from_the_addresses_that_they_went_
     for (source, to) in sources.into_iter().zip(targets) {
         far.send_to(b"reply", source).expect("a route");
         assert_eq!(receive(&near), to);
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_connections_outlive_a_flood_of_other_flows() {
+        let mut fixture = Fixture::new().await;
+        let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+        let service = fixture.service()[0];
+        client.reaches(service, &["far"]).await;
+        let server = backend.sandbox.namespace();
+        let listener =
+            run_in(server, || TcpListener::bind(("0.0.0.0", PORT + 1))).unwrap().unwrap();
+        let connect = || {
+            let to = (service.ip(), PORT + 1).into();
+            let stream = reporter::open(client.sandbox.namespace(), 0, to, PATIENCE).unwrap();
+            (stream, listener.accept().unwrap().0)
+        };
+        // The server sends first, because the client's segment would restore an evicted flow.
+        let assert_open = |(client, server): &mut (TcpStream, TcpStream)| {
+            server.write_all(b"push").expect("the connection is open");
+            client.read_exact(&mut [0; 4]).expect("the data arrives");
+        };
+        let mut idle = connect();
+        let heavy = fixture.testbed.container(0, "heavy", "blue");
+        reporter::reaches(heavy.namespace(), service).await;
+        let hold = |ports| connections::hold(heavy.namespace(), ports, service.ip(), server);
+        // Even without an agent, more connections than the table holds leave room for other
+        // clients.
+        fixture.testbed.hosts[0].freeze();
+        hold(2000..35_000);
+        let mut late = connect();
+        hold(35_000..41_000);
+        assert_open(&mut late);
+        fixture.testbed.hosts[0].thaw();
+        fixture.testbed.hosts[0].finds("services", "container `heavy` in `blue`").await;
+        assert_open(&mut idle);
+        assert_open(&mut late);
     }
 }

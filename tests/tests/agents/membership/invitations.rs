@@ -224,32 +224,36 @@ async fn invalid_and_excess_invitations_are_refused() {
     assert_eq!(listed(issuer).len(), 256);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn invitations_work_during_an_upgrade_and_survive_a_rollback() {
-    let (old, new) = (Release::Last.binary(), weft_binary());
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..2 {
-        let host = testbed.add_host().await;
-        testbed.hosts[host].install(&old);
-    }
-    testbed.found(&[]).await;
-    let mut testbed = with_newcomers(testbed, 2).await;
-    testbed.hosts[0].install(&new);
-    restart(&mut testbed.hosts[0]).await;
-    let [used, unused] = ["used", "unused"].map(|name| invite(&testbed, name, &[]));
-    accept(&testbed.hosts[2], &used).done();
-    testbed.hosts[1].is_one_of(3).await;
+mod tier_long {
+    use super::*;
 
-    for host in [0, 2] {
-        testbed.hosts[host].install(&old);
-        restart(&mut testbed.hosts[host]).await;
-        testbed.hosts[host].is_one_of(3).await;
-    }
-    accept(&testbed.hosts[3], &unused).fails(1, "does not support invitations");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn invitations_work_during_an_upgrade_and_survive_a_rollback() {
+        let (old, new) = (Release::Last.binary(), weft_binary());
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].install(&old);
+        }
+        testbed.found(&[]).await;
+        let mut testbed = with_newcomers(testbed, 2).await;
+        testbed.hosts[0].install(&new);
+        restart(&mut testbed.hosts[0]).await;
+        let [used, unused] = ["used", "unused"].map(|name| invite(&testbed, name, &[]));
+        accept(&testbed.hosts[2], &used).done();
+        testbed.hosts[1].is_one_of(3).await;
 
-    testbed.hosts[0].install(&new);
-    restart(&mut testbed.hosts[0]).await;
-    accept(&testbed.hosts[3], &used).fails(1, "already used");
-    accept(&testbed.hosts[3], &unused).done();
-    testbed.hosts[1].is_one_of(4).await;
+        for host in [0, 2] {
+            testbed.hosts[host].install(&old);
+            restart(&mut testbed.hosts[host]).await;
+            testbed.hosts[host].is_one_of(3).await;
+        }
+        accept(&testbed.hosts[3], &unused).fails(1, "does not support invitations");
+
+        testbed.hosts[0].install(&new);
+        restart(&mut testbed.hosts[0]).await;
+        accept(&testbed.hosts[3], &used).fails(1, "already used");
+        accept(&testbed.hosts[3], &unused).done();
+        testbed.hosts[1].is_one_of(4).await;
+    }
 }

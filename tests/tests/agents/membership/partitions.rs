@@ -99,40 +99,6 @@ async fn a_name_that_two_networks_have_refers_to_the_hosts_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.hosts[1].stop();
-    testbed.hosts[1].install(&Release::Last.binary());
-    testbed.hosts[1].start(&[]);
-    testbed.settled().await;
-    let hosts = &testbed.hosts;
-    weft(&hosts[1], "network create spare").done();
-    split(&testbed).await;
-    let policy = |port: usize| {
-        format!(
-            "network: blue\nisolate: {{ingress: all}}\nallow: [{{from: all, to: all, ports: {port}}}]"
-        )
-    };
-    let mut sides = Vec::new();
-    for (index, host) in hosts.iter().enumerate() {
-        weft(host, &format!("network create blue --subnet 10.7{index}.0.0/24")).done();
-        let (db, endpoint) = testbed.attach(index, "blue", &format!("db{index}")).await;
-        let (client, _) = testbed.attach(index, "blue", &format!("client{index}")).await;
-        host.apply_policy(&policy(80 + index), &[]).done();
-        let servers = [80, 81, 82].map(|port| Reporter::start(db.namespace(), "db", port));
-        sides.push((client, addresses(&endpoint)[0], servers, db));
-    }
-    heal(&testbed).await;
-    hosts[0].finds("network blue", "is frozen").await;
-    hosts[0].enforce(&policy(82));
-    for ((client, db, ..), closed) in sides.iter().zip([80, 81]) {
-        reporter::reaches(client.namespace(), (*db, 82).into()).await;
-        reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
-            .unwrap_err();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_host_has_only_one_of_two_networks_with_the_same_subnet() {
     let mut testbed = Testbed::cluster(2).await;
     let outside = testbed.add_host().await;
@@ -287,5 +253,43 @@ async fn doctor_reports_a_second_cluster_with_the_same_id_until_it_has_rejoined(
     accept(&testbed.hosts[1], &invite(&testbed, "invitation", &[])).done();
     for host in &testbed.hosts {
         host.finds_well("cluster").await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.hosts[1].stop();
+        testbed.hosts[1].install(&Release::Last.binary());
+        testbed.hosts[1].start(&[]);
+        testbed.settled().await;
+        let hosts = &testbed.hosts;
+        weft(&hosts[1], "network create spare").done();
+        split(&testbed).await;
+        let policy = |port: usize| {
+            format!(
+                "network: blue\nisolate: {{ingress: all}}\nallow: [{{from: all, to: all, ports: {port}}}]"
+            )
+        };
+        let mut sides = Vec::new();
+        for (index, host) in hosts.iter().enumerate() {
+            weft(host, &format!("network create blue --subnet 10.7{index}.0.0/24")).done();
+            let (db, endpoint) = testbed.attach(index, "blue", &format!("db{index}")).await;
+            let (client, _) = testbed.attach(index, "blue", &format!("client{index}")).await;
+            host.apply_policy(&policy(80 + index), &[]).done();
+            let servers = [80, 81, 82].map(|port| Reporter::start(db.namespace(), "db", port));
+            sides.push((client, addresses(&endpoint)[0], servers, db));
+        }
+        heal(&testbed).await;
+        hosts[0].finds("network blue", "is frozen").await;
+        hosts[0].enforce(&policy(82));
+        for ((client, db, ..), closed) in sides.iter().zip([80, 81]) {
+            reporter::reaches(client.namespace(), (*db, 82).into()).await;
+            reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
+                .unwrap_err();
+        }
     }
 }

@@ -123,64 +123,68 @@ async fn a_container_is_detached_if_its_address_came_from_a_removed_node_in_a_pa
     loser.reaches(&[address]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_node_joins_a_new_cluster_and_suspends_removals_until_an_upgrade() {
-    let older = Release::V0_3_0.binary();
-    let mut testbed = Testbed::configured(3, DISPOSABLE).await;
-    testbed.has_voters(3).await;
-    let pair = Pair::attach(&testbed).await;
-    let old = testbed.add_host().await;
-    testbed.hosts[old].install(&older);
-    start(&mut testbed.hosts[old], &[]).await;
-    join(&testbed.hosts[old], &token_file(&testbed, "token"), &testbed.hosts[0]).done();
-    let (sandbox, _) = testbed.attach(old, "blue", "old").await;
-    sandbox.reaches(&[pair.server]).await;
-    let (pings, dead) = (sandbox.stream_to(pair.server), node_id(&testbed.hosts[2]).await);
-    testbed.hosts[2].kill();
-    sees_failed(&testbed.hosts[0], dead).await;
-    testbed.hosts[0].finds("quorum", "automatic removal is suspended").await;
-    // Nothing must happen when the node's time is up.
-    tokio::time::sleep(std::time::Duration::from_secs(14)).await;
-    sees_failed(&testbed.hosts[0], dead).await;
-    install(&mut testbed, old, &weft_binary()).await;
-    testbed.hosts[0].reports_removal(dead, "forget_after_seconds").await;
-    testbed.has_voters(3).await;
-    testbed.has_all_capacity().await;
-    pings.lost_nothing().await;
-}
+mod tier_long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_command_enables_the_quorum_after_an_upgrade_and_rollbacks_work() {
-    let (older, newer) = (Release::V0_3_0.binary(), weft_binary());
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..3 {
-        let host = testbed.add_host().await;
-        testbed.hosts[host].install(&older);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_node_joins_a_new_cluster_and_suspends_removals_until_an_upgrade() {
+        let older = Release::V0_3_0.binary();
+        let mut testbed = Testbed::configured(3, DISPOSABLE).await;
+        testbed.has_voters(3).await;
+        let pair = Pair::attach(&testbed).await;
+        let old = testbed.add_host().await;
+        testbed.hosts[old].install(&older);
+        start(&mut testbed.hosts[old], &[]).await;
+        join(&testbed.hosts[old], &token_file(&testbed, "token"), &testbed.hosts[0]).done();
+        let (sandbox, _) = testbed.attach(old, "blue", "old").await;
+        sandbox.reaches(&[pair.server]).await;
+        let (pings, dead) = (sandbox.stream_to(pair.server), node_id(&testbed.hosts[2]).await);
+        testbed.hosts[2].kill();
+        sees_failed(&testbed.hosts[0], dead).await;
+        testbed.hosts[0].finds("quorum", "automatic removal is suspended").await;
+        // Nothing must happen when the node's time is up.
+        tokio::time::sleep(std::time::Duration::from_secs(14)).await;
+        sees_failed(&testbed.hosts[0], dead).await;
+        install(&mut testbed, old, &weft_binary()).await;
+        testbed.hosts[0].reports_removal(dead, "forget_after_seconds").await;
+        testbed.has_voters(3).await;
+        testbed.has_all_capacity().await;
+        pings.lost_nothing().await;
     }
-    testbed.found(&[]).await;
-    let pair = Pair::attach(&testbed).await;
-    let pings = pair.client.stream_to(pair.server);
-    testbed.upgrade_to(&newer).await;
-    let doctor = weft(&testbed.hosts[0], "doctor");
-    assert!(doctor.code == 0 && doctor.stdout.contains("`weft quorum enable`"), "{doctor:?}");
-    install(&mut testbed, 1, &older).await;
-    testbed.hosts[0].finds_well("quorum").await;
-    weft(&testbed.hosts[0], "quorum enable").refuses(&["0.3.0 or earlier runs on `h2`"]);
-    assert_eq!(automatic_removal(&testbed.hosts[0]), "disabled");
-    install(&mut testbed, 1, &newer).await;
-    testbed.hosts[0].finds("quorum", "not enabled").await;
-    for host in &testbed.hosts {
-        weft(host, "quorum enable").done();
-        assert_eq!(automatic_removal(host), "active");
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_command_enables_the_quorum_after_an_upgrade_and_rollbacks_work() {
+        let (older, newer) = (Release::V0_3_0.binary(), weft_binary());
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        for _ in 0..3 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].install(&older);
+        }
+        testbed.found(&[]).await;
+        let pair = Pair::attach(&testbed).await;
+        let pings = pair.client.stream_to(pair.server);
+        testbed.upgrade_to(&newer).await;
+        let doctor = weft(&testbed.hosts[0], "doctor");
+        assert!(doctor.code == 0 && doctor.stdout.contains("`weft quorum enable`"), "{doctor:?}");
+        install(&mut testbed, 1, &older).await;
+        testbed.hosts[0].finds_well("quorum").await;
+        weft(&testbed.hosts[0], "quorum enable").refuses(&["0.3.0 or earlier runs on `h2`"]);
+        assert_eq!(automatic_removal(&testbed.hosts[0]), "disabled");
+        install(&mut testbed, 1, &newer).await;
+        testbed.hosts[0].finds("quorum", "not enabled").await;
+        for host in &testbed.hosts {
+            weft(host, "quorum enable").done();
+            assert_eq!(automatic_removal(host), "active");
+        }
+        for program in [&older, &newer] {
+            install(&mut testbed, 1, program).await;
+        }
+        testbed.has_voters(3).await;
+        let dead = node_id(&testbed.hosts[2]).await;
+        testbed.hosts[2].kill();
+        sees_failed(&testbed.hosts[1], dead).await;
+        weft(&testbed.hosts[1], "forget --failed").done();
+        testbed.hosts[0].reports_removal(dead, "`weft forget`").await;
+        pings.lost_nothing().await;
     }
-    for program in [&older, &newer] {
-        install(&mut testbed, 1, program).await;
-    }
-    testbed.has_voters(3).await;
-    let dead = node_id(&testbed.hosts[2]).await;
-    testbed.hosts[2].kill();
-    sees_failed(&testbed.hosts[1], dead).await;
-    weft(&testbed.hosts[1], "forget --failed").done();
-    testbed.hosts[0].reports_removal(dead, "`weft forget`").await;
-    pings.lost_nothing().await;
 }

@@ -94,45 +94,54 @@ impl Fleet {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn disposable_hosts_are_removed_and_an_absent_permanent_host_keeps_its_addresses() {
-    let mut fleet = Fleet::create(DISPOSABLE, "10.200.0.0/24").await;
-    let absent = fleet.launch(&[]).await;
-    fleet.testbed.hosts[absent.host].kill();
-    let is_removed = async |host: &Host, id| host.reports_removal(id, "forget_after_seconds").await;
-    for step in 0..3 * replacement_rounds() {
-        // The new host joins after the removal, before the failure is detected, or in between.
-        let pause = async |host: &Host, id| match step % 3 {
-            0 => is_removed(host, id).await,
-            1 => {}
-            _ => sees_failed(host, id).await,
-        };
-        let old = fleet.replace(pause).await;
-        weft(fleet.oldest(), &format!("network create n{step}")).done();
-        if step % 3 == 2 {
-            is_removed(fleet.oldest(), old).await;
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn disposable_hosts_are_removed_and_an_absent_permanent_host_keeps_its_addresses() {
+        let mut fleet = Fleet::create(DISPOSABLE, "10.200.0.0/24").await;
+        let absent = fleet.launch(&[]).await;
+        fleet.testbed.hosts[absent.host].kill();
+        let is_removed =
+            async |host: &Host, id| host.reports_removal(id, "forget_after_seconds").await;
+        for step in 0..3 * replacement_rounds() {
+            // The new host joins after the removal, before the failure is detected, or in between.
+            let pause = async |host: &Host, id| match step % 3 {
+                0 => is_removed(host, id).await,
+                1 => {}
+                _ => sees_failed(host, id).await,
+            };
+            let old = fleet.replace(pause).await;
+            weft(fleet.oldest(), &format!("network create n{step}")).done();
+            if step % 3 == 2 {
+                is_removed(fleet.oldest(), old).await;
+            }
         }
+        start(&mut fleet.testbed.hosts[absent.host], &[]).await;
+        fleet.testbed.settled().await;
+        assert_eq!(node_id(&fleet.testbed.hosts[absent.host]).await, absent.id);
+        for instance in &fleet.instances {
+            instance.sandbox.reaches(&[absent.address]).await;
+        }
+        fleet.has_all_capacity().await;
     }
-    start(&mut fleet.testbed.hosts[absent.host], &[]).await;
-    fleet.testbed.settled().await;
-    assert_eq!(node_id(&fleet.testbed.hosts[absent.host]).await, absent.id);
-    for instance in &fleet.instances {
-        instance.sandbox.reaches(&[absent.address]).await;
-    }
-    fleet.has_all_capacity().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_unforced_command_recovers_everything_after_nine_replacements() {
-    let mut fleet = Fleet::create(PERMANENT, "10.200.0.0/16").await;
-    let mut dead = Vec::new();
-    for _ in 0..9 {
-        dead.push(fleet.replace(async |host, id| sees_failed(host, id).await).await);
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_unforced_command_recovers_everything_after_nine_replacements() {
+        let mut fleet = Fleet::create(PERMANENT, "10.200.0.0/16").await;
+        let mut dead = Vec::new();
+        for _ in 0..9 {
+            dead.push(fleet.replace(async |host, id| sees_failed(host, id).await).await);
+        }
+        let pings = fleet.instances[0].sandbox.stream_to(fleet.instances[1].address);
+        let forgot = weft(fleet.oldest(), "forget --failed");
+        assert!(forgot.stderr.contains("forgot 9 node(s)"), "{forgot:?}");
+        fleet.oldest().reports_removal(dead[0], "`weft forget`").await;
+        fleet.has_all_capacity().await;
+        pings.lost_nothing().await;
     }
-    let pings = fleet.instances[0].sandbox.stream_to(fleet.instances[1].address);
-    let forgot = weft(fleet.oldest(), "forget --failed");
-    assert!(forgot.stderr.contains("forgot 9 node(s)"), "{forgot:?}");
-    fleet.oldest().reports_removal(dead[0], "`weft forget`").await;
-    fleet.has_all_capacity().await;
-    pings.lost_nothing().await;
 }

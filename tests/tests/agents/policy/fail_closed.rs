@@ -14,55 +14,6 @@ use crate::port_filter::launcher_without_bpf;
 const NONE: [&str; 0] = [];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restarts_and_a_thousand_changes_neither_leak_nor_lose_a_datagram() {
-    let mut fixture = Fixture::new().await;
-    let limited = "blue -o weft.endpoint.egress_rate=100000000";
-    let neighbour = fixture.testbed.container(1, "neighbour", limited);
-    let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
-    fixture.host().enforce(POLICY);
-    let allowed = Sender::start(fixture.web.namespace(), to, ("web", PAUSE));
-    let denied =
-        [&fixture.intruder, &neighbour].map(|it| Sender::start(it.namespace(), to, ("no", PAUSE)));
-    // Each variant has other classes, so a packet judged by two at once gets a wrong verdict.
-    let variants = [
-        "isolate: {ingress: all}\nallow: [{from: name:web, to: name:db}]",
-        "deny: [{from: [name:intruder, name:neighbour], to: containers}]",
-        "deny: [{from: all, except_from: label:role=web, to: name:db, ports: 1-9999/udp}]",
-    ];
-    for (change, variant) in variants.iter().cycle().take(1000).enumerate() {
-        let policy = file::parse(&format!("network: blue\n{variant}"), Some("test")).unwrap();
-        let client = &fixture.testbed.hosts[change % 2].client;
-        let applied = Policies(client)
-            .apply(&ApplyRequest { policy, dry_run: false, before_network: false })
-            .await
-            .unwrap();
-        assert_eq!(applied.pending, []);
-    }
-    for (host, is_killed) in [(1, true), (0, true), (0, false), (1, false)] {
-        let host = &mut fixture.testbed.hosts[host];
-        if is_killed {
-            host.kill()
-        } else {
-            host.stop()
-        }
-        host.run("nft", &["flush", "ruleset"]);
-        let before = sink.count("web");
-        sink.receives("web", before + 50).await;
-        host.start(&[]);
-        fixture.testbed.settled().await;
-    }
-    // An agent that restarts while its peer is down must remember the peer's containers.
-    fixture.testbed.hosts.iter_mut().for_each(|host| host.kill());
-    fixture.testbed.hosts[1].start(&[]);
-    fixture.testbed.hosts[1].answers().await;
-    let before = sink.count("web");
-    sink.receives("web", before + 100).await;
-    assert!(denied.map(Sender::end).iter().all(|sent| *sent > 1000));
-    sink.receives("web", allowed.end()).await;
-    assert_eq!(fixture.leaks(&mut sink).await, NONE);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_container_is_filtered_from_its_first_packet() {
     let fixture = Fixture::new().await;
     let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
@@ -159,4 +110,57 @@ async fn removed_filters_are_restored_and_a_removed_policy_leaves_none() {
     weft(fixture.host(), "policy rm test").done();
     assert_eq!(filters(), 0);
     fixture.intruder.sandbox.reaches(&fixture.db.addresses).await;
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn restarts_and_a_thousand_changes_neither_leak_nor_lose_a_datagram() {
+        let mut fixture = Fixture::new().await;
+        let limited = "blue -o weft.endpoint.egress_rate=100000000";
+        let neighbour = fixture.testbed.container(1, "neighbour", limited);
+        let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
+        fixture.host().enforce(POLICY);
+        let allowed = Sender::start(fixture.web.namespace(), to, ("web", PAUSE));
+        let denied = [&fixture.intruder, &neighbour]
+            .map(|it| Sender::start(it.namespace(), to, ("no", PAUSE)));
+        // Each variant has other classes, so a packet judged by two at once gets a wrong verdict.
+        let variants = [
+            "isolate: {ingress: all}\nallow: [{from: name:web, to: name:db}]",
+            "deny: [{from: [name:intruder, name:neighbour], to: containers}]",
+            "deny: [{from: all, except_from: label:role=web, to: name:db, ports: 1-9999/udp}]",
+        ];
+        for (change, variant) in variants.iter().cycle().take(1000).enumerate() {
+            let policy = file::parse(&format!("network: blue\n{variant}"), Some("test")).unwrap();
+            let client = &fixture.testbed.hosts[change % 2].client;
+            let applied = Policies(client)
+                .apply(&ApplyRequest { policy, dry_run: false, before_network: false })
+                .await
+                .unwrap();
+            assert_eq!(applied.pending, []);
+        }
+        for (host, is_killed) in [(1, true), (0, true), (0, false), (1, false)] {
+            let host = &mut fixture.testbed.hosts[host];
+            if is_killed {
+                host.kill()
+            } else {
+                host.stop()
+            }
+            host.run("nft", &["flush", "ruleset"]);
+            let before = sink.count("web");
+            sink.receives("web", before + 50).await;
+            host.start(&[]);
+            fixture.testbed.settled().await;
+        }
+        // An agent that restarts while its peer is down must remember the peer's containers.
+        fixture.testbed.hosts.iter_mut().for_each(|host| host.kill());
+        fixture.testbed.hosts[1].start(&[]);
+        fixture.testbed.hosts[1].answers().await;
+        let before = sink.count("web");
+        sink.receives("web", before + 100).await;
+        assert!(denied.map(Sender::end).iter().all(|sent| *sent > 1000));
+        sink.receives("web", allowed.end()).await;
+        assert_eq!(fixture.leaks(&mut sink).await, NONE);
+    }
 }

@@ -39,41 +39,6 @@ fn passes(mut from: &TcpStream, mut to: &TcpStream, timeout: std::time::Duration
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revoked_connections_stay_ended_and_idle_ones_outlive_100_000_other_flows() {
-    let fixture = Fixture::new().await;
-    let Fixture { web, intruder, db, .. } = &fixture;
-    let policy = POLICY.replace("[5432,", "[5432, 50000,");
-    // These are older than the policy filter. The high ports do not show which end is the server.
-    let mut kept = vec![connect(web, db, PORT), connect(web, db, 50_000), connect(db, web, 80)];
-    let mut revoked = vec![connect(intruder, db, 81), connect(intruder, db, 32_769)];
-    fixture.host().enforce(&policy.replace("[5432,", "[5432, 82, 61001,"));
-    revoked.extend([connect(web, db, 82), connect(web, db, 61_001)]);
-    fixture.host().enforce(&policy);
-    // Only the flow table shows that `db` is the client of this connection.
-    kept.push(connect(db, web, 61_002));
-    let check =
-        || {
-            assert!(kept.iter().all(|[client, server]| passes(server, client, PATIENCE)
-                && passes(client, server, PATIENCE)));
-            for [client, server] in &revoked {
-                assert!(
-                    !passes(server, client, ATTEMPT / 4) && !passes(client, server, ATTEMPT / 4),
-                    "{server:?}"
-                );
-            }
-        };
-    check();
-    let heavy = fixture.testbed.container(1, "heavy", "blue");
-    heavy.sandbox.reaches(&web.addresses).await;
-    connections::hold(heavy.namespace(), connections::TOO_MANY, web.addresses[0], web.namespace());
-    check();
-    for host in &fixture.testbed.hosts {
-        host.finds("policy", "container `heavy` in `blue`").await;
-    }
-    check();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn replies_fragments_and_errors_of_a_service_pass_on_one_host_and_two() {
     for db_host in [0, 1] {
         let fixture = Fixture::on(Testbed::cluster(2).await, db_host).await;
@@ -158,4 +123,48 @@ async fn a_connection_to_a_high_port_that_predates_the_audit_is_learned_and_surv
     assert_eq!(rules, ["  - {from: name:web, to: name:db, ports: [5432/tcp, 65000/tcp]}"]);
     host.enforce(&learned);
     assert!(passes(&server, &client, PATIENCE) && passes(&client, &server, PATIENCE));
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn revoked_connections_stay_ended_and_idle_ones_outlive_100_000_other_flows() {
+        let fixture = Fixture::new().await;
+        let Fixture { web, intruder, db, .. } = &fixture;
+        let policy = POLICY.replace("[5432,", "[5432, 50000,");
+        // These are older than the policy filter. The high ports do not show which end is the
+        // server.
+        let mut kept = vec![connect(web, db, PORT), connect(web, db, 50_000), connect(db, web, 80)];
+        let mut revoked = vec![connect(intruder, db, 81), connect(intruder, db, 32_769)];
+        fixture.host().enforce(&policy.replace("[5432,", "[5432, 82, 61001,"));
+        revoked.extend([connect(web, db, 82), connect(web, db, 61_001)]);
+        fixture.host().enforce(&policy);
+        // Only the flow table shows that `db` is the client of this connection.
+        kept.push(connect(db, web, 61_002));
+        let check = || {
+            assert!(kept.iter().all(|[client, server]| passes(server, client, PATIENCE)
+                && passes(client, server, PATIENCE)));
+            for [client, server] in &revoked {
+                assert!(
+                    !passes(server, client, ATTEMPT / 4) && !passes(client, server, ATTEMPT / 4),
+                    "{server:?}"
+                );
+            }
+        };
+        check();
+        let heavy = fixture.testbed.container(1, "heavy", "blue");
+        heavy.sandbox.reaches(&web.addresses).await;
+        connections::hold(
+            heavy.namespace(),
+            connections::TOO_MANY,
+            web.addresses[0],
+            web.namespace(),
+        );
+        check();
+        for host in &fixture.testbed.hosts {
+            host.finds("policy", "container `heavy` in `blue`").await;
+        }
+        check();
+    }
 }

@@ -44,27 +44,6 @@ async fn a_policy_that_outgrows_a_limit_keeps_its_verdicts_across_restarts() {
     assert_eq!(weft(fixture.host(), "policy ls").stderr, "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_oversized_policy_keeps_its_verdicts_after_an_upgrade() {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.upgrade_to(&Release::Last.binary()).await;
-    let mut fixture = Fixture::on(testbed, 1).await;
-    let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
-    let gone = fixture.testbed.container(1, "gone", "blue -o weft.label.role=web");
-    fixture.host().enforce(&large_policy());
-    let _late = fixture.testbed.container(1, "late", "blue");
-    fixture.testbed.upgrade_to(&weft_binary()).await;
-    fixture.testbed.hosts[1].finds("policy", "more than").await;
-
-    // A container that reuses an allowed container's address inherits nothing.
-    fixture.testbed.hosts[1].detach("gone").await;
-    let reuser =
-        fixture.testbed.container(1, "reuser", &format!("blue --ip {}", gone.addresses[0]));
-    send(reuser.namespace(), to, "reuser");
-    send(fixture.intruder.namespace(), to, "intruder");
-    assert_eq!(fixture.leaks(&mut sink).await, [""; 0]);
-}
-
 /// Returns the bytes that an agent has written to files and pipes.
 fn bytes_written(host: &Host) -> u64 {
     let counters = std::fs::read_to_string(format!("/proc/{}/io", host.process_id()));
@@ -93,4 +72,29 @@ async fn a_peers_new_container_causes_no_more_writes_in_a_larger_network() {
     // The median ignores the periodic writes.
     let [first, last] = [0, 23].map(|start| *costs[start..start + 7].select_nth_unstable(3).1);
     assert!(last < 2 * first, "{costs:?}");
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_oversized_policy_keeps_its_verdicts_after_an_upgrade() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.upgrade_to(&Release::Last.binary()).await;
+        let mut fixture = Fixture::on(testbed, 1).await;
+        let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
+        let gone = fixture.testbed.container(1, "gone", "blue -o weft.label.role=web");
+        fixture.host().enforce(&large_policy());
+        let _late = fixture.testbed.container(1, "late", "blue");
+        fixture.testbed.upgrade_to(&weft_binary()).await;
+        fixture.testbed.hosts[1].finds("policy", "more than").await;
+
+        // A container that reuses an allowed container's address inherits nothing.
+        fixture.testbed.hosts[1].detach("gone").await;
+        let reuser =
+            fixture.testbed.container(1, "reuser", &format!("blue --ip {}", gone.addresses[0]));
+        send(reuser.namespace(), to, "reuser");
+        send(fixture.intruder.namespace(), to, "intruder");
+        assert_eq!(fixture.leaks(&mut sink).await, [""; 0]);
+    }
 }

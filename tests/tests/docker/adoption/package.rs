@@ -151,59 +151,6 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn local_networks_of_0_2_0_work_beside_the_relay_in_either_boot_order() {
-    let mut docker = Docker::without_weft(2).await;
-    docker.join_swarm(1, Role::Worker);
-    for host in &mut docker.testbed.hosts {
-        host.install(&Release::V0_2_0.binary());
-    }
-    docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
-    let local = [0, 1].map(|host| {
-        docker.engines[host].create_network("local", &[]);
-        let name = format!("--name=local{host}");
-        docker.engines[host].run(&[&name, "--network=local", "--restart=always"])
-    });
-    // Unlike a fresh installation, an upgrade adds no defaults file, so `weft swarm setup` has to
-    // enable the plugin again.
-    for host in 0..2 {
-        docker.testbed.hosts[host].stop();
-        docker.testbed.hosts[host].install(&weft_binary());
-        docker.testbed.hosts[host].start(&[]);
-        docker.testbed.hosts[host].answers().await;
-        with_restart(&mut docker, host, &["setup"]);
-    }
-    stack::deploy(&docker, 0, &stack::on_weft()).await;
-    stack::runs(&docker, NETWORK, 2).await;
-    let client = Client::on(&docker, 0, NETWORK);
-    for is_agent_first in [false, true] {
-        docker.power_off(1);
-        if is_agent_first {
-            docker.start_packaged_agent(1).await;
-        }
-        docker.engines[1].start(&[]);
-        if !is_agent_first {
-            let waits =
-                async || docker.engines[1].log().contains("waiting for the agent").then_some(());
-            eventually("the relay waits for the agent", waits).await;
-            docker.start_packaged_agent(1).await;
-        }
-        docker.engines[1].answers().await;
-        stack::runs(&docker, NETWORK, 2).await;
-        client.reaches(2).await;
-        eventually("the local container runs", async || local[1].runs().then_some(())).await;
-        local[0].sandbox().reaches(&local[1].addresses("local")).await;
-    }
-    // A container that is on both a Swarm network and a standalone network resolves names in both.
-    docker.engines[0].docker(&["network", "connect", "local", &client.0.id]).done();
-    eventually("the remote container resolves", async || {
-        let ping = ["exec", &client.0.id, "ping", "-c1", "-W1", "local1"];
-        (docker.engines[0].docker(&ping).code == 0).then_some(())
-    })
-    .await;
-    client.reaches(2).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
     let mut docker = Docker::without_weft(3).await;
     (1..3).for_each(|host| docker.join_swarm(host, Role::Worker));
@@ -257,52 +204,6 @@ async fn setup_makes_a_node_disposable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
-    let mut docker = Docker::without_weft(2).await;
-    docker.join_swarm(1, Role::Worker);
-    docker.install_released_plugin(Release::V0_2_0).await;
-    let mut network = stack::on_weft();
-    network["ipam"] = json!({"driver": "weft:latest"});
-    stack::deploy(&docker, 0, &network).await;
-    stack::runs(&docker, NETWORK, 2).await;
-    let client = Client::on(&docker, 0, NETWORK);
-    client.reaches(2).await;
-    docker.weft_swarm(0, &["setup"]).fails(1, "contains an agent and its state");
-    for host in [1, 0] {
-        let status =
-            |docker: &Docker| docker.testbed.hosts[host].weft(&["status", "--json"]).json();
-        let before: StatusResource = status(&docker);
-        let config = format!("data_dir = {:?}\n", docker.testbed.hosts[host].data_dir());
-        std::fs::write(docker.testbed.path(&format!("h{}/weft.toml", host + 1)), config)
-            .expect("a file");
-        // Without the fast path, the ports of 0.2.0 have no qdisc. The load balancer adds one,
-        // which can drop a packet.
-        let calls = if weft_tests::testbed::router::has_fast_path() {
-            client.keep_calling().await
-        } else {
-            client.keep_calling_with_retransmission().await
-        };
-        with_restart(&mut docker, host, &["migrate"]);
-        docker.agents_know(2).await;
-        calls.all_succeeded();
-        assert_eq!(
-            (status(&docker).node, status(&docker).endpoints),
-            (before.node, before.endpoints)
-        );
-    }
-    let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
-    assert!(settings.expect("a file").contains("rest_seconds = 7"));
-    assert_eq!(docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(), json!({"steps": []}));
-    // Check for failed requests only after the migration. The old DNS resolver stopped together
-    // with the managed plugin, so the new resolver started without DNS records.
-    let calls = client.keep_calling().await;
-    docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-    stack::runs(&docker, NETWORK, 2).await;
-    client.reaches(2).await;
-    calls.all_succeeded();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its_vip() {
     let docker = Docker::swarm(2).await;
     let mut network = stack::on_weft();
@@ -332,4 +233,112 @@ async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its
     client.reaches_at(old, 2).await;
     client.reaches_at(new, 2).await;
     docker.testbed.hosts[1].finds("swarm service", "disagree on the virtual IP").await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn local_networks_of_0_2_0_work_beside_the_relay_in_either_boot_order() {
+        let mut docker = Docker::without_weft(2).await;
+        docker.join_swarm(1, Role::Worker);
+        for host in &mut docker.testbed.hosts {
+            host.install(&Release::V0_2_0.binary());
+        }
+        docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
+        let local = [0, 1].map(|host| {
+            docker.engines[host].create_network("local", &[]);
+            let name = format!("--name=local{host}");
+            docker.engines[host].run(&[&name, "--network=local", "--restart=always"])
+        });
+        // Unlike a fresh installation, an upgrade adds no defaults file, so `weft swarm setup` has
+        // to enable the plugin again.
+        for host in 0..2 {
+            docker.testbed.hosts[host].stop();
+            docker.testbed.hosts[host].install(&weft_binary());
+            docker.testbed.hosts[host].start(&[]);
+            docker.testbed.hosts[host].answers().await;
+            with_restart(&mut docker, host, &["setup"]);
+        }
+        stack::deploy(&docker, 0, &stack::on_weft()).await;
+        stack::runs(&docker, NETWORK, 2).await;
+        let client = Client::on(&docker, 0, NETWORK);
+        for is_agent_first in [false, true] {
+            docker.power_off(1);
+            if is_agent_first {
+                docker.start_packaged_agent(1).await;
+            }
+            docker.engines[1].start(&[]);
+            if !is_agent_first {
+                let waits = async || {
+                    docker.engines[1].log().contains("waiting for the agent").then_some(())
+                };
+                eventually("the relay waits for the agent", waits).await;
+                docker.start_packaged_agent(1).await;
+            }
+            docker.engines[1].answers().await;
+            stack::runs(&docker, NETWORK, 2).await;
+            client.reaches(2).await;
+            eventually("the local container runs", async || local[1].runs().then_some(())).await;
+            local[0].sandbox().reaches(&local[1].addresses("local")).await;
+        }
+        // A container that is on both a Swarm network and a standalone network resolves names in
+        // both.
+        docker.engines[0].docker(&["network", "connect", "local", &client.0.id]).done();
+        eventually("the remote container resolves", async || {
+            let ping = ["exec", &client.0.id, "ping", "-c1", "-W1", "local1"];
+            (docker.engines[0].docker(&ping).code == 0).then_some(())
+        })
+        .await;
+        client.reaches(2).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
+        let mut docker = Docker::without_weft(2).await;
+        docker.join_swarm(1, Role::Worker);
+        docker.install_released_plugin(Release::V0_2_0).await;
+        let mut network = stack::on_weft();
+        network["ipam"] = json!({"driver": "weft:latest"});
+        stack::deploy(&docker, 0, &network).await;
+        stack::runs(&docker, NETWORK, 2).await;
+        let client = Client::on(&docker, 0, NETWORK);
+        client.reaches(2).await;
+        docker.weft_swarm(0, &["setup"]).fails(1, "contains an agent and its state");
+        for host in [1, 0] {
+            let status =
+                |docker: &Docker| docker.testbed.hosts[host].weft(&["status", "--json"]).json();
+            let before: StatusResource = status(&docker);
+            let config = format!("data_dir = {:?}\n", docker.testbed.hosts[host].data_dir());
+            std::fs::write(docker.testbed.path(&format!("h{}/weft.toml", host + 1)), config)
+                .expect("a file");
+            // Without the fast path, the ports of 0.2.0 have no qdisc. The load balancer adds one,
+            // which can drop a packet.
+            let calls = if weft_tests::testbed::router::has_fast_path() {
+                client.keep_calling().await
+            } else {
+                client.keep_calling_with_retransmission().await
+            };
+            with_restart(&mut docker, host, &["migrate"]);
+            docker.agents_know(2).await;
+            calls.all_succeeded();
+            assert_eq!(
+                (status(&docker).node, status(&docker).endpoints),
+                (before.node, before.endpoints)
+            );
+        }
+        let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
+        assert!(settings.expect("a file").contains("rest_seconds = 7"));
+        assert_eq!(
+            docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(),
+            json!({"steps": []})
+        );
+        // Check for failed requests only after the migration. The old DNS resolver stopped together
+        // with the managed plugin, so the new resolver started without DNS records.
+        let calls = client.keep_calling().await;
+        docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+        stack::runs(&docker, NETWORK, 2).await;
+        client.reaches(2).await;
+        calls.all_succeeded();
+    }
 }

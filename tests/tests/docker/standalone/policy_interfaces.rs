@@ -104,34 +104,6 @@ async fn a_new_container_is_filtered_from_its_first_packet_where_the_engine_allo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
-    let mut docker = Docker::cluster(1).await;
-    docker.engines[0].create_network("blue", &[]);
-    let testbed = &mut docker.testbed;
-    // An audit must not close the network on an older node that joins later.
-    testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
-    let old = testbed.add_host().await;
-    testbed.hosts[old].install(&Release::Last.binary());
-    testbed.hosts[old].start(&[]);
-    testbed.hosts[old].answers().await;
-    testbed.join(old).await;
-    testbed.settled().await;
-    let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
-    let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
-    host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
-    web.sandbox.reaches(&db.addresses("blue")).await;
-    let learned = host.weft(&["policy", "learn", "blue"]);
-    assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
-    testbed.hosts[old].enforce(&learned.stdout);
-
-    testbed.hosts[old].stop();
-    testbed.hosts[old].install(&weft_binary());
-    testbed.hosts[old].start(&[]);
-    let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
-    eventually("the key is accepted", async || is_accepted().then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
     let docker = Docker::cluster(1).await;
     let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
@@ -179,4 +151,36 @@ async fn a_published_port_stays_closed_while_its_container_is_disconnected() {
         (sink.count("allowed") > 0).then_some(())
     })
     .await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
+        let mut docker = Docker::cluster(1).await;
+        docker.engines[0].create_network("blue", &[]);
+        let testbed = &mut docker.testbed;
+        // An audit must not close the network on an older node that joins later.
+        testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
+        let old = testbed.add_host().await;
+        testbed.hosts[old].install(&Release::Last.binary());
+        testbed.hosts[old].start(&[]);
+        testbed.hosts[old].answers().await;
+        testbed.join(old).await;
+        testbed.settled().await;
+        let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
+        let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
+        host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
+        web.sandbox.reaches(&db.addresses("blue")).await;
+        let learned = host.weft(&["policy", "learn", "blue"]);
+        assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
+        testbed.hosts[old].enforce(&learned.stdout);
+
+        testbed.hosts[old].stop();
+        testbed.hosts[old].install(&weft_binary());
+        testbed.hosts[old].start(&[]);
+        let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
+        eventually("the key is accepted", async || is_accepted().then_some(())).await;
+    }
 }

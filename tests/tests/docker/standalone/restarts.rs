@@ -295,26 +295,30 @@ async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_anothe
     docker.nothing_is_left().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn engines_that_are_upgraded_keep_their_networks_and_containers() {
-    let mut steps = Distribution::up_to_the_one_under_test();
-    let mut docker = Docker::cluster_of(2, &steps.remove(0), &[]).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &["--subnet", "10.85.0.0/24", "--ipv6"]);
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn engines_that_are_upgraded_keep_their_networks_and_containers() {
+        let mut steps = Distribution::up_to_the_one_under_test();
+        let mut docker = Docker::cluster_of(2, &steps.remove(0), &[]).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &["--subnet", "10.85.0.0/24", "--ipv6"]);
+        }
+        let always = ["--network", "blue", "--restart", "always"];
+        let containers = [0, 1].map(|number| docker.engines[number].run(&always));
+        for (host, step) in steps.iter().flat_map(|step| [(0, step), (1, step)]) {
+            docker.engines[host].stop();
+            docker.upgrade(host, step).await;
+            let [near, far] = [&containers[host], &containers[1 - host]];
+            eventually("the container runs again", async || {
+                (near.runs() && !near.addresses("blue").is_empty()).then_some(())
+            })
+            .await;
+            near.sandbox().reaches(&far.addresses("blue")).await;
+            far.sandbox().reaches(&near.addresses("blue")).await;
+            new_containers_work(&docker, &containers[1]).await;
+        }
+        remove_all(&docker, containers).await;
     }
-    let always = ["--network", "blue", "--restart", "always"];
-    let containers = [0, 1].map(|number| docker.engines[number].run(&always));
-    for (host, step) in steps.iter().flat_map(|step| [(0, step), (1, step)]) {
-        docker.engines[host].stop();
-        docker.upgrade(host, step).await;
-        let [near, far] = [&containers[host], &containers[1 - host]];
-        eventually("the container runs again", async || {
-            (near.runs() && !near.addresses("blue").is_empty()).then_some(())
-        })
-        .await;
-        near.sandbox().reaches(&far.addresses("blue")).await;
-        far.sandbox().reaches(&near.addresses("blue")).await;
-        new_containers_work(&docker, &containers[1]).await;
-    }
-    remove_all(&docker, containers).await;
 }

@@ -175,22 +175,26 @@ async fn rolling_upgrade_and_rollback_lose_no_packets() {
     replace(&mut testbed, &before, "back", &ends).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_too_old_for_access_from_hosts_is_named() {
-    let mut testbed = Testbed::cluster(HOSTS).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    // Run `weft expose` and `weft unexpose`, which leave records in the state file. Release
-    // 0.2.0 must still start with that file.
-    knows(&testbed.hosts[2], "blue").await;
-    for command in ["expose", "unexpose"] {
-        testbed.hosts[2].weft(&[command, "blue"]).done();
-    }
-    testbed.hosts[2].stop();
-    testbed.hosts[2].install(&Release::V0_2_0.binary());
-    testbed.hosts[2].start(&[]);
-    settled(&testbed).await;
-    for command in ["expose blue", "service create web --network blue -p 8080:80"] {
-        let ran = testbed.hosts[0].weft(&command.split(' ').collect::<Vec<_>>());
-        ran.refuses(&["node `h3`", "older release"]);
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_too_old_for_access_from_hosts_is_named() {
+        let mut testbed = Testbed::cluster(HOSTS).await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+        // Run `weft expose` and `weft unexpose`, which leave records in the state file. Release
+        // 0.2.0 must still start with that file.
+        knows(&testbed.hosts[2], "blue").await;
+        for command in ["expose", "unexpose"] {
+            testbed.hosts[2].weft(&[command, "blue"]).done();
+        }
+        testbed.hosts[2].stop();
+        testbed.hosts[2].install(&Release::V0_2_0.binary());
+        testbed.hosts[2].start(&[]);
+        settled(&testbed).await;
+        for command in ["expose blue", "service create web --network blue -p 8080:80"] {
+            let ran = testbed.hosts[0].weft(&command.split(' ').collect::<Vec<_>>());
+            ran.refuses(&["node `h3`", "older release"]);
+        }
     }
 }
