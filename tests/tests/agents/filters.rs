@@ -330,29 +330,40 @@ async fn a_new_container_is_refused_until_an_enforced_policy_has_loaded() {
     testbed.hosts[0].finds_well("ebpf").await;
 }
 
+async fn upgrade_from(release: Release) {
+    let mut testbed = Testbed::cluster(2).await;
+    testbed.upgrade_to(&release.binary()).await;
+    let mut fixture = Fixture::on(testbed).await;
+    // Release 0.3.0 lacks the two filters of the gateway's fast path.
+    let missing = if release == Release::V0_3_0 { 2 } else { 0 };
+    let count = programs().map(|(.., count)| count).sum::<usize>() - missing;
+    let is_complete = async || (fixture.filters().len() >= count).then_some(());
+    eventually("the earlier release has its filters", is_complete).await;
+    let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
+    let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
+    fixture.testbed.upgrade_to(&weft_binary()).await;
+    fixture.has_filters(&before.values().copied().collect()).await;
+    stream.lost_nothing().await;
+    assert!(flood.end() > 0);
+    fixture.assert_working(&open).await;
+    let after = fixture.filters();
+    assert!(before.keys().all(|it| after.contains_key(it)), "names, priorities and class ids stay");
+}
+
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_verdicts_and_filters_stay_in_an_upgrade() {
-        let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::Last.binary()).await;
-        let mut fixture = Fixture::on(testbed).await;
-        // Release 0.3.0 lacks the two filters of the gateway's fast path.
-        let count = programs().map(|(.., count)| count).sum::<usize>() - 2;
-        let is_complete = async || (fixture.filters().len() >= count).then_some(());
-        eventually("the last release has its filters", is_complete).await;
-        let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
-        let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
-        fixture.testbed.upgrade_to(&weft_binary()).await;
-        fixture.has_filters(&before.values().copied().collect()).await;
-        stream.lost_nothing().await;
-        assert!(flood.end() > 0);
-        fixture.assert_working(&open).await;
-        let after = fixture.filters();
-        assert!(
-            before.keys().all(|it| after.contains_key(it)),
-            "names, priorities and class ids stay"
-        );
+        upgrade_from(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_verdicts_and_filters_stay_in_an_upgrade_from_0_3_0() {
+        upgrade_from(Release::V0_3_0).await;
     }
 }

@@ -47,7 +47,7 @@ impl Swarm {
         let [_, command] = blocks(GUIDE, "Install from the package", "sh");
         let remote = command.strip_prefix("ssh manager ").and_then(|rest| rest.split_once('|'));
         let (remote, local) = remote.expect("a pipe from the manager");
-        // One test starts with release 0.3.0, which has no invitations.
+        // `WEFT_RELEASE` may select a release before 0.4.0, which has no invitations.
         let can_invite = self.0.sh(manager, "weft invite ls").code == 0;
         let remote = if can_invite { remote } else { "weft token" };
         self.0.sh(manager, &format!("{remote} >piped")).done();
@@ -144,7 +144,7 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     calls.all_succeeded();
 
     let calls = swarm.keep_calling();
-    // Release 0.3.0 lacks `--docker`, so the stack file defines the network.
+    // The stack file defines the network, so that releases without `--docker` work too.
     let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
     swarm.deploy(&format!("{network}    name: shop_weft\n"), "shop_weft").await;
     swarm.manage("docker network rm shop_default").await;

@@ -177,25 +177,38 @@ async fn policies_apply_on_the_fast_path() {
     assert_eq!(sinks.map(|mut sink| sink.count("denied")), [0, 0]);
 }
 
+async fn roll_back_and_upgrade(release: Release) {
+    let (mut fixture, _server) = start(Underlay::V4).await;
+    is_accelerated(&fixture).await;
+    let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
+    for binary in [release.binary(), weft_binary()] {
+        for index in 0..2 {
+            let host = &mut fixture.testbed.hosts[index];
+            host.kill();
+            host.install(&binary);
+            host.start(&[]);
+            host.answers().await;
+            open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
+            paths(&fixture).into_iter().map(connect).for_each(drop);
+        }
+    }
+    is_accelerated(&fixture).await;
+}
+
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_survive_a_rollback_and_an_upgrade() {
-        let (mut fixture, _server) = start(Underlay::V4).await;
-        is_accelerated(&fixture).await;
-        let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
-        for binary in [Release::Last.binary(), weft_binary()] {
-            for index in 0..2 {
-                let host = &mut fixture.testbed.hosts[index];
-                host.kill();
-                host.install(&binary);
-                host.start(&[]);
-                host.answers().await;
-                open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
-                paths(&fixture).into_iter().map(connect).for_each(drop);
-            }
-        }
-        is_accelerated(&fixture).await;
+        roll_back_and_upgrade(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_survive_a_rollback_to_0_3_0_and_an_upgrade() {
+        roll_back_and_upgrade(Release::V0_3_0).await;
     }
 }

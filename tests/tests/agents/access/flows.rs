@@ -126,7 +126,7 @@ mod tier_long {
     async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold()
     {
         let mut testbed = Testbed::cluster(NODES).await;
-        testbed.upgrade_to(&Release::Last.binary()).await;
+        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
         let mut fixture = Fixture::on(testbed).await;
         let mut idle = idle_connection(&fixture).await;
         fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");

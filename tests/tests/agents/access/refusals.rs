@@ -88,7 +88,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn doctor_reports_an_ipv6_port_of_an_ipv4_network_after_an_upgrade() {
         let mut testbed = Testbed::cluster(1).await;
-        testbed.upgrade_to(&Release::Last.binary()).await;
+        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
         weft(&testbed.hosts[0], "network create blue").done();
         weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
         testbed.upgrade_to(&weft_binary()).await;

@@ -209,7 +209,7 @@ mod tier_long {
         testbed.hosts[0].apply_policy(POLICY, &["--before-network"]).done();
         let network = create();
         let stack = Stack::start(&testbed, "inherited", (1, 1));
-        switch(&mut testbed, Release::Last.binary()).await;
+        switch(&mut testbed, Release::V0_3_0.binary()).await;
         lists(&testbed.hosts[1], "policy ls", &["active"]).await;
         stack.remove(&testbed).await;
         for name in ["second", "third"] {
@@ -251,7 +251,7 @@ mod tier_long {
         weft(&testbed.hosts[0], "network create blue").done();
         testbed.hosts[0].enforce(POLICY);
         weft(&testbed.hosts[0], "expose blue").done();
-        testbed.upgrade_to(&Release::Last.binary()).await;
+        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
         for command in ["unexpose blue", "policy rm test", "network rm blue", "network create blue"]
         {
             weft(&testbed.hosts[0], command).done();

@@ -186,7 +186,7 @@ mod tier_long {
         let mut testbed = Testbed::new(Underlay::V4).await;
         for _ in 0..2 {
             let host = testbed.add_host().await;
-            testbed.hosts[host].install(&Release::Last.binary());
+            testbed.hosts[host].install(&Release::V0_3_0.binary());
         }
         testbed.found(&[]).await;
         let mut fixture = Fixture::on(testbed).await;
@@ -195,7 +195,7 @@ mod tier_long {
         assert_eq!(fixture.resize("max_flows = 4096").await.max_connections, 98_304);
         idle.assert_open();
         assert!(fixture.resize(SMALLEST).await.bytes <= SMALL_HOST_BYTES_MAX);
-        for program in [Release::Last.binary(), weft_binary()] {
+        for program in [Release::V0_3_0.binary(), weft_binary()] {
             fixture.testbed.upgrade_to(&program).await;
             fixture.assert_working(&fixture.connect().await).await;
             idle.assert_open();

@@ -103,31 +103,44 @@ async fn another_programs_link_with_wefts_prefix_is_not_accepted() {
     fixture.green.sandbox.reaches(&fixture.lan().addresses()).await;
 }
 
+async fn roll_back_and_upgrade(release: Release) {
+    let mut fixture = Fixture::new().await;
+    sh(&fixture.host().namespace, DROP_POLICY);
+    let mut networks = vec![add_network(&fixture, 0).await];
+    let fresh = cost(&mut fixture, &networks[0]);
+    let pings = fixture.lan().addresses().map(|ip| fixture.blue.sandbox.stream_to(ip));
+    for (number, program) in [(1, release.binary()), (2, weft_binary())] {
+        let host = &mut fixture.testbed.hosts[0];
+        host.stop();
+        host.install(&program);
+        host.start(&[]);
+        host.is_one_of(1).await;
+        networks.push(add_network(&fixture, number).await);
+        for (backend, port) in &networks {
+            assert_connected(&fixture, backend, *port).await;
+        }
+    }
+    for stream in pings {
+        stream.lost_nothing().await;
+    }
+    assert_eq!(fixture.problems(), [""; 0]);
+    assert_eq!(cost(&mut fixture, &networks[1]), fresh, "rules of the other release remain");
+}
+
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn networks_change_under_traffic_between_a_rollback_and_an_upgrade() {
-        let mut fixture = Fixture::new().await;
-        sh(&fixture.host().namespace, DROP_POLICY);
-        let mut networks = vec![add_network(&fixture, 0).await];
-        let fresh = cost(&mut fixture, &networks[0]);
-        let pings = fixture.lan().addresses().map(|ip| fixture.blue.sandbox.stream_to(ip));
-        for (number, program) in [(1, Release::Last.binary()), (2, weft_binary())] {
-            let host = &mut fixture.testbed.hosts[0];
-            host.stop();
-            host.install(&program);
-            host.start(&[]);
-            host.is_one_of(1).await;
-            networks.push(add_network(&fixture, number).await);
-            for (backend, port) in &networks {
-                assert_connected(&fixture, backend, *port).await;
-            }
-        }
-        for stream in pings {
-            stream.lost_nothing().await;
-        }
-        assert_eq!(fixture.problems(), [""; 0]);
-        assert_eq!(cost(&mut fixture, &networks[1]), fresh, "rules of the other release remain");
+        roll_back_and_upgrade(Release::Last).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn networks_change_under_traffic_between_a_rollback_to_0_3_0_and_an_upgrade() {
+        roll_back_and_upgrade(Release::V0_3_0).await;
     }
 }

@@ -229,7 +229,7 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn invitations_work_during_an_upgrade_and_survive_a_rollback() {
-        let (old, new) = (Release::Last.binary(), weft_binary());
+        let (old, new) = (Release::V0_3_0.binary(), weft_binary());
         let mut testbed = Testbed::new(Underlay::V4).await;
         for _ in 0..2 {
             let host = testbed.add_host().await;

@@ -259,11 +259,10 @@ async fn doctor_reports_a_second_cluster_with_the_same_id_until_it_has_rejoined(
 mod tier_long {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
+    async fn apply_policy_beside(release: Release) {
         let mut testbed = Testbed::cluster(2).await;
         testbed.hosts[1].stop();
-        testbed.hosts[1].install(&Release::Last.binary());
+        testbed.hosts[1].install(&release.binary());
         testbed.hosts[1].start(&[]);
         testbed.settled().await;
         let hosts = &testbed.hosts;
@@ -291,5 +290,15 @@ mod tier_long {
             reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
                 .unwrap_err();
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
+        apply_policy_beside(Release::Last).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_reaches_the_other_network_of_its_name_on_0_3_0() {
+        apply_policy_beside(Release::V0_3_0).await;
     }
 }

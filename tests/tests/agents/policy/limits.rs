@@ -80,7 +80,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_oversized_policy_keeps_its_verdicts_after_an_upgrade() {
         let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::Last.binary()).await;
+        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
         let mut fixture = Fixture::on(testbed, 1).await;
         let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
         let gone = fixture.testbed.container(1, "gone", "blue -o weft.label.role=web");

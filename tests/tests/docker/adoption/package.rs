@@ -32,7 +32,7 @@ pub(crate) async fn set_up(docker: &mut Docker) {
     // `--init` is refused here: a worker cannot create the Weft cluster, and a second manager must
     // not create another one.
     docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
-    // Some tests start with release 0.3.0, which has no invitations.
+    // `WEFT_RELEASE` may select a release before 0.4.0, which has no invitations.
     let can_invite = docker.testbed.hosts[0].weft(&["invite", "ls"]).code == 0;
     for host in 1..docker.engines.len() {
         let file = token_file(docker, if host == 1 && can_invite { "invite" } else { "token" });
@@ -87,11 +87,6 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     stack::runs(&docker, "shop_weft", 3).await;
     let client = Client::on(&docker, 2, "shop_weft");
     client.reaches(3).await;
-    // On Engine 29, release 0.3.0 names the network after its ID. An upgrade keeps the name.
-    let networks: Vec<NetworkResource> =
-        docker.testbed.hosts[2].weft(&["network", "ls", "--json"]).json();
-    let may_be_unnamed = docker.engines[0].major_version() >= 29;
-    let network = if may_be_unnamed { networks[0].name.as_str() } else { "shop_weft" };
 
     // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does. Move
     // the Swarm's leadership to a manager whose agent is down during the election.
@@ -114,12 +109,12 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     assert_eq!(stack::listed_vip(&docker, 1), vip);
 
     let host = &docker.testbed.hosts[2];
-    host.weft(&["network", "inspect", network]).done();
+    host.weft(&["network", "inspect", "shop_weft"]).done();
     for name in ["web", SERVICE] {
         assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
     }
 
-    let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", network]).stdout);
+    let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
     assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
     assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
     let from = client.0.addresses("shop_weft")[0].to_string();

@@ -164,7 +164,7 @@ mod tier_long {
         // An audit must not close the network on an older node that joins later.
         testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
         let old = testbed.add_host().await;
-        testbed.hosts[old].install(&Release::Last.binary());
+        testbed.hosts[old].install(&Release::V0_3_0.binary());
         testbed.hosts[old].start(&[]);
         testbed.hosts[old].answers().await;
         testbed.join(old).await;

@@ -83,9 +83,8 @@ impl Shop {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_rollback() {
-    let (today, before) = (weft_binary(), Release::Last.binary());
+async fn upgrade_and_roll_back(release: Release) {
+    let (today, before) = (weft_binary(), release.binary());
     let mut testbed = Testbed::new(Underlay::V4).await;
     for host in 0..2 {
         testbed.add_host().await;
@@ -114,7 +113,7 @@ async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_ro
         testbed.hosts[host].stop();
         if host == 0 {
             let stored = std::fs::read_to_string(testbed.hosts[0].run_dir().join("backends.json"));
-            assert!(stored.unwrap().contains("10.74.0.200"), "0.3.0 starts with these backends");
+            assert!(stored.unwrap().contains("10.74.0.200"), "the next agent needs these backends");
         }
         testbed.hosts[host].install(program);
         testbed.hosts[host].start(&[]);
@@ -129,4 +128,18 @@ async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_ro
     assert!(denied.end() > 0);
     shop.sink.receives("allowed", allowed.end()).await;
     assert_eq!(shop.sink.count("denied"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_rollback() {
+    upgrade_and_roll_back(Release::Last).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn policies_exposures_and_published_ports_hold_through_a_rollback_to_0_3_0() {
+        upgrade_and_roll_back(Release::V0_3_0).await;
+    }
 }
