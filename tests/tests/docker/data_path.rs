@@ -13,29 +13,6 @@ fn bind(container: &Container, address: IpAddr) -> UdpSocket {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_containers_follow_the_uplinks_mtu() {
-    let mut docker = Docker::cluster(1).await;
-    docker.engines[0].create_network(NETWORK, &[]);
-    let containers = [(); 3].map(|()| docker.engines[0].run(&["--network", NETWORK]));
-    let addresses: Vec<_> = containers.iter().flat_map(|c| c.addresses(NETWORK)).collect();
-    for (uplink, restart) in [(1400_u32, false), (9000, false), (1420, true)] {
-        if restart {
-            docker.testbed.hosts[0].stop();
-        }
-        docker.testbed.hosts[0].run("ip", &["link", "set", "eth0", "mtu", &uplink.to_string()]);
-        if restart {
-            docker.start_agent(0).await;
-        }
-        let mtu = uplink - 50;
-        for sandbox in containers.iter().map(Container::sandbox) {
-            let changed = async || (sandbox.link("eth0").await.mtu == mtu).then_some(());
-            eventually(&format!("the container has MTU {mtu}"), changed).await;
-            sandbox.reaches_in_full(&addresses, mtu).await;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn container_cannot_take_another_containers_address() {
     let mut docker = Docker::cluster(1).await;
     docker.engines[0].create_network(NETWORK, &[]);
@@ -63,4 +40,31 @@ async fn container_cannot_take_another_containers_address() {
     check();
     docker.start_agent(0).await;
     check();
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn running_containers_follow_the_uplinks_mtu() {
+        let mut docker = Docker::cluster(1).await;
+        docker.engines[0].create_network(NETWORK, &[]);
+        let containers = [(); 3].map(|()| docker.engines[0].run(&["--network", NETWORK]));
+        let addresses: Vec<_> = containers.iter().flat_map(|c| c.addresses(NETWORK)).collect();
+        for (uplink, restart) in [(1400_u32, false), (9000, false), (1420, true)] {
+            if restart {
+                docker.testbed.hosts[0].stop();
+            }
+            docker.testbed.hosts[0].run("ip", &["link", "set", "eth0", "mtu", &uplink.to_string()]);
+            if restart {
+                docker.start_agent(0).await;
+            }
+            let mtu = uplink - 50;
+            for sandbox in containers.iter().map(Container::sandbox) {
+                let changed = async || (sandbox.link("eth0").await.mtu == mtu).then_some(());
+                eventually(&format!("the container has MTU {mtu}"), changed).await;
+                sandbox.reaches_in_full(&addresses, mtu).await;
+            }
+        }
+    }
 }

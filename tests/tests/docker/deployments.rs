@@ -65,11 +65,6 @@ fn swarm_agrees_with_the_model() {
     run_seeds(Mode::Swarm);
 }
 
-#[test]
-fn compose_agrees_with_the_model() {
-    run_seeds(Mode::Compose);
-}
-
 mod tier_long {
     use super::*;
 
@@ -83,5 +78,10 @@ mod tier_long {
         let count = std::env::var("WEFT_REDEPLOYMENTS")
             .map_or(2, |text| text.parse().expect("WEFT_REDEPLOYMENTS is a number"));
         run(Mode::Swarm, DEFAULT_SEED, &plan::redeployments(count));
+    }
+
+    #[test]
+    fn compose_agrees_with_the_model() {
+        run_seeds(Mode::Compose);
     }
 }

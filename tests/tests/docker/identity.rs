@@ -78,25 +78,31 @@ async fn start_task(engines: &[Engine], name: &str, alias: &str, script: &str) -
     eventually_within(PATIENCE * 2, "the task runs", async || engines[1].tasks(name).pop()).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_tasks_first_connection_needs_no_retransmission() {
-    let (docker, db) = swarm().await;
-    let (script, mut number) = (format!("{}; sleep inf", connect(db)), 0);
-    connects_at_once(async || {
-        number += 1;
-        let task = start_task(&docker.engines, &format!("web{number}"), "www", &script).await;
-        let logs = || docker.engines[1].docker(&["logs", &task.id]).stdout;
-        eventually("it connects", async || Some(logs()).filter(|it| it.lines().count() == 2)).await
-    })
-    .await;
-}
+mod tier_long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_alias_matches_while_no_manager_publishes_it() {
-    let (mut docker, db) = swarm().await;
-    docker.testbed.hosts[0].stop();
-    let other = start_task(&docker.engines, "other", "else", "sleep inf").await.sandbox();
-    let web = start_task(&docker.engines, "web", "www", "sleep inf").await.sandbox();
-    eventually("the alias matches", async || Caller::inside(web.namespace()).call(db).ok()).await;
-    assert!(reporter::open(other.namespace(), 0, (db, 80).into(), ATTEMPT).is_err());
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_tasks_first_connection_needs_no_retransmission() {
+        let (docker, db) = swarm().await;
+        let (script, mut number) = (format!("{}; sleep inf", connect(db)), 0);
+        connects_at_once(async || {
+            number += 1;
+            let task = start_task(&docker.engines, &format!("web{number}"), "www", &script).await;
+            let logs = || docker.engines[1].docker(&["logs", &task.id]).stdout;
+            eventually("it connects", async || Some(logs()).filter(|it| it.lines().count() == 2))
+                .await
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_alias_matches_while_no_manager_publishes_it() {
+        let (mut docker, db) = swarm().await;
+        docker.testbed.hosts[0].stop();
+        let other = start_task(&docker.engines, "other", "else", "sleep inf").await.sandbox();
+        let web = start_task(&docker.engines, "web", "www", "sleep inf").await.sandbox();
+        eventually("the alias matches", async || Caller::inside(web.namespace()).call(db).ok())
+            .await;
+        assert!(reporter::open(other.namespace(), 0, (db, 80).into(), ATTEMPT).is_err());
+    }
 }

@@ -87,85 +87,90 @@ async fn podman_and_docker_containers_on_different_hosts_reach_each_other_by_nam
     ends_clean(&docker, &podman, &["blue", "red"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn published_ports_survive_an_agent_restart_and_close_with_their_container() {
-    let mut docker = Docker::cluster(2).await;
-    let podman = Podman::install(&docker, 0);
-    podman.podman("network create -d weft --ipv6 blue").done();
-    podman.podman("network create -d weft red").done();
-    let options = "--network blue,red -p 8079-8080:79-80 -p 127.0.0.1:8081:80 -p 8080:80/udp";
-    podman.serve("refused", options).refuses(&["enable_port_reservation = false"]);
-    attachments_become(&docker.testbed.hosts[0], 0).await;
-    podman.configure(NO_RESERVATION);
-    podman.serve("web", options).done();
-    podman.serve("client", "--network red").done();
-    podman.serve("twin", "--network red -p 8080:80").refuses(&["8080", "in use"]);
+mod tier_long {
+    use super::*;
 
-    let [v4, v6] = docker.testbed.hosts[0].addresses();
-    let local = SocketAddr::from(([127, 0, 0, 1], 8081));
-    let works = async |docker: &Docker| {
-        let [here, there] = &docker.testbed.hosts[..] else { panic!("two hosts") };
-        for address in [v4, v6] {
-            is_published(there, (address, 8080).into(), "web").await;
-        }
-        is_published(here, local, "web").await;
-        assert_eq!(hostname_at(there, (v4, 8081).into()), None);
-    };
-    works(&docker).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_ports_survive_an_agent_restart_and_close_with_their_container() {
+        let mut docker = Docker::cluster(2).await;
+        let podman = Podman::install(&docker, 0);
+        podman.podman("network create -d weft --ipv6 blue").done();
+        podman.podman("network create -d weft red").done();
+        let options = "--network blue,red -p 8079-8080:79-80 -p 127.0.0.1:8081:80 -p 8080:80/udp";
+        podman.serve("refused", options).refuses(&["enable_port_reservation = false"]);
+        attachments_become(&docker.testbed.hosts[0], 0).await;
+        podman.configure(NO_RESERVATION);
+        podman.serve("web", options).done();
+        podman.serve("client", "--network red").done();
+        podman.serve("twin", "--network red -p 8080:80").refuses(&["8080", "in use"]);
 
-    // A container can be removed while the agent is down. The restarted agent must also restore the
-    // nftables rules that were deleted meanwhile.
-    docker.testbed.hosts[0].kill();
-    works(&docker).await;
-    fetches(inside(&podman, "client"), "web", "web").await;
-    podman.podman("rm --force client").done();
-    docker.testbed.hosts[0].nft("delete table inet weft").done();
-    docker.start_agent(0).await;
-    attachments_become(&docker.testbed.hosts[0], 2).await;
-    works(&docker).await;
+        let [v4, v6] = docker.testbed.hosts[0].addresses();
+        let local = SocketAddr::from(([127, 0, 0, 1], 8081));
+        let works = async |docker: &Docker| {
+            let [here, there] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+            for address in [v4, v6] {
+                is_published(there, (address, 8080).into(), "web").await;
+            }
+            is_published(here, local, "web").await;
+            assert_eq!(hostname_at(there, (v4, 8081).into()), None);
+        };
+        works(&docker).await;
 
-    podman.podman("rm --force web").done();
-    assert_eq!(hostname_at(&docker.testbed.hosts[1], (v4, 8080).into()), None);
-    podman.serve("next", "--network red -p 8080:80").done();
-    is_published(&docker.testbed.hosts[1], (v4, 8080).into(), "next").await;
-    ends_clean(&docker, &podman, &["blue", "red"]).await;
-}
+        // A container can be removed while the agent is down. The restarted agent must also restore
+        // the nftables rules that were deleted meanwhile.
+        docker.testbed.hosts[0].kill();
+        works(&docker).await;
+        fetches(inside(&podman, "client"), "web", "web").await;
+        podman.podman("rm --force client").done();
+        docker.testbed.hosts[0].nft("delete table inet weft").done();
+        docker.start_agent(0).await;
+        attachments_become(&docker.testbed.hosts[0], 2).await;
+        works(&docker).await;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn network_options_reach_the_cluster_and_unsupported_uses_are_refused() {
-    let docker = Docker::cluster(1).await;
-    let (podman, host) = (Podman::install(&docker, 0), &docker.testbed.hosts[0]);
-    let create = |options: &str| podman.podman(&format!("network create -d weft {options}"));
-    create("--subnet 10.72.0.0/24 --gateway 10.72.0.9 -o mtu=1300 -o multicast=true blue").done();
-    let blue: NetworkResource = host.weft(&["network", "inspect", "blue", "--json"]).json();
-    assert_eq!((blue.mtu, blue.subnets[0].gateway), (Some(1300), "10.72.0.9".parse().ok()));
-    assert_eq!(blue.options["multicast"], "true");
-
-    // Create a podman network for the existing Weft network `blue`. Settings that are omitted here,
-    // such as the gateway and MTU, come from `blue`.
-    create("-o network=blue -o dns=false --subnet 10.72.0.0/24 --ip-range 10.72.0.64/28 part")
-        .done();
-    podman.serve("web", "--network part --dns 192.0.2.53").done();
-    let attached = host.client.attachments(Some("blue")).await.expect("attachments");
-    let address = attached[0].endpoint.address.expect("an address").ip();
-    let range: ipnetwork::IpNetwork = "10.72.0.64/28".parse().expect("a range");
-    assert!(range.contains(address), "{address}");
-    assert_eq!(inside(&podman, "web")("/bin/cat /sys/class/net/eth0/mtu").line(), "1300");
-    let resolver = inside(&podman, "web")("/bin/grep nameserver /etc/resolv.conf");
-    assert_eq!(resolver.stdout, "nameserver 192.0.2.53\n");
-
-    for (options, words) in [
-        ("-o network=blue --subnet 10.73.0.0/24", "already exists with a different subnet"),
-        ("-o mutlicast=true", "did you mean `multicast`?"),
-        ("-o isolate=true", "no option `isolate`"),
-        ("-o mtu=large", "option `mtu` is `large`"),
-        ("-o socket=/run/absent.sock", "cannot reach the Weft agent"),
-        ("--ipam-driver dhcp", "do not support `--ipam-driver`"),
-        ("--route 10.9.0.0/24,10.72.0.9", "do not support `--route`"),
-        ("--subnet 10.73.0.0/24 --ip-range 10.73.0.5-10.73.0.9", "not a CIDR block"),
-    ] {
-        create(&format!("{options} other")).refuses(&[words]);
+        podman.podman("rm --force web").done();
+        assert_eq!(hostname_at(&docker.testbed.hosts[1], (v4, 8080).into()), None);
+        podman.serve("next", "--network red -p 8080:80").done();
+        is_published(&docker.testbed.hosts[1], (v4, 8080).into(), "next").await;
+        ends_clean(&docker, &podman, &["blue", "red"]).await;
     }
-    ends_clean(&docker, &podman, &["blue"]).await;
-    podman.rootless("network create -d weft mine").refuses(&["rootless", "run podman as root"]);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn network_options_reach_the_cluster_and_unsupported_uses_are_refused() {
+        let docker = Docker::cluster(1).await;
+        let (podman, host) = (Podman::install(&docker, 0), &docker.testbed.hosts[0]);
+        let create = |options: &str| podman.podman(&format!("network create -d weft {options}"));
+        create("--subnet 10.72.0.0/24 --gateway 10.72.0.9 -o mtu=1300 -o multicast=true blue")
+            .done();
+        let blue: NetworkResource = host.weft(&["network", "inspect", "blue", "--json"]).json();
+        assert_eq!((blue.mtu, blue.subnets[0].gateway), (Some(1300), "10.72.0.9".parse().ok()));
+        assert_eq!(blue.options["multicast"], "true");
+
+        // Create a podman network for the existing Weft network `blue`. Settings that are omitted
+        // here, such as the gateway and MTU, come from `blue`.
+        create("-o network=blue -o dns=false --subnet 10.72.0.0/24 --ip-range 10.72.0.64/28 part")
+            .done();
+        podman.serve("web", "--network part --dns 192.0.2.53").done();
+        let attached = host.client.attachments(Some("blue")).await.expect("attachments");
+        let address = attached[0].endpoint.address.expect("an address").ip();
+        let range: ipnetwork::IpNetwork = "10.72.0.64/28".parse().expect("a range");
+        assert!(range.contains(address), "{address}");
+        assert_eq!(inside(&podman, "web")("/bin/cat /sys/class/net/eth0/mtu").line(), "1300");
+        let resolver = inside(&podman, "web")("/bin/grep nameserver /etc/resolv.conf");
+        assert_eq!(resolver.stdout, "nameserver 192.0.2.53\n");
+
+        for (options, words) in [
+            ("-o network=blue --subnet 10.73.0.0/24", "already exists with a different subnet"),
+            ("-o mutlicast=true", "did you mean `multicast`?"),
+            ("-o isolate=true", "no option `isolate`"),
+            ("-o mtu=large", "option `mtu` is `large`"),
+            ("-o socket=/run/absent.sock", "cannot reach the Weft agent"),
+            ("--ipam-driver dhcp", "do not support `--ipam-driver`"),
+            ("--route 10.9.0.0/24,10.72.0.9", "do not support `--route`"),
+            ("--subnet 10.73.0.0/24 --ip-range 10.73.0.5-10.73.0.9", "not a CIDR block"),
+        ] {
+            create(&format!("{options} other")).refuses(&[words]);
+        }
+        ends_clean(&docker, &podman, &["blue"]).await;
+        podman.rootless("network create -d weft mine").refuses(&["rootless", "run podman as root"]);
+    }
 }

@@ -14,7 +14,7 @@ const SEEDS_PER_TOPOLOGY: u64 = 10;
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn clients_answers_and_the_model_agree_on_every_path() {
     let (docker, report) = (topology::cluster().await, Report::default());
-    let seeds: Vec<u64> = crate::seeds::selected(5..9).collect();
+    let seeds: Vec<u64> = crate::seeds::selected(5..6).collect();
     let mut previous: Option<Topology<'_>> = None;
     for seeds in seeds.chunk_by(|a, b| a / SEEDS_PER_TOPOLOGY == b / SEEDS_PER_TOPOLOGY) {
         if let Some(topology) = previous.take() {

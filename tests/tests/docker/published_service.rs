@@ -99,86 +99,100 @@ async fn assert_logs_the_client(docker: &Docker) -> BTreeSet<String> {
     tasks
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_request() {
-    let mut docker = Docker::swarm(NODES).await;
-    docker.testbed.add_host().await;
-    let (manager, nodes) = (&docker.engines[0], &docker.testbed.hosts[..NODES]);
-    let caller = || Caller::inside(&docker.testbed.hosts[NODES].namespace);
-    manager.docker(&["network", "create", "--driver", "weft:latest", NETWORK]).line();
-    create_service(&docker);
-    let before = assert_logs_the_client(&docker).await;
+mod tier_long {
+    use super::*;
 
-    let calls: Vec<_> = nodes
-        .iter()
-        .map(|node| caller().repeat_with_timeout(node.address(), CONNECT_TIMEOUT))
-        .collect();
-    std::thread::scope(|scope| {
-        let update = ["service", "update", "--quiet", "--force", SERVICE];
-        let update = scope.spawn(move || manager.docker(&update).done());
-        while !update.is_finished() {
-            let report = nodes[0].weft(&["doctor"]).stdout;
-            assert!(!report.is_empty() && !report.contains("down: "), "{report}");
-            std::thread::sleep(ATTEMPT);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_request() {
+        let mut docker = Docker::swarm(NODES).await;
+        docker.testbed.add_host().await;
+        let (manager, nodes) = (&docker.engines[0], &docker.testbed.hosts[..NODES]);
+        let caller = || Caller::inside(&docker.testbed.hosts[NODES].namespace);
+        manager.docker(&["network", "create", "--driver", "weft:latest", NETWORK]).line();
+        create_service(&docker);
+        let before = assert_logs_the_client(&docker).await;
+
+        let calls: Vec<_> = nodes
+            .iter()
+            .map(|node| caller().repeat_with_timeout(node.address(), CONNECT_TIMEOUT))
+            .collect();
+        std::thread::scope(|scope| {
+            let update = ["service", "update", "--quiet", "--force", SERVICE];
+            let update = scope.spawn(move || manager.docker(&update).done());
+            while !update.is_finished() {
+                let report = nodes[0].weft(&["doctor"]).stdout;
+                assert!(!report.is_empty() && !report.contains("down: "), "{report}");
+                std::thread::sleep(ATTEMPT);
+            }
+        });
+        for calls in calls {
+            calls.all_succeeded();
         }
-    });
-    for calls in calls {
-        calls.all_succeeded();
-    }
-    assert!(assert_logs_the_client(&docker).await.is_disjoint(&before), "all tasks are new");
+        assert!(assert_logs_the_client(&docker).await.is_disjoint(&before), "all tasks are new");
 
-    // A service label overrides the container label without new tasks, until it is removed.
-    let outside = &docker.testbed.hosts[NODES].namespace;
-    let labels = ["--label-add=weft.publish=81:80", "--label-add=weft.pubish=1"];
-    manager.docker(&[&["service", "update", "--detach", SERVICE], &labels[..]].concat()).done();
-    let moves = async |from: u16, to: u16| {
-        for node in nodes {
-            let is_open =
-                |port| reporter::open(outside, 0, (node.address(), port).into(), ATTEMPT).is_ok();
-            let has_moved = async || (is_open(to) && !is_open(from)).then_some(());
-            eventually(&format!("{} opens port {to} instead of {from}", node.name), has_moved)
-                .await;
-        }
-    };
-    moves(80, 81).await;
-    nodes[docker.tasks(SERVICE)[0].0].finds("label", "`weft.pubish` is unknown").await;
-    // The manager's engine uses port 2377, which must not close port 81.
-    let conflict = "--label-add=weft.publish=81:80,2377:80";
-    manager.docker(&["service", "update", "--detach", conflict, SERVICE]).done();
-    let astray = ["service", "create", "--detach", "--no-resolve-image", "--name=astray"];
-    manager
-        .docker(&[&astray[..], &["--replicas=0", "--label=weft.publish=82:80", IMAGE]].concat())
-        .done();
-    nodes[0].finds("label", "`astray` has an unusable label `weft.publish=82:80`: none").await;
-    moves(80, 81).await;
-    manager.docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE]).done();
-    moves(81, 80).await;
+        // A service label overrides the container label without new tasks, until it is removed.
+        let outside = &docker.testbed.hosts[NODES].namespace;
+        let labels = ["--label-add=weft.publish=81:80", "--label-add=weft.pubish=1"];
+        manager.docker(&[&["service", "update", "--detach", SERVICE], &labels[..]].concat()).done();
+        let moves = async |from: u16, to: u16| {
+            for node in nodes {
+                let is_open = |port| {
+                    reporter::open(outside, 0, (node.address(), port).into(), ATTEMPT).is_ok()
+                };
+                let has_moved = async || (is_open(to) && !is_open(from)).then_some(());
+                eventually(&format!("{} opens port {to} instead of {from}", node.name), has_moved)
+                    .await;
+            }
+        };
+        moves(80, 81).await;
+        nodes[docker.tasks(SERVICE)[0].0].finds("label", "`weft.pubish` is unknown").await;
+        // The manager's engine uses port 2377, which must not close port 81.
+        let conflict = "--label-add=weft.publish=81:80,2377:80";
+        manager.docker(&["service", "update", "--detach", conflict, SERVICE]).done();
+        let astray = ["service", "create", "--detach", "--no-resolve-image", "--name=astray"];
+        manager
+            .docker(&[&astray[..], &["--replicas=0", "--label=weft.publish=82:80", IMAGE]].concat())
+            .done();
+        nodes[0].finds("label", "`astray` has an unusable label `weft.publish=82:80`: none").await;
+        moves(80, 81).await;
+        manager
+            .docker(&["service", "update", "--detach", "--label-rm=weft.publish", SERVICE])
+            .done();
+        moves(81, 80).await;
 
-    // The port follows the service to another network before the old tasks are gone.
-    manager.docker(&["network", "create", "--driver", "weft:latest", "yellow"]).line();
-    let update = ["service", "update", "--detach", "--update-delay=1h", "--network-add=yellow"];
-    manager.docker(&[&update[..], &["--network-rm", NETWORK, SERVICE]].concat()).done();
-    eventually("the port is published for the new network", async || {
-        let listed = nodes[0].weft(&["service", "ls", "yellow"]).stdout;
-        listed.contains("80:80/tcp").then_some(())
-    })
-    .await;
-    moves(81, 80).await;
-
-    let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
-    manager.docker(&["service", "rm", SERVICE, "astray"]).done();
-    eventually("the networks are removed", async || {
-        manager.docker(&["network", "rm", NETWORK, "yellow"]);
-        manager.docker(&["network", "ls", "-qfdriver=weft:latest"]).stdout.is_empty().then_some(())
-    })
-    .await;
-    for node in nodes {
-        eventually(&format!("the port is closed on {}", node.name), async || {
-            caller().call(node.address()).err().filter(|e| e.kind() == ErrorKind::ConnectionRefused)
+        // The port follows the service to another network before the old tasks are gone.
+        manager.docker(&["network", "create", "--driver", "weft:latest", "yellow"]).line();
+        let update = ["service", "update", "--detach", "--update-delay=1h", "--network-add=yellow"];
+        manager.docker(&[&update[..], &["--network-rm", NETWORK, SERVICE]].concat()).done();
+        eventually("the port is published for the new network", async || {
+            let listed = nodes[0].weft(&["service", "ls", "yellow"]).stdout;
+            listed.contains("80:80/tcp").then_some(())
         })
         .await;
+        moves(81, 80).await;
+
+        let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
+        manager.docker(&["service", "rm", SERVICE, "astray"]).done();
+        eventually("the networks are removed", async || {
+            manager.docker(&["network", "rm", NETWORK, "yellow"]);
+            manager
+                .docker(&["network", "ls", "-qfdriver=weft:latest"])
+                .stdout
+                .is_empty()
+                .then_some(())
+        })
+        .await;
+        for node in nodes {
+            eventually(&format!("the port is closed on {}", node.name), async || {
+                caller()
+                    .call(node.address())
+                    .err()
+                    .filter(|e| e.kind() == ErrorKind::ConnectionRefused)
+            })
+            .await;
+        }
+        docker.testbed.hosts.truncate(NODES);
+        docker.nothing_is_left_of(&network).await;
+        docker.nothing_is_left().await;
     }
-    docker.testbed.hosts.truncate(NODES);
-    docker.nothing_is_left_of(&network).await;
-    docker.nothing_is_left().await;
 }

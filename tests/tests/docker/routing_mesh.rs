@@ -32,37 +32,41 @@ fn forward(host: &Host, task: &Container) {
     host.run_there(command).done();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_trace_through_the_mesh_leaves_no_flow_and_names_the_policy() {
-    let (docker, _) = super::identity::swarm().await;
-    let command = format!(
-        "service create --detach --no-resolve-image --constraint=node.role==worker \
-         --name=web --network=blue --publish=8080:80 {IMAGE} sleep inf"
-    );
-    docker.engines[0].docker(&command.split(' ').collect::<Vec<_>>()).done();
-    let runs = async || docker.engines[1].tasks("web").pop();
-    let task = eventually_within(PATIENCE * 2, "the task runs", runs).await;
-    let (host, sandbox) = (&docker.testbed.hosts[0], task.sandbox());
-    let _server = Reporter::start(sandbox.namespace(), "web", 80);
-    forward(host, &task);
-    let to = SocketAddr::new(host.address(), 8080);
-    reporter::reaches(&host.namespace, to).await;
+mod tier_long {
+    use super::*;
 
-    host.enforce(POLICY);
-    assert!(reporter::tcp(&host.namespace, to, ATTEMPT).is_err());
-    eventually("the trace names the policy", async || {
-        let trace = host.trace("h1", "h1:8080");
-        eprintln!("{}", trace.report.verdict);
-        (trace.status == TraceStatus::Failed && trace.report.verdict.contains("policy `test`"))
-            .then_some(())
-    })
-    .await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_trace_through_the_mesh_leaves_no_flow_and_names_the_policy() {
+        let (docker, _) = super::super::identity::swarm().await;
+        let command = format!(
+            "service create --detach --no-resolve-image --constraint=node.role==worker \
+             --name=web --network=blue --publish=8080:80 {IMAGE} sleep inf"
+        );
+        docker.engines[0].docker(&command.split(' ').collect::<Vec<_>>()).done();
+        let runs = async || docker.engines[1].tasks("web").pop();
+        let task = eventually_within(PATIENCE * 2, "the task runs", runs).await;
+        let (host, sandbox) = (&docker.testbed.hosts[0], task.sandbox());
+        let _server = Reporter::start(sandbox.namespace(), "web", 80);
+        forward(host, &task);
+        let to = SocketAddr::new(host.address(), 8080);
+        reporter::reaches(&host.namespace, to).await;
 
-    host.enforce(&format!("{POLICY}\nmode: audit"));
-    let learn = || host.weft(&["policy", "learn", "blue"]).stdout;
-    let (trace, learned) = (host.trace("h1", "h1:8080"), learn());
-    assert!(trace.status == TraceStatus::Ok && !learned.contains("web"), "{learned}{trace:#?}");
-    reporter::reaches(&host.namespace, to).await;
-    let learned = learn();
-    assert!(learned.contains("outside") && learned.contains("service:web"), "{learned}");
+        host.enforce(POLICY);
+        assert!(reporter::tcp(&host.namespace, to, ATTEMPT).is_err());
+        eventually("the trace names the policy", async || {
+            let trace = host.trace("h1", "h1:8080");
+            eprintln!("{}", trace.report.verdict);
+            (trace.status == TraceStatus::Failed && trace.report.verdict.contains("policy `test`"))
+                .then_some(())
+        })
+        .await;
+
+        host.enforce(&format!("{POLICY}\nmode: audit"));
+        let learn = || host.weft(&["policy", "learn", "blue"]).stdout;
+        let (trace, learned) = (host.trace("h1", "h1:8080"), learn());
+        assert!(trace.status == TraceStatus::Ok && !learned.contains("web"), "{learned}{trace:#?}");
+        reporter::reaches(&host.namespace, to).await;
+        let learned = learn();
+        assert!(learned.contains("outside") && learned.contains("service:web"), "{learned}");
+    }
 }

@@ -106,34 +106,6 @@ fn same_pool(pool: &IpamPool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
-    for underlay in [Underlay::V4, Underlay::V6] {
-        let mut testbed = Testbed::cluster_on(underlay, 2).await;
-        for (host, fast_path) in testbed.hosts.iter_mut().zip([has_fast_path(), false]) {
-            host.stop();
-            host.start(&["--metrics", AT, "--fast-path", &fast_path.to_string()]);
-            host.answers().await;
-        }
-        testbed.settled().await;
-        let blue = with_subnets("blue", &["10.71.0.0/24"]);
-        testbed.hosts[0].client.create_network(&blue).await.expect("blue");
-        let (web, _) = testbed.attach(0, "blue", "web").await;
-        let (_db, db) = testbed.attach(1, "blue", "db").await;
-        web.reaches(&addresses(&db)).await;
-        for host in &testbed.hosts {
-            let before = scrape(host);
-            for _ in 0..20 {
-                web.reaches_in_full(&addresses(&db), PACKET_BYTES).await;
-            }
-            assert_counted(&before, &scrape(host), 20.0);
-        }
-        if underlay == Underlay::V4 || can_change_family() {
-            assert_fast_path_use(&testbed.hosts[0]).await;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn tunnel_counters_include_drops_on_the_fast_path_veth() {
     let mut testbed = Testbed::cluster(1).await;
     let host = &mut testbed.hosts[0];
@@ -446,41 +418,75 @@ fn query(host: &Host, expression: &str) -> Option<String> {
     ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_real_prometheus_fills_the_dashboard_and_notices_an_agent_that_dies() {
-    let mut testbed = Testbed::configured(2, &format!("metrics = \"{AT}\"\n")).await;
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    let _ends = [testbed.attach(0, "blue", "web").await, testbed.attach(1, "blue", "db").await];
-    testbed.hosts[0].client.attachment_status(None).await.expect("a call of a runtime");
-    let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/prometheus");
-    let configuration = serde_json::json!({
-        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
-        "rule_files": [ours.join("alerts.yml")],
-        "scrape_configs": [{ "job_name": "weft", "static_configs": [{ "targets": [AT] }] }],
-    });
-    std::fs::write(testbed.path("prometheus.yml"), configuration.to_string()).expect("a file");
-    let mut command = Command::new("prometheus");
-    command.arg("--config.file").arg(testbed.path("prometheus.yml"));
-    command.arg("--storage.tsdb.path").arg(testbed.path("samples"));
-    command.arg("--web.listen-address=127.0.0.1:9090").stderr(Stdio::null());
-    let started = run_in(&testbed.hosts[0].namespace, || command.spawn().map(Prometheus));
-    let _prometheus = started.expect("the namespace").expect("`scripts/setup engine` installs it");
+mod tier_long {
+    use super::*;
 
-    let board = std::fs::read_to_string(ours.join("dashboard.json")).expect("a file of ours");
-    let board = board.replace("$job", "weft").replace("$instance", ".*");
-    let board: serde_json::Value =
-        serde_json::from_str(&board.replace("$__rate_interval", "1m")).expect("JSON");
-    for panel in board["panels"].as_array().expect("panels") {
-        let targets = panel["targets"].as_array().expect("queries");
-        eventually(&format!("{} shows something", panel["title"]), async || {
-            let answers = targets.iter().map(|one| query(&testbed.hosts[0], one["expr"].as_str()?));
-            answers.collect::<Option<String>>().filter(|all| !all.is_empty())
-        })
-        .await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tunnel_counters_include_ethernet_headers_on_both_paths() {
+        for underlay in [Underlay::V4, Underlay::V6] {
+            let mut testbed = Testbed::cluster_on(underlay, 2).await;
+            for (host, fast_path) in testbed.hosts.iter_mut().zip([has_fast_path(), false]) {
+                host.stop();
+                host.start(&["--metrics", AT, "--fast-path", &fast_path.to_string()]);
+                host.answers().await;
+            }
+            testbed.settled().await;
+            let blue = with_subnets("blue", &["10.71.0.0/24"]);
+            testbed.hosts[0].client.create_network(&blue).await.expect("blue");
+            let (web, _) = testbed.attach(0, "blue", "web").await;
+            let (_db, db) = testbed.attach(1, "blue", "db").await;
+            web.reaches(&addresses(&db)).await;
+            for host in &testbed.hosts {
+                let before = scrape(host);
+                for _ in 0..20 {
+                    web.reaches_in_full(&addresses(&db), PACKET_BYTES).await;
+                }
+                assert_counted(&before, &scrape(host), 20.0);
+            }
+            if underlay == Underlay::V4 || can_change_family() {
+                assert_fast_path_use(&testbed.hosts[0]).await;
+            }
+        }
     }
-    let down = r#"ALERTS{alertname="WeftAgentDown"}"#;
-    assert_eq!(query(&testbed.hosts[0], down).as_deref(), Some(""));
-    testbed.hosts[0].kill();
-    let is_raised = async || query(&testbed.hosts[0], down).filter(|all| !all.is_empty());
-    eventually("the alert is raised", is_raised).await;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_real_prometheus_fills_the_dashboard_and_notices_an_agent_that_dies() {
+        let mut testbed = Testbed::configured(2, &format!("metrics = \"{AT}\"\n")).await;
+        testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+        let _ends = [testbed.attach(0, "blue", "web").await, testbed.attach(1, "blue", "db").await];
+        testbed.hosts[0].client.attachment_status(None).await.expect("a call of a runtime");
+        let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/prometheus");
+        let configuration = serde_json::json!({
+            "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+            "rule_files": [ours.join("alerts.yml")],
+            "scrape_configs": [{ "job_name": "weft", "static_configs": [{ "targets": [AT] }] }],
+        });
+        std::fs::write(testbed.path("prometheus.yml"), configuration.to_string()).expect("a file");
+        let mut command = Command::new("prometheus");
+        command.arg("--config.file").arg(testbed.path("prometheus.yml"));
+        command.arg("--storage.tsdb.path").arg(testbed.path("samples"));
+        command.arg("--web.listen-address=127.0.0.1:9090").stderr(Stdio::null());
+        let started = run_in(&testbed.hosts[0].namespace, || command.spawn().map(Prometheus));
+        let _prometheus =
+            started.expect("the namespace").expect("`scripts/setup engine` installs it");
+
+        let board = std::fs::read_to_string(ours.join("dashboard.json")).expect("a file of ours");
+        let board = board.replace("$job", "weft").replace("$instance", ".*");
+        let board: serde_json::Value =
+            serde_json::from_str(&board.replace("$__rate_interval", "1m")).expect("JSON");
+        for panel in board["panels"].as_array().expect("panels") {
+            let targets = panel["targets"].as_array().expect("queries");
+            eventually(&format!("{} shows something", panel["title"]), async || {
+                let answers =
+                    targets.iter().map(|one| query(&testbed.hosts[0], one["expr"].as_str()?));
+                answers.collect::<Option<String>>().filter(|all| !all.is_empty())
+            })
+            .await;
+        }
+        let down = r#"ALERTS{alertname="WeftAgentDown"}"#;
+        assert_eq!(query(&testbed.hosts[0], down).as_deref(), Some(""));
+        testbed.hosts[0].kill();
+        let is_raised = async || query(&testbed.hosts[0], down).filter(|all| !all.is_empty());
+        eventually("the alert is raised", is_raised).await;
+    }
 }

@@ -114,51 +114,55 @@ async fn keepalived_moves_an_address_between_hosts() {
     client.reaches(&[moving]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn avahi_resolves_names_on_other_hosts() {
-    let testbed = Testbed::cluster(2).await;
-    let [(near, _), (far, there)] = pair(&testbed).await;
-    let avahi = |at, name: &str| {
-        let configuration = format!(
-            "[server]\nhost-name={name}\nuse-ipv6=no\nallow-interfaces=eth0\nenable-dbus=no\n"
-        );
-        let command = "ln -s own /run/avahi-daemon; \
-                       exec avahi-daemon --no-drop-root --no-chroot --file $CONFIG";
-        Program::start(at, &configuration, command)
-    };
-    let (here, _there) = (avahi(&near, "near"), avahi(&far, "far"));
-    let look = async || {
-        let mut socket = UnixStream::connect(here.path().join("socket")).ok()?;
-        socket.write_all(b"RESOLVE-HOSTNAME-IPV4 far.local\n").ok()?;
-        let mut answer = String::new();
-        BufReader::new(socket).read_line(&mut answer).ok()?;
-        answer.contains(&there.to_string()).then_some(())
-    };
-    eventually_within(TIMEOUT, "an answer from the other host", look).await;
-}
+mod tier_long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn jgroups_members_form_a_cluster() {
-    let testbed = Testbed::cluster(2).await;
-    let members = pair(&testbed).await;
-    let start = |(at, address): &(Sandbox, IpAddr)| {
-        let command = format!(
-            "exec java -Djava.net.preferIPv4Stack=true -Djgroups.bind_addr={address} \
-             -cp /usr/share/java/jgroups.jar:/usr/share/java/commons-logging.jar \
-             org.jgroups.demos.QuoteServer"
-        );
-        Program::start(at, "", &command)
-    };
-    // JGroups prints its member count and members in a line such as `Accepted view (2[a, b])`.
-    let sees = async |program: &Program, members: &str| {
-        let view = format!("view ({members}[");
-        let look = async || program.printed().contains(&view).then_some(());
-        eventually_within(TIMEOUT, &format!("a view of {members}"), look).await;
-    };
-    let first = start(&members[0]);
-    sees(&first, "1").await;
-    let second = start(&members[1]);
-    for program in [&first, &second] {
-        sees(program, "2").await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn avahi_resolves_names_on_other_hosts() {
+        let testbed = Testbed::cluster(2).await;
+        let [(near, _), (far, there)] = pair(&testbed).await;
+        let avahi = |at, name: &str| {
+            let configuration = format!(
+                "[server]\nhost-name={name}\nuse-ipv6=no\nallow-interfaces=eth0\nenable-dbus=no\n"
+            );
+            let command = "ln -s own /run/avahi-daemon; \
+                           exec avahi-daemon --no-drop-root --no-chroot --file $CONFIG";
+            Program::start(at, &configuration, command)
+        };
+        let (here, _there) = (avahi(&near, "near"), avahi(&far, "far"));
+        let look = async || {
+            let mut socket = UnixStream::connect(here.path().join("socket")).ok()?;
+            socket.write_all(b"RESOLVE-HOSTNAME-IPV4 far.local\n").ok()?;
+            let mut answer = String::new();
+            BufReader::new(socket).read_line(&mut answer).ok()?;
+            answer.contains(&there.to_string()).then_some(())
+        };
+        eventually_within(TIMEOUT, "an answer from the other host", look).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn jgroups_members_form_a_cluster() {
+        let testbed = Testbed::cluster(2).await;
+        let members = pair(&testbed).await;
+        let start = |(at, address): &(Sandbox, IpAddr)| {
+            let command = format!(
+                "exec java -Djava.net.preferIPv4Stack=true -Djgroups.bind_addr={address} \
+                 -cp /usr/share/java/jgroups.jar:/usr/share/java/commons-logging.jar \
+                 org.jgroups.demos.QuoteServer"
+            );
+            Program::start(at, "", &command)
+        };
+        // JGroups prints its member count and members in a line such as `Accepted view (2[a, b])`.
+        let sees = async |program: &Program, members: &str| {
+            let view = format!("view ({members}[");
+            let look = async || program.printed().contains(&view).then_some(());
+            eventually_within(TIMEOUT, &format!("a view of {members}"), look).await;
+        };
+        let first = start(&members[0]);
+        sees(&first, "1").await;
+        let second = start(&members[1]);
+        for program in [&first, &second] {
+            sees(program, "2").await;
+        }
     }
 }

@@ -202,33 +202,6 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
-    let cluster = Cluster::boot().await;
-    cluster.machines.iter().for_each(Machine::install_by_hand);
-    let (pings, calls) = cluster.start_workload().await;
-    let far = cluster.testbed.hosts[1].weft(&["endpoint", "inspect", "far", "--json"]).json();
-    let far = addresses(&far)[0].to_string();
-    let upgrade = |machine: &Machine| {
-        machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
-        machine.install();
-        // `weft trace` must pass even while the other host runs the previous release. Retry until
-        // the upgraded agent's state has propagated.
-        let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
-        let trace_passes = (0..20).any(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(200));
-            trace().code == 0
-        });
-        assert!(trace_passes, "{:?}", trace());
-    };
-    cluster.change("/usr/bin/weft", upgrade).await;
-    cluster.change(BY_HAND[0], Machine::install_by_hand).await;
-    calls.lost_none().await;
-    for ping in pings {
-        ping.lost_nothing().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     let cluster = Cluster::boot().await;
     let (last, host) = (&cluster.machines[1], &cluster.testbed.hosts[1]);
@@ -295,28 +268,6 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     assert_eq!(last.rules(), rules);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn installation_respects_the_hosts_service_policy() {
-    let cluster = Cluster::boot().await;
-    let machine = &cluster.machines[0];
-    let shell = |script| machine.systemd.run(&["sh", "-ec", script]).done();
-    if is_rpm() {
-        shell("mkdir -p /etc/systemd/system-preset");
-        shell("echo 'disable *' >/etc/systemd/system-preset/00-none.preset");
-        machine.install();
-        assert_eq!(machine.state("is-enabled"), "disabled");
-        assert_eq!(machine.state("is-active"), "inactive");
-    } else {
-        machine.install_by_hand();
-        let before = machine.systemd.property("MainPID");
-        shell(r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d");
-        shell("chmod +x /usr/sbin/policy-rc.d");
-        machine.install();
-        assert_eq!(machine.systemd.property("MainPID"), before);
-        shell("dpkg --listfiles weft | grep changelog.Debian.gz");
-    }
-}
-
 #[test]
 fn tarball_runs_in_place_and_has_no_directory_entries() {
     let tarball = package("weft-", &format!("-linux-{ARCHITECTURE}.tar.gz"));
@@ -339,22 +290,77 @@ fn tarball_runs_in_place_and_has_no_directory_entries() {
     assert!(output(text(&netavark), &["info"]).contains("api_version"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_a_new_installation_serves_docker_without_configuration() {
-    let cluster = Cluster::boot().await;
-    let [new, upgraded] = &cluster.machines[..] else { panic!("two hosts") };
-    upgraded.install_by_hand();
-    upgraded.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
-    let serves = |machine: &Machine| {
-        machine.systemd.run(&["test", "-S", "/run/docker/plugins/weft.sock"]).code == 0
-    };
-    cluster.machines.iter().for_each(Machine::install);
-    assert!(serves(new) && !serves(upgraded));
-    // Installation scripts written for release 0.2.0 append this setting, which must keep working.
-    let append = r#"echo 'docker_socket = "/run/docker/plugins/weft.sock"' >>/etc/weft/weft.toml"#;
-    for machine in &cluster.machines {
-        machine.systemd.run(&["sh", "-c", append]).done();
-        machine.systemd.systemctl(&["restart", "weft"]).done();
-        assert!(serves(machine));
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
+        let cluster = Cluster::boot().await;
+        cluster.machines.iter().for_each(Machine::install_by_hand);
+        let (pings, calls) = cluster.start_workload().await;
+        let far = cluster.testbed.hosts[1].weft(&["endpoint", "inspect", "far", "--json"]).json();
+        let far = addresses(&far)[0].to_string();
+        let upgrade = |machine: &Machine| {
+            machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
+            machine.install();
+            // `weft trace` must pass even while the other host runs the previous release. Retry
+            // until the upgraded agent's state has propagated.
+            let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
+            let trace_passes = (0..20).any(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(200));
+                trace().code == 0
+            });
+            assert!(trace_passes, "{:?}", trace());
+        };
+        cluster.change("/usr/bin/weft", upgrade).await;
+        cluster.change(BY_HAND[0], Machine::install_by_hand).await;
+        calls.lost_none().await;
+        for ping in pings {
+            ping.lost_nothing().await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn installation_respects_the_hosts_service_policy() {
+        let cluster = Cluster::boot().await;
+        let machine = &cluster.machines[0];
+        let shell = |script| machine.systemd.run(&["sh", "-ec", script]).done();
+        if is_rpm() {
+            shell("mkdir -p /etc/systemd/system-preset");
+            shell("echo 'disable *' >/etc/systemd/system-preset/00-none.preset");
+            machine.install();
+            assert_eq!(machine.state("is-enabled"), "disabled");
+            assert_eq!(machine.state("is-active"), "inactive");
+        } else {
+            machine.install_by_hand();
+            let before = machine.systemd.property("MainPID");
+            shell(r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d");
+            shell("chmod +x /usr/sbin/policy-rc.d");
+            machine.install();
+            assert_eq!(machine.systemd.property("MainPID"), before);
+            shell("dpkg --listfiles weft | grep changelog.Debian.gz");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_new_installation_serves_docker_without_configuration() {
+        let cluster = Cluster::boot().await;
+        let [new, upgraded] = &cluster.machines[..] else { panic!("two hosts") };
+        upgraded.install_by_hand();
+        upgraded.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
+        let serves = |machine: &Machine| {
+            machine.systemd.run(&["test", "-S", "/run/docker/plugins/weft.sock"]).code == 0
+        };
+        cluster.machines.iter().for_each(Machine::install);
+        assert!(serves(new) && !serves(upgraded));
+        // Installation scripts written for release 0.2.0 append this setting, which must keep
+        // working.
+        let append =
+            r#"echo 'docker_socket = "/run/docker/plugins/weft.sock"' >>/etc/weft/weft.toml"#;
+        for machine in &cluster.machines {
+            machine.systemd.run(&["sh", "-c", append]).done();
+            machine.systemd.systemctl(&["restart", "weft"]).done();
+            assert!(serves(machine));
+        }
     }
 }

@@ -60,62 +60,72 @@ async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
     near.reaches(&addresses(&late)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slow_start_outlasts_the_start_timeout() {
-    let mut testbed = Testbed::cluster(1).await;
-    let number = testbed.add_host().await;
-    let host = &testbed.hosts[number];
-    Systemd::add_unit(host, "weft.service.d/timeout.conf", "[Service]\nTimeoutStartSec=5\n");
-    let systemd = Systemd::boot(host);
-    eventually("the agent responds", async || host.client.status().await.ok()).await;
-    testbed.join(number).await;
-    // The agent reads its catalog from a pipe, which stays open beyond the timeout.
-    let script = "systemctl stop weft; cd /run/weft; rm catalog.jsonl; mkfifo catalog.jsonl
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slow_start_outlasts_the_start_timeout() {
+        let mut testbed = Testbed::cluster(1).await;
+        let number = testbed.add_host().await;
+        let host = &testbed.hosts[number];
+        Systemd::add_unit(host, "weft.service.d/timeout.conf", "[Service]\nTimeoutStartSec=5\n");
+        let systemd = Systemd::boot(host);
+        eventually("the agent responds", async || host.client.status().await.ok()).await;
+        testbed.join(number).await;
+        // The agent reads its catalog from a pipe, which stays open beyond the timeout.
+        let script = "systemctl stop weft; cd /run/weft; rm catalog.jsonl; mkfifo catalog.jsonl
         sleep 7 >catalog.jsonl &
         systemctl start weft";
-    systemd.sh(script).done();
-    host.is_one_of(2).await;
-    assert_eq!(systemd.property("NRestarts"), "0");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_disposable_host_leaves_at_power_off_but_not_at_a_reboot() {
-    let mut testbed = Testbed::cluster(1).await;
-    let number = testbed.add_host().await;
-    let sandbox = testbed.sandbox("web");
-    let (peer, host) = (&testbed.hosts[0], &testbed.hosts[number]);
-    let unit = include_str!("../../../dist/weft-leave.service");
-    let socket = host.client.socket().display();
-    let unit = format!("{unit}[Service]\nEnvironment=WEFT_SOCKET={socket}\n");
-    Systemd::add_unit(host, "weft-leave.service", &unit);
-    // These targets stop all services, as the real ones do, but leave systemd running.
-    let target =
-        "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target\n";
-    for name in ["reboot.target", "poweroff.target"] {
-        Systemd::add_unit(host, name, target);
-    }
-    let systemd = Systemd::boot(host);
-    eventually("the agent responds", async || host.client.status().await.ok()).await;
-    testbed.join(number).await;
-    host.weft(&["network", "create", "blue"]).done();
-    host.attach("blue", "web", &sandbox).await;
-    let node = host.client.status().await.expect("the status").node;
-
-    for step in [["stop", "weft-leave"], ["start", "reboot.target"], ["start", "poweroff.target"]] {
-        systemd.systemctl(&["start", "weft", "weft-leave"]).done();
-        assert_eq!(host.client.status().await.expect("the status").node, node, "before {step:?}");
+        systemd.sh(script).done();
         host.is_one_of(2).await;
-        systemd.systemctl(&step).done();
+        assert_eq!(systemd.property("NRestarts"), "0");
     }
-    eventually("the node has left", async || {
-        let members = peer.client.members().await.ok()?;
-        members.into_iter().find(|member| member.state == MemberState::Left)
-    })
-    .await;
-    let pools = peer.client.ipam().await.expect("the pools");
-    // Only the VNI of `blue` stays, because VNIs are never reused.
-    let shares = pools.iter().flat_map(|pool| pool.shares.iter().map(|one| (&pool.space, one)));
-    let kept = shares.filter(|(_, share)| Some(share.node) == node);
-    let kept: Vec<_> = kept.map(|(space, share)| (space.as_str(), share.addresses)).collect();
-    assert_eq!(kept, [("vni", 1)]);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_disposable_host_leaves_at_power_off_but_not_at_a_reboot() {
+        let mut testbed = Testbed::cluster(1).await;
+        let number = testbed.add_host().await;
+        let sandbox = testbed.sandbox("web");
+        let (peer, host) = (&testbed.hosts[0], &testbed.hosts[number]);
+        let unit = include_str!("../../../dist/weft-leave.service");
+        let socket = host.client.socket().display();
+        let unit = format!("{unit}[Service]\nEnvironment=WEFT_SOCKET={socket}\n");
+        Systemd::add_unit(host, "weft-leave.service", &unit);
+        // These targets stop all services, as the real ones do, but leave systemd running.
+        let target =
+            "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target\n";
+        for name in ["reboot.target", "poweroff.target"] {
+            Systemd::add_unit(host, name, target);
+        }
+        let systemd = Systemd::boot(host);
+        eventually("the agent responds", async || host.client.status().await.ok()).await;
+        testbed.join(number).await;
+        host.weft(&["network", "create", "blue"]).done();
+        host.attach("blue", "web", &sandbox).await;
+        let node = host.client.status().await.expect("the status").node;
+
+        for step in
+            [["stop", "weft-leave"], ["start", "reboot.target"], ["start", "poweroff.target"]]
+        {
+            systemd.systemctl(&["start", "weft", "weft-leave"]).done();
+            assert_eq!(
+                host.client.status().await.expect("the status").node,
+                node,
+                "before {step:?}"
+            );
+            host.is_one_of(2).await;
+            systemd.systemctl(&step).done();
+        }
+        eventually("the node has left", async || {
+            let members = peer.client.members().await.ok()?;
+            members.into_iter().find(|member| member.state == MemberState::Left)
+        })
+        .await;
+        let pools = peer.client.ipam().await.expect("the pools");
+        // Only the VNI of `blue` stays, because VNIs are never reused.
+        let shares = pools.iter().flat_map(|pool| pool.shares.iter().map(|one| (&pool.space, one)));
+        let kept = shares.filter(|(_, share)| Some(share.node) == node);
+        let kept: Vec<_> = kept.map(|(space, share)| (space.as_str(), share.addresses)).collect();
+        assert_eq!(kept, [("vni", 1)]);
+    }
 }

@@ -110,90 +110,98 @@ async fn web_ui_shows_the_cluster_and_escapes_names() {
     assert_eq!(browser.value("document.querySelectorAll('u').length"), 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn trace_between_replicas_works_by_keyboard_on_a_small_dark_screen() {
-    let testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
-    let _pods = [pod(&testbed, 0, "web").await, pod(&testbed, 1, "web").await];
-    let page = Page::of(&testbed.hosts[0]);
-    let mut browser = Browser::start();
-    let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
-    browser.call("Emulation.setDeviceMetricsOverride", phone);
-    let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
-    browser.call("Emulation.setEmulatedMedia", dark);
-    browser.open(&format!("http://{}/", page.at));
-    browser.until("document.activeElement.id == 'token'");
-    browser.types(&format!("{}\r", page.token));
-    browser.shows("2 containers");
-    for (row, end) in [("first", "from"), ("last", "to")] {
-        tab_to(&mut browser, "nav a[href$=containers]");
-        browser.types("\r");
-        browser.until("document.activeElement.id == 'containers-view'");
-        tab_to(&mut browser, "#containers-view input");
-        browser.types("web");
-        tab_to(&mut browser, &format!("#containers tr:{row}-child a"));
-        browser.types("\r");
-        tab_to(&mut browser, &format!("#details a[href*='{end}=']"));
-        browser.types("\r");
-        browser.until("trace.checkVisibility()");
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn trace_between_replicas_works_by_keyboard_on_a_small_dark_screen() {
+        let testbed = Testbed::cluster(2).await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+        let _pods = [pod(&testbed, 0, "web").await, pod(&testbed, 1, "web").await];
+        let page = Page::of(&testbed.hosts[0]);
+        let mut browser = Browser::start();
+        let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
+        browser.call("Emulation.setDeviceMetricsOverride", phone);
+        let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
+        browser.call("Emulation.setEmulatedMedia", dark);
+        browser.open(&format!("http://{}/", page.at));
+        browser.until("document.activeElement.id == 'token'");
+        browser.types(&format!("{}\r", page.token));
+        browser.shows("2 containers");
+        for (row, end) in [("first", "from"), ("last", "to")] {
+            tab_to(&mut browser, "nav a[href$=containers]");
+            browser.types("\r");
+            browser.until("document.activeElement.id == 'containers-view'");
+            tab_to(&mut browser, "#containers-view input");
+            browser.types("web");
+            tab_to(&mut browser, &format!("#containers tr:{row}-child a"));
+            browser.types("\r");
+            tab_to(&mut browser, &format!("#details a[href*='{end}=']"));
+            browser.types("\r");
+            browser.until("trace.checkVisibility()");
+        }
+        browser.shows("packets pass from web to web and back");
+        assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
+        assert_eq!(
+            browser.value("getComputedStyle(document.body).backgroundColor"),
+            "rgb(15, 19, 24)"
+        );
     }
-    browser.shows("packets pass from web to web and back");
-    assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
-    assert_eq!(browser.value("getComputedStyle(document.body).backgroundColor"), "rgb(15, 19, 24)");
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn web_ui_shows_events_and_failures_including_its_own_agents() {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
-    let page = Page::of(&testbed.hosts[0]);
-    let mut browser = Browser::start();
-    browser.open(&page.address());
-    browser.shows("2 hosts");
-    visit(&mut browser, "events");
-    browser.shows("h2 is reachable");
-    let _db = testbed.attach(1, "blue", "db").await;
-    browser.shows("db joined at 10.");
-    testbed.hosts[1].kill();
-    browser.shows("h2 is unreachable");
-    click(&mut browser, "#problems summary");
-    browser.shows("peer h2");
-    testbed.hosts[0].kill();
-    browser.shows("agent: it is unreachable");
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn web_ui_shows_events_and_failures_including_its_own_agents() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+        let page = Page::of(&testbed.hosts[0]);
+        let mut browser = Browser::start();
+        browser.open(&page.address());
+        browser.shows("2 hosts");
+        visit(&mut browser, "events");
+        browser.shows("h2 is reachable");
+        let _db = testbed.attach(1, "blue", "db").await;
+        browser.shows("db joined at 10.");
+        testbed.hosts[1].kill();
+        browser.shows("h2 is unreachable");
+        click(&mut browser, "#problems summary");
+        browser.shows("peer h2");
+        testbed.hosts[0].kill();
+        browser.shows("agent: it is unreachable");
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
-    let testbed = Testbed::cluster(4).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
-    let pods = [
-        pod(&testbed, 1, "web").await,
-        pod(&testbed, 2, "web").await,
-        pod(&testbed, 3, "web").await,
-    ];
-    let mut servers =
-        Vec::from(pods.each_ref().map(|one| Server::tcp(one.namespace(), "0.0.0.0:80")));
-    testbed.hosts[1].weft(&["service", "create", "web", "--network=blue", "--port=80"]).line();
-    let page = Page::of(&testbed.hosts[0]);
-    let mut browser = Browser::start();
-    browser.open(&page.address());
-    click(&mut browser, ".card");
-    browser.shows("3/3 healthy");
-    browser.until("!/Checking|service/.test(problems.innerText)");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
+        let testbed = Testbed::cluster(4).await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+        let pods = [
+            pod(&testbed, 1, "web").await,
+            pod(&testbed, 2, "web").await,
+            pod(&testbed, 3, "web").await,
+        ];
+        let mut servers =
+            Vec::from(pods.each_ref().map(|one| Server::tcp(one.namespace(), "0.0.0.0:80")));
+        testbed.hosts[1].weft(&["service", "create", "web", "--network=blue", "--port=80"]).line();
+        let page = Page::of(&testbed.hosts[0]);
+        let mut browser = Browser::start();
+        browser.open(&page.address());
+        click(&mut browser, ".card");
+        browser.shows("3/3 healthy");
+        browser.until("!/Checking|service/.test(problems.innerText)");
 
-    servers.truncate(1);
-    let rule = format!("ip daddr {} udp dport 4789 drop", testbed.hosts[2].address());
-    let wall =
-        format!("table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
-    testbed.hosts[1].run("nft", &[&wall]);
-    browser.shows("1/3 healthy");
-    browser.shows("web\th3\tunhealthy");
-    visit(&mut browser, "hosts");
-    browser.shows("Failing tunnels: h2 – h3");
-    assert_eq!(browser.value("document.querySelectorAll('svg line.bad').length"), 1);
-    assert_eq!(browser.value("problems.offsetHeight < 40"), true, "problems take one line");
-    click(&mut browser, "#problems summary");
-    browser.shows("tunnel h3 on h2");
-    visit(&mut browser, "events?severity=error");
-    browser.until("/is down/.test(events.innerText) && !/joined/.test(events.innerText)");
+        servers.truncate(1);
+        let rule = format!("ip daddr {} udp dport 4789 drop", testbed.hosts[2].address());
+        let wall = format!(
+            "table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"
+        );
+        testbed.hosts[1].run("nft", &[&wall]);
+        browser.shows("1/3 healthy");
+        browser.shows("web\th3\tunhealthy");
+        visit(&mut browser, "hosts");
+        browser.shows("Failing tunnels: h2 – h3");
+        assert_eq!(browser.value("document.querySelectorAll('svg line.bad').length"), 1);
+        assert_eq!(browser.value("problems.offsetHeight < 40"), true, "problems take one line");
+        click(&mut browser, "#problems summary");
+        browser.shows("tunnel h3 on h2");
+        visit(&mut browser, "events?severity=error");
+        browser.until("/is down/.test(events.innerText) && !/joined/.test(events.innerText)");
+    }
 }

@@ -67,169 +67,6 @@ fn with_restart(docker: &mut Docker, host: usize, arguments: &[&str]) {
     assert!(steps.contains("restarting the agent"), "{steps}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves_back() {
-    let mut docker = Docker::without_weft(3).await;
-    docker.join_swarm(1, Role::Manager);
-    docker.join_swarm(2, Role::Worker);
-    let overlay = json!({"driver": "overlay"});
-    stack::deploy(&docker, 0, &overlay).await;
-    stack::runs(&docker, NETWORK, 3).await;
-    for host in &mut docker.testbed.hosts {
-        host.install(&Release::Last.binary());
-    }
-    set_up(&mut docker).await;
-
-    // Docker never changes an existing network's driver, so the Weft network needs a new name.
-    let mut weft = stack::on_weft();
-    weft["name"] = "shop_weft".into();
-    stack::deploy(&docker, 0, &weft).await;
-    stack::runs(&docker, "shop_weft", 3).await;
-    let client = Client::on(&docker, 2, "shop_weft");
-    client.reaches(3).await;
-
-    // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does. Move
-    // the Swarm's leadership to a manager whose agent is down during the election.
-    let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
-    for host in &mut docker.testbed.hosts {
-        host.install(&weft_binary());
-    }
-    docker.testbed.hosts[1].stop();
-    stack::hand_over(&docker, 0, 1).await;
-    docker.start_packaged_agent(1).await;
-    for host in [2, 0] {
-        docker.testbed.hosts[host].stop();
-        docker.start_packaged_agent(host).await;
-        docker.agents_know(3).await;
-    }
-    docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-    stack::runs(&docker, "shop_weft", 3).await;
-    client.reaches(3).await;
-    calls.all_succeeded();
-    assert_eq!(stack::listed_vip(&docker, 1), vip);
-
-    let host = &docker.testbed.hosts[2];
-    host.weft(&["network", "inspect", "shop_weft"]).done();
-    for name in ["web", SERVICE] {
-        assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
-    }
-
-    let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
-    assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
-    assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
-    let from = client.0.addresses("shop_weft")[0].to_string();
-    eventually("a trace reaches each task", async || {
-        let trace = host.try_trace(&from, "web:80").ok()?;
-        let tasks = trace.backends.iter().filter(|one| one.name.starts_with(&task));
-        (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
-    })
-    .await;
-
-    // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
-    // repeat them, and so fill the engine's log.
-    assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
-
-    docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
-    client.0.remove();
-    stack::deploy(&docker, 1, &overlay).await;
-    stack::runs(&docker, NETWORK, 3).await;
-    let is_removed = async || {
-        (docker.engines[1].docker(&["network", "rm", "shop_weft"]).code == 0).then_some(())
-    };
-    eventually("the network is removed", is_removed).await;
-    docker.nothing_is_left().await;
-    for host in 0..3 {
-        let is_removed = async || (docker.weft_swarm(host, &["remove"]).code == 0).then_some(());
-        eventually("the plugin is removed", is_removed).await;
-        assert_eq!(docker.engines[host].docker(&["plugin", "ls", "--quiet"]).line(), "");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
-    let mut docker = Docker::without_weft(3).await;
-    (1..3).for_each(|host| docker.join_swarm(host, Role::Worker));
-    set_up(&mut docker).await;
-    let mut fixed = stack::on_weft();
-    fixed["ipam"] = json!({"config": [{"subnet": "10.77.0.0/24"}]});
-    stack::deploy(&docker, 0, &fixed).await;
-    stack::runs(&docker, NETWORK, 3).await;
-    let network = |docker: &Docker| {
-        docker.testbed.hosts[0].weft(&["network", "inspect", NETWORK, "--json"]).json()
-    };
-    let before: NetworkResource = network(&docker);
-    // Power off one node. On another node, kill only the Docker engine: its agent and its task keep
-    // running, but the Swarm cannot stop the task.
-    docker.power_off(1);
-    docker.engines[2].kill();
-    let manager = &docker.engines[0];
-    manager.docker(&["node", "rm", "--force", "h2", "h3"]).done();
-    manager.docker(&["stack", "rm", "shop"]).done();
-    let is_gone =
-        async || (manager.docker(&["network", "inspect", NETWORK]).code != 0).then_some(());
-    eventually("the network is removed", is_gone).await;
-    stack::deploy(&docker, 0, &fixed).await;
-    stack::runs(&docker, NETWORK, 1).await;
-    assert_ne!(network(&docker).id, before.id);
-    Client::on(&docker, 0, NETWORK).reaches(1).await;
-
-    let (create, host) = (["network", "create", "--driver=weft:latest"], &docker.testbed.hosts[0]);
-    manager.docker(&[&create[..], &["-o", "mtu=1400", "typo"]].concat()).done();
-    host.finds("swarm allocation", "`typo` refused: there is no option `mtu`").await;
-    let events = host.weft(&["events"]).stdout;
-    assert!(events.contains("Swarm network `typo` refused"), "{events}");
-    manager.docker(&[&create[..], &["--ipam-driver=weft", "untagged"]].concat()).done();
-    host.finds("swarm allocation", "`untagged` is not allocated").await;
-    host.finds("swarm allocation", "serves only local networks").await;
-    manager.docker(&["network", "rm", "typo", "untagged"]).done();
-    host.finds_well("swarm allocation").await;
-    manager.docker(&["network", "create", "-d", "overlay", "--subnet=10.78.0.0/24", "old"]).done();
-    let same = ["--ipam-driver=weft:latest", "--subnet=10.78.0.0/24", "new"];
-    manager.docker(&[&create[..], &same].concat()).done();
-    host.finds("swarm subnet", "`new` overlaps network `old`").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn setup_makes_a_node_disposable() {
-    let mut docker = Docker::without_weft(1).await;
-    docker.start_packaged_agent(0).await;
-    assert_eq!(docker.weft_swarm(0, &["setup", "--forget-after-seconds", "9"]).code, 2);
-    with_restart(&mut docker, 0, &["setup", "--init", "--forget-after-seconds", "900"]);
-    docker.testbed.hosts[0].finds("quorum", "`h1` cannot be removed automatically").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its_vip() {
-    let docker = Docker::swarm(2).await;
-    let mut network = stack::on_weft();
-    network["ipam"] = json!({"driver": "weft:latest"});
-    stack::deploy(&docker, 0, &network).await;
-    stack::runs(&docker, NETWORK, 2).await;
-    let client = Client::on(&docker, 0, NETWORK);
-    client.reaches(2).await;
-    let (old, leader) = (client.resolve().await, &docker.engines[1]);
-    leader.docker(&["plugin", "disable", "--force", "weft"]).done();
-    stack::hand_over(&docker, 0, 1).await;
-    let has_failed = async || leader.log().contains("failed allocating service").then_some(());
-    eventually("the leader fails to restore the service", has_failed).await;
-    leader.docker(&["plugin", "enable", "weft"]).done();
-    docker.agents_know(2).await;
-    // Create and remove a spare network. The removal of any network makes the Swarm leader retry
-    // restoring the service.
-    leader.docker(&["network", "create", "--driver=overlay", "spare"]).done();
-    leader.docker(&["network", "rm", "spare"]).done();
-    let new = eventually_within(FAILOVER, "the Swarm assigns another VIP", async || {
-        stack::listed_vip(&docker, 1).filter(|vip| *vip != old)
-    })
-    .await;
-    leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-    stack::runs(&docker, NETWORK, 2).await;
-    assert_eq!(client.resolve().await, new, "only the engine keeps the old address");
-    client.reaches_at(old, 2).await;
-    client.reaches_at(new, 2).await;
-    docker.testbed.hosts[1].finds("swarm service", "disagree on the virtual IP").await;
-}
-
 mod tier_long {
     use super::*;
 
@@ -335,5 +172,172 @@ mod tier_long {
         stack::runs(&docker, NETWORK, 2).await;
         client.reaches(2).await;
         calls.all_succeeded();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves_back() {
+        let mut docker = Docker::without_weft(3).await;
+        docker.join_swarm(1, Role::Manager);
+        docker.join_swarm(2, Role::Worker);
+        let overlay = json!({"driver": "overlay"});
+        stack::deploy(&docker, 0, &overlay).await;
+        stack::runs(&docker, NETWORK, 3).await;
+        for host in &mut docker.testbed.hosts {
+            host.install(&Release::Last.binary());
+        }
+        set_up(&mut docker).await;
+
+        // Docker never changes an existing network's driver, so the Weft network needs a new name.
+        let mut weft = stack::on_weft();
+        weft["name"] = "shop_weft".into();
+        stack::deploy(&docker, 0, &weft).await;
+        stack::runs(&docker, "shop_weft", 3).await;
+        let client = Client::on(&docker, 2, "shop_weft");
+        client.reaches(3).await;
+
+        // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does.
+        // Move the Swarm's leadership to a manager whose agent is down during the election.
+        let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
+        for host in &mut docker.testbed.hosts {
+            host.install(&weft_binary());
+        }
+        docker.testbed.hosts[1].stop();
+        stack::hand_over(&docker, 0, 1).await;
+        docker.start_packaged_agent(1).await;
+        for host in [2, 0] {
+            docker.testbed.hosts[host].stop();
+            docker.start_packaged_agent(host).await;
+            docker.agents_know(3).await;
+        }
+        docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+        stack::runs(&docker, "shop_weft", 3).await;
+        client.reaches(3).await;
+        calls.all_succeeded();
+        assert_eq!(stack::listed_vip(&docker, 1), vip);
+
+        let host = &docker.testbed.hosts[2];
+        host.weft(&["network", "inspect", "shop_weft"]).done();
+        for name in ["web", SERVICE] {
+            assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
+        }
+
+        let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
+        assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
+        assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
+        let from = client.0.addresses("shop_weft")[0].to_string();
+        eventually("a trace reaches each task", async || {
+            let trace = host.try_trace(&from, "web:80").ok()?;
+            let tasks = trace.backends.iter().filter(|one| one.name.starts_with(&task));
+            (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
+        })
+        .await;
+
+        // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
+        // repeat them, and so fill the engine's log.
+        assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
+
+        docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
+        client.0.remove();
+        stack::deploy(&docker, 1, &overlay).await;
+        stack::runs(&docker, NETWORK, 3).await;
+        let is_removed = async || {
+            (docker.engines[1].docker(&["network", "rm", "shop_weft"]).code == 0).then_some(())
+        };
+        eventually("the network is removed", is_removed).await;
+        docker.nothing_is_left().await;
+        for host in 0..3 {
+            let is_removed =
+                async || (docker.weft_swarm(host, &["remove"]).code == 0).then_some(());
+            eventually("the plugin is removed", is_removed).await;
+            assert_eq!(docker.engines[host].docker(&["plugin", "ls", "--quiet"]).line(), "");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
+        let mut docker = Docker::without_weft(3).await;
+        (1..3).for_each(|host| docker.join_swarm(host, Role::Worker));
+        set_up(&mut docker).await;
+        let mut fixed = stack::on_weft();
+        fixed["ipam"] = json!({"config": [{"subnet": "10.77.0.0/24"}]});
+        stack::deploy(&docker, 0, &fixed).await;
+        stack::runs(&docker, NETWORK, 3).await;
+        let network = |docker: &Docker| {
+            docker.testbed.hosts[0].weft(&["network", "inspect", NETWORK, "--json"]).json()
+        };
+        let before: NetworkResource = network(&docker);
+        // Power off one node. On another node, kill only the Docker engine: its agent and its task
+        // keep running, but the Swarm cannot stop the task.
+        docker.power_off(1);
+        docker.engines[2].kill();
+        let manager = &docker.engines[0];
+        manager.docker(&["node", "rm", "--force", "h2", "h3"]).done();
+        manager.docker(&["stack", "rm", "shop"]).done();
+        let is_gone =
+            async || (manager.docker(&["network", "inspect", NETWORK]).code != 0).then_some(());
+        eventually("the network is removed", is_gone).await;
+        stack::deploy(&docker, 0, &fixed).await;
+        stack::runs(&docker, NETWORK, 1).await;
+        assert_ne!(network(&docker).id, before.id);
+        Client::on(&docker, 0, NETWORK).reaches(1).await;
+
+        let (create, host) =
+            (["network", "create", "--driver=weft:latest"], &docker.testbed.hosts[0]);
+        manager.docker(&[&create[..], &["-o", "mtu=1400", "typo"]].concat()).done();
+        host.finds("swarm allocation", "`typo` refused: there is no option `mtu`").await;
+        let events = host.weft(&["events"]).stdout;
+        assert!(events.contains("Swarm network `typo` refused"), "{events}");
+        manager.docker(&[&create[..], &["--ipam-driver=weft", "untagged"]].concat()).done();
+        host.finds("swarm allocation", "`untagged` is not allocated").await;
+        host.finds("swarm allocation", "serves only local networks").await;
+        manager.docker(&["network", "rm", "typo", "untagged"]).done();
+        host.finds_well("swarm allocation").await;
+        manager
+            .docker(&["network", "create", "-d", "overlay", "--subnet=10.78.0.0/24", "old"])
+            .done();
+        let same = ["--ipam-driver=weft:latest", "--subnet=10.78.0.0/24", "new"];
+        manager.docker(&[&create[..], &same].concat()).done();
+        host.finds("swarm subnet", "`new` overlaps network `old`").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn setup_makes_a_node_disposable() {
+        let mut docker = Docker::without_weft(1).await;
+        docker.start_packaged_agent(0).await;
+        assert_eq!(docker.weft_swarm(0, &["setup", "--forget-after-seconds", "9"]).code, 2);
+        with_restart(&mut docker, 0, &["setup", "--init", "--forget-after-seconds", "900"]);
+        docker.testbed.hosts[0].finds("quorum", "`h1` cannot be removed automatically").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its_vip() {
+        let docker = Docker::swarm(2).await;
+        let mut network = stack::on_weft();
+        network["ipam"] = json!({"driver": "weft:latest"});
+        stack::deploy(&docker, 0, &network).await;
+        stack::runs(&docker, NETWORK, 2).await;
+        let client = Client::on(&docker, 0, NETWORK);
+        client.reaches(2).await;
+        let (old, leader) = (client.resolve().await, &docker.engines[1]);
+        leader.docker(&["plugin", "disable", "--force", "weft"]).done();
+        stack::hand_over(&docker, 0, 1).await;
+        let has_failed = async || leader.log().contains("failed allocating service").then_some(());
+        eventually("the leader fails to restore the service", has_failed).await;
+        leader.docker(&["plugin", "enable", "weft"]).done();
+        docker.agents_know(2).await;
+        // Create and remove a spare network. The removal of any network makes the Swarm leader
+        // retry restoring the service.
+        leader.docker(&["network", "create", "--driver=overlay", "spare"]).done();
+        leader.docker(&["network", "rm", "spare"]).done();
+        let new = eventually_within(FAILOVER, "the Swarm assigns another VIP", async || {
+            stack::listed_vip(&docker, 1).filter(|vip| *vip != old)
+        })
+        .await;
+        leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+        stack::runs(&docker, NETWORK, 2).await;
+        assert_eq!(client.resolve().await, new, "only the engine keeps the old address");
+        client.reaches_at(old, 2).await;
+        client.reaches_at(new, 2).await;
+        docker.testbed.hosts[1].finds("swarm service", "disagree on the virtual IP").await;
     }
 }

@@ -10,7 +10,7 @@ use super::cluster::{ENGINE_HOST, HOSTS};
 use super::traffic::{Flow, Probe};
 
 /// The number of consecutive seeds that together cover every kind of step: 0..3, 3..6 and so on.
-pub(super) const SEEDS_PER_ROUND: u64 = 3;
+const SEEDS_PER_ROUND: u64 = 3;
 
 /// A change to the hosts, applied under traffic. Hosts are numbered from 0.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

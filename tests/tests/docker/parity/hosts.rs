@@ -42,30 +42,6 @@ struct Site {
     profiles: Vec<Profile>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn weft_works_wherever_a_bridge_works_and_doctor_reports_the_rest() {
-    let selected = std::env::var("WEFT_HOSTS").unwrap_or(profiles::COMBINED.to_owned());
-    for names in if selected == "all" { profiles::ALL } else { &selected }.split_whitespace() {
-        eprintln!("host profile {names}");
-        let site = Site::new(names.split('+').map(profiles::named).collect()).await;
-        site.is_healthy("the first deployment");
-        site.profiles.iter().for_each(|profile| site.sh(HOST, profile.reload).done());
-        site.is_healthy("the reload");
-        let remove = "docker rm --force weft other; docker network rm blue green";
-        site.sh(HOST, &format!("systemctl restart weft; {remove}; {DEPLOY}")).done();
-        site.is_healthy("the second deployment");
-
-        for fault in site.profiles.iter().filter_map(|profile| profile.fault.as_ref()) {
-            site.sh(HOST, fault.script).done();
-            let is_reported = async || site.problems().into_iter().find(|one| one.0 == fault.check);
-            eventually(&format!("doctor reports `{}`", fault.check), is_reported).await;
-            let name = format!("weft: {}", fault.path);
-            let path = site.paths().into_iter().find(|path| path.name == name).expect("a path");
-            assert_eq!(site.sh(path.client, &path.command).line(), "", "{name}");
-        }
-    }
-}
-
 impl Site {
     async fn new(profiles: Vec<Profile>) -> Self {
         let engine = std::env::var("WEFT_HOSTS_ENGINE").unwrap_or("26".to_owned());
@@ -209,5 +185,34 @@ impl Site {
             check.status != CheckStatus::Ok && !["clock", "probes"].contains(&check.check.as_str())
         });
         found.map(|check| (check.check, check.detail)).collect()
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn weft_works_wherever_a_bridge_works_and_doctor_reports_the_rest() {
+        let selected = std::env::var("WEFT_HOSTS").unwrap_or(profiles::COMBINED.to_owned());
+        for names in if selected == "all" { profiles::ALL } else { &selected }.split_whitespace() {
+            eprintln!("host profile {names}");
+            let site = Site::new(names.split('+').map(profiles::named).collect()).await;
+            site.is_healthy("the first deployment");
+            site.profiles.iter().for_each(|profile| site.sh(HOST, profile.reload).done());
+            site.is_healthy("the reload");
+            let remove = "docker rm --force weft other; docker network rm blue green";
+            site.sh(HOST, &format!("systemctl restart weft; {remove}; {DEPLOY}")).done();
+            site.is_healthy("the second deployment");
+
+            for fault in site.profiles.iter().filter_map(|profile| profile.fault.as_ref()) {
+                site.sh(HOST, fault.script).done();
+                let is_reported =
+                    async || site.problems().into_iter().find(|one| one.0 == fault.check);
+                eventually(&format!("doctor reports `{}`", fault.check), is_reported).await;
+                let name = format!("weft: {}", fault.path);
+                let path = site.paths().into_iter().find(|path| path.name == name).expect("a path");
+                assert_eq!(site.sh(path.client, &path.command).line(), "", "{name}");
+            }
+        }
     }
 }

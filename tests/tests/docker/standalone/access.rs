@@ -149,49 +149,6 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
     docker.nothing_is_left().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn published_and_exposed_containers_see_the_client_with_the_engines_gateway() {
-    publish_expose_and_remove(None).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn published_and_exposed_containers_see_the_client_with_wefts_gateway() {
-    publish_expose_and_remove(Some("weft")).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_labels_are_reported_and_open_no_port() {
-    let docker = cluster().await;
-    let (host, outside) = (&docker.testbed.hosts[1], &docker.testbed.hosts[NODES]);
-    let services = json!({
-        "valid": {"weft.service": "valid", "weft.publish": "8080:80"},
-        "port": {"weft.service": "port", "weft.publish": "8081:80,8082:http"},
-        "typo": {"weft.service": "typo", "weft.publish": "8083:80", "weft.publish.form": "::/0"},
-        "unnamed": {"weft.service": "other", "weft.publish": "8084:80"},
-    });
-    let directory = start(&docker, 1, None, &services);
-    let _servers = ["valid", "port", "typo", "unnamed"].map(|name| {
-        Reporter::start(container(&docker, 1, &directory, name).sandbox().namespace(), name, PORT)
-    });
-    for reason in
-        ["`http` is not a port", "`weft.publish.form` is unknown", "lacks the service's name"]
-    {
-        eventually(&format!("an event contains {reason}"), async || {
-            let events = host.weft(&["events", "--network", NETWORK]).stdout;
-            let mut unusable = events.lines().filter(|line| line.contains("label `weft.publish"));
-            unusable.any(|line| line.contains(reason)).then_some(())
-        })
-        .await;
-    }
-    for to in on_all_nodes(&docker, PUBLISHED) {
-        reporter::reaches(&outside.namespace, to).await;
-    }
-    for to in (8081..=8084).flat_map(|port| on_all_nodes(&docker, port)) {
-        let error = reporter::tcp(&outside.namespace, to, PATIENCE).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
-    }
-}
-
 /// Starts a container on the first host, in a network that the last host exposes.
 async fn exposed(hosts: usize, flags: &[&str]) -> (Docker, Container) {
     let docker = Docker::cluster(hosts).await;
@@ -201,45 +158,98 @@ async fn exposed(hosts: usize, flags: &[&str]) -> (Docker, Container) {
     (docker, web)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_exposing_host_still_gets_replies_from_dockers_udp_ports() {
-    let (docker, web) = exposed(2, &["-p=8080:80/udp", "-p=127.0.0.1:8081:81/udp"]).await;
-    let _servers = [79, 80, 81].map(|port| Reporter::start(web.sandbox().namespace(), "web", port));
-    for client in docker.testbed.hosts.iter().rev() {
-        client.weft(&["expose", "blue"]).done();
-        for port in [79, 81] {
-            assert_reaches(client, (web.addresses("blue")[0], port).into(), "web").await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_and_exposed_containers_see_the_client_with_the_engines_gateway() {
+        publish_expose_and_remove(None).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_and_exposed_containers_see_the_client_with_wefts_gateway() {
+        publish_expose_and_remove(Some("weft")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn invalid_labels_are_reported_and_open_no_port() {
+        let docker = cluster().await;
+        let (host, outside) = (&docker.testbed.hosts[1], &docker.testbed.hosts[NODES]);
+        let services = json!({
+            "valid": {"weft.service": "valid", "weft.publish": "8080:80"},
+            "port": {"weft.service": "port", "weft.publish": "8081:80,8082:http"},
+            "typo": {"weft.service": "typo", "weft.publish": "8083:80", "weft.publish.form": "::/0"},
+            "unnamed": {"weft.service": "other", "weft.publish": "8084:80"},
+        });
+        let directory = start(&docker, 1, None, &services);
+        let _servers = ["valid", "port", "typo", "unnamed"].map(|name| {
+            Reporter::start(
+                container(&docker, 1, &directory, name).sandbox().namespace(),
+                name,
+                PORT,
+            )
+        });
+        for reason in
+            ["`http` is not a port", "`weft.publish.form` is unknown", "lacks the service's name"]
+        {
+            eventually(&format!("an event contains {reason}"), async || {
+                let events = host.weft(&["events", "--network", NETWORK]).stdout;
+                let mut unusable =
+                    events.lines().filter(|line| line.contains("label `weft.publish"));
+                unusable.any(|line| line.contains(reason)).then_some(())
+            })
+            .await;
         }
-        let to = (docker.testbed.hosts[0].address(), PUBLISHED).into();
-        let socket = reporter::udp_socket(&client.namespace, to);
-        reporter::udp(&socket, 10, PATIENCE).expect("a reply from Docker's port");
+        for to in on_all_nodes(&docker, PUBLISHED) {
+            reporter::reaches(&outside.namespace, to).await;
+        }
+        for to in (8081..=8084).flat_map(|port| on_all_nodes(&docker, port)) {
+            let error = reporter::tcp(&outside.namespace, to, PATIENCE).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
+        }
     }
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_disconnected_container_keeps_no_routing_rules() {
-    let (docker, web) = exposed(1, &[]).await;
-    let has_rules = async |count: usize| {
-        let has = async || (web.exec(&["ip", "rule"]).lines().count() == count).then_some(());
-        eventually(&format!("the container has {count} routing rules"), has).await;
-    };
-    has_rules(6).await;
-    for (verb, count) in [("disconnect", 3), ("connect", 6)] {
-        docker.engines[0].docker(&["network", verb, "blue", "web"]).done();
-        has_rules(count).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_exposing_host_still_gets_replies_from_dockers_udp_ports() {
+        let (docker, web) = exposed(2, &["-p=8080:80/udp", "-p=127.0.0.1:8081:81/udp"]).await;
+        let _servers =
+            [79, 80, 81].map(|port| Reporter::start(web.sandbox().namespace(), "web", port));
+        for client in docker.testbed.hosts.iter().rev() {
+            client.weft(&["expose", "blue"]).done();
+            for port in [79, 81] {
+                assert_reaches(client, (web.addresses("blue")[0], port).into(), "web").await;
+            }
+            let to = (docker.testbed.hosts[0].address(), PUBLISHED).into();
+            let socket = reporter::udp_socket(&client.namespace, to);
+            reporter::udp(&socket, 10, PATIENCE).expect("a reply from Docker's port");
+        }
     }
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_on_a_user_defined_bridge_has_its_nodes_address() {
-    let (docker, web) = exposed(1, &["--label=weft.publish=8080:80"]).await;
-    let _server = Reporter::start(web.sandbox().namespace(), "web", PORT);
-    let (engine, node) = (&docker.engines[0], docker.testbed.hosts[0].address());
-    engine.docker(&["network", "create", "own"]).done();
-    let client = engine.run(&["--network=own"]).sandbox();
-    eventually("the backend sees the node's address", async || {
-        let seen = reaches_backend(client.namespace(), (node, PUBLISHED).into(), "web").await;
-        (seen == node).then_some(())
-    })
-    .await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_disconnected_container_keeps_no_routing_rules() {
+        let (docker, web) = exposed(1, &[]).await;
+        let has_rules = async |count: usize| {
+            let has = async || (web.exec(&["ip", "rule"]).lines().count() == count).then_some(());
+            eventually(&format!("the container has {count} routing rules"), has).await;
+        };
+        has_rules(6).await;
+        for (verb, count) in [("disconnect", 3), ("connect", 6)] {
+            docker.engines[0].docker(&["network", verb, "blue", "web"]).done();
+            has_rules(count).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_client_on_a_user_defined_bridge_has_its_nodes_address() {
+        let (docker, web) = exposed(1, &["--label=weft.publish=8080:80"]).await;
+        let _server = Reporter::start(web.sandbox().namespace(), "web", PORT);
+        let (engine, node) = (&docker.engines[0], docker.testbed.hosts[0].address());
+        engine.docker(&["network", "create", "own"]).done();
+        let client = engine.run(&["--network=own"]).sandbox();
+        eventually("the backend sees the node's address", async || {
+            let seen = reaches_backend(client.namespace(), (node, PUBLISHED).into(), "web").await;
+            (seen == node).then_some(())
+        })
+        .await;
+    }
 }

@@ -80,42 +80,6 @@ async fn default_route_moves_to_docker_gwbridge_when_only_weft_is_left() {
     engine.remove_network("alone");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_container_on_two_weft_networks_reaches_the_peers_of_both() {
-    let docker = Shared::docker().await;
-    let [here, there] = [&docker.engines[1], &docker.engines[2]];
-    let networks = ["both-a", "both-b"];
-    for engine in [here, there] {
-        for network in networks {
-            engine.create_network(network, &["--ipv6"]);
-        }
-    }
-    let middle = here.run(&["--network", networks[0]]);
-    here.docker(&["network", "connect", networks[1], &middle.id]).done();
-    let peers = networks.map(|network| there.run(&["--network", network]));
-    for (peer, network) in peers.iter().zip(networks) {
-        reach_each_other(&middle, peer, network).await;
-    }
-    let names = networks.map(|network| interface_on(&middle, network).0);
-    assert_ne!(names[0], names[1]);
-    // The networks stay isolated from each other; only a container on both reaches both.
-    peers[0].sandbox().reaches_none_of(&peers[1].addresses(networks[1])).await;
-    here.docker(&["restart", &middle.id]).done();
-    for (peer, network) in peers.iter().zip(networks) {
-        reach_each_other(&middle, peer, network).await;
-    }
-    here.docker(&["network", "disconnect", networks[0], &middle.id]).done();
-    reach_each_other(&middle, &peers[1], networks[1]).await;
-    for container in peers.iter().chain([&middle]) {
-        container.remove();
-    }
-    for engine in [here, there] {
-        for network in networks {
-            engine.remove_network(network);
-        }
-    }
-}
-
 /// Returns the word that follows `word` in `text`.
 fn word_after(text: &str, word: &str) -> Option<String> {
     text.split_whitespace().skip_while(|there| *there != word).nth(1).map(str::to_owned)
@@ -148,72 +112,113 @@ async fn wait_for_mac(mac: &str, container: &Container, peers: &[&Container]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restarted_container_is_reachable_and_keeps_its_static_address() {
-    let docker = Shared::docker().await;
-    let [here, there] = [&docker.engines[0], &docker.engines[2]];
-    for engine in [here, there] {
-        let subnets = ["--ipv6", "--subnet", "10.71.0.0/24", "--subnet", "fd71::/64"];
-        engine.create_network("again", &subnets);
-    }
-    let asked = ["--network", "again", "--ip", "10.71.0.77", "--ip6", "fd71::77"];
-    let fixed = here.run(&asked);
-    let free = here.run(&["--network", "again"]);
-    let (near, far) = (here.run(&["--network", "again"]), there.run(&["--network", "again"]));
-    for container in [&fixed, &free] {
-        for peer in [&near, &far] {
-            reach_each_other(container, peer, "again").await;
-        }
-        for _ in 0..2 {
-            // A restart gives the container a new MAC address. Containers that recently exchanged
-            // traffic with it have cached the old address, and must learn the new one.
-            let before = mac(container, "again");
-            here.docker(&["restart", &container.id]).done();
-            if container.id == fixed.id {
-                let now = mac(container, "again");
-                assert_ne!(before, now, "the test needs the MAC address to change");
-                wait_for_mac(&now, container, &[&near, &far]).await;
-            }
-            for peer in [&near, &far] {
-                reach_each_other(peer, container, "again").await;
-            }
-        }
-    }
-    let addresses = ["10.71.0.77", "fd71::77"].map(|text| text.parse::<IpAddr>().expect("one"));
-    assert_eq!(fixed.addresses("again"), addresses);
-    for container in [fixed, free, near, far] {
-        container.remove();
-    }
-    for engine in [here, there] {
-        engine.remove_network("again");
-    }
-}
-
 fn has_network(engine: &Engine, name: &str) -> bool {
     let listed = engine.docker(&["network", "ls", "--format", "{{.Name}}"]);
     listed.stdout.lines().any(|line| line == name)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn prune_removes_only_unused_networks() {
-    // Not the shared engines: prune would delete the networks of other tests.
-    let own = Docker::cluster(2).await;
-    for engine in &own.engines {
-        engine.create_network("used", &[]);
-        engine.create_network("spare", &[]);
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_on_two_weft_networks_reaches_the_peers_of_both() {
+        let docker = Shared::docker().await;
+        let [here, there] = [&docker.engines[1], &docker.engines[2]];
+        let networks = ["both-a", "both-b"];
+        for engine in [here, there] {
+            for network in networks {
+                engine.create_network(network, &["--ipv6"]);
+            }
+        }
+        let middle = here.run(&["--network", networks[0]]);
+        here.docker(&["network", "connect", networks[1], &middle.id]).done();
+        let peers = networks.map(|network| there.run(&["--network", network]));
+        for (peer, network) in peers.iter().zip(networks) {
+            reach_each_other(&middle, peer, network).await;
+        }
+        let names = networks.map(|network| interface_on(&middle, network).0);
+        assert_ne!(names[0], names[1]);
+        // The networks stay isolated from each other; only a container on both reaches both.
+        peers[0].sandbox().reaches_none_of(&peers[1].addresses(networks[1])).await;
+        here.docker(&["restart", &middle.id]).done();
+        for (peer, network) in peers.iter().zip(networks) {
+            reach_each_other(&middle, peer, network).await;
+        }
+        here.docker(&["network", "disconnect", networks[0], &middle.id]).done();
+        reach_each_other(&middle, &peers[1], networks[1]).await;
+        for container in peers.iter().chain([&middle]) {
+            container.remove();
+        }
+        for engine in [here, there] {
+            for network in networks {
+                engine.remove_network(network);
+            }
+        }
     }
-    let near = own.engines[0].run(&["--network", "used"]);
-    let far = own.engines[1].run(&["--network", "used"]);
-    for engine in &own.engines {
-        engine.docker(&["network", "prune", "--force"]).done();
-        assert!(has_network(engine, "used") && !has_network(engine, "spare"));
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn restarted_container_is_reachable_and_keeps_its_static_address() {
+        let docker = Shared::docker().await;
+        let [here, there] = [&docker.engines[0], &docker.engines[2]];
+        for engine in [here, there] {
+            let subnets = ["--ipv6", "--subnet", "10.71.0.0/24", "--subnet", "fd71::/64"];
+            engine.create_network("again", &subnets);
+        }
+        let asked = ["--network", "again", "--ip", "10.71.0.77", "--ip6", "fd71::77"];
+        let fixed = here.run(&asked);
+        let free = here.run(&["--network", "again"]);
+        let (near, far) = (here.run(&["--network", "again"]), there.run(&["--network", "again"]));
+        for container in [&fixed, &free] {
+            for peer in [&near, &far] {
+                reach_each_other(container, peer, "again").await;
+            }
+            for _ in 0..2 {
+                // A restart gives the container a new MAC address. Containers that recently
+                // exchanged traffic with it have cached the old address, and must learn the new
+                // one.
+                let before = mac(container, "again");
+                here.docker(&["restart", &container.id]).done();
+                if container.id == fixed.id {
+                    let now = mac(container, "again");
+                    assert_ne!(before, now, "the test needs the MAC address to change");
+                    wait_for_mac(&now, container, &[&near, &far]).await;
+                }
+                for peer in [&near, &far] {
+                    reach_each_other(peer, container, "again").await;
+                }
+            }
+        }
+        let addresses = ["10.71.0.77", "fd71::77"].map(|text| text.parse::<IpAddr>().expect("one"));
+        assert_eq!(fixed.addresses("again"), addresses);
+        for container in [fixed, free, near, far] {
+            container.remove();
+        }
+        for engine in [here, there] {
+            engine.remove_network("again");
+        }
     }
-    reach_each_other(&near, &far, "used").await;
-    near.remove();
-    far.remove();
-    for engine in &own.engines {
-        engine.docker(&["network", "prune", "--force"]).done();
-        assert!(!has_network(engine, "used"));
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn prune_removes_only_unused_networks() {
+        // Not the shared engines: prune would delete the networks of other tests.
+        let own = Docker::cluster(2).await;
+        for engine in &own.engines {
+            engine.create_network("used", &[]);
+            engine.create_network("spare", &[]);
+        }
+        let near = own.engines[0].run(&["--network", "used"]);
+        let far = own.engines[1].run(&["--network", "used"]);
+        for engine in &own.engines {
+            engine.docker(&["network", "prune", "--force"]).done();
+            assert!(has_network(engine, "used") && !has_network(engine, "spare"));
+        }
+        reach_each_other(&near, &far, "used").await;
+        near.remove();
+        far.remove();
+        for engine in &own.engines {
+            engine.docker(&["network", "prune", "--force"]).done();
+            assert!(!has_network(engine, "used"));
+        }
+        own.nothing_is_left().await;
     }
-    own.nothing_is_left().await;
 }

@@ -26,74 +26,6 @@ async fn wait_for_matches(docker: &Docker, name: &str, count: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn running_containers_resolve_by_name_on_all_hosts() {
-    let mut docker = Docker::cluster_with(2, &["--live-restore"]).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &[]);
-        engine.create_network("red", &[]);
-    }
-    let web = docker.engines[0].run(&["--name=web", "--network=blue", "--network-alias=shop"]);
-    let there = &docker.testbed.hosts[1];
-    let found =
-        eventually("the other host knows it", async || resolved(there, "web").await.pop()).await;
-    assert_eq!((found.name.as_str(), found.network.as_str()), ("web", "blue"));
-    assert_eq!(
-        (&found.host, found.addresses),
-        (&docker.testbed.hosts[0].name, web.addresses("blue"))
-    );
-    for name in ["WEB", "web.blue", "shop", "shop.blue", &web.id[..12]] {
-        wait_for_matches(&docker, name, 1).await;
-    }
-    wait_for_matches(&docker, "web.red", 0).await;
-    let line = there.weft(&["resolve", "shop"]).line();
-    assert_eq!(line, web.addresses("blue")[0].to_string());
-    there.weft(&["resolve", "nobody"]).fails(1, "no container has the name `nobody`");
-
-    // A second container shares the alias, joins another network, and is renamed.
-    let more = docker.engines[1].run(&["--name=more", "--network=blue", "--network-alias=shop"]);
-    wait_for_matches(&docker, "shop", 2).await;
-    docker.engines[1].docker(&["network", "connect", "--alias=api", "red", &more.id]).done();
-    wait_for_matches(&docker, "api.red", 1).await;
-    wait_for_matches(&docker, "api.blue", 0).await;
-    docker.engines[1].docker(&["rename", &more.id, "other"]).done();
-    wait_for_matches(&docker, "other.blue", 1).await;
-    wait_for_matches(&docker, "more", 0).await;
-    docker.engines[1].docker(&["network", "disconnect", "red", &more.id]).done();
-    wait_for_matches(&docker, "api", 0).await;
-
-    // The agent picks up changes that happened while it was down.
-    docker.testbed.hosts[1].kill();
-    docker.engines[1].docker(&["rename", &more.id, "late"]).done();
-    docker.start_agent(1).await;
-    wait_for_matches(&docker, "late", 1).await;
-    wait_for_matches(&docker, "other", 0).await;
-    docker.testbed.hosts[1].finds_well("docker names").await;
-
-    // The agent also catches up after the engine is killed while its containers keep running.
-    docker.engines[1].kill();
-    docker.testbed.hosts[1].finds("docker names", "cannot read container names").await;
-    wait_for_matches(&docker, "late", 1).await;
-    docker.engines[1].start(&["--live-restore"]);
-    docker.engines[1].answers().await;
-    docker.engines[1].docker(&["rename", &more.id, "last"]).done();
-    wait_for_matches(&docker, "last", 1).await;
-
-    let table = docker.testbed.hosts[0].weft(&["ps", "blue"]);
-    let hosts = docker.testbed.hosts.iter().map(|host| host.name.as_str());
-    for word in ["web", "last", "shop"].into_iter().chain(hosts) {
-        assert!(table.stdout.contains(word), "{word}: {}", table.stdout);
-    }
-    web.remove();
-    more.remove();
-    wait_for_matches(&docker, "shop", 0).await;
-    for engine in &docker.engines {
-        engine.remove_network("blue");
-        engine.remove_network("red");
-    }
-    docker.nothing_is_left().await;
-}
-
 /// Parses the addresses in `nslookup` output, excluding the server's.
 fn parse_nslookup(output: &str) -> Vec<IpAddr> {
     let answers = output.split_once("Name:").map_or("", |(_, answers)| answers);
@@ -259,37 +191,6 @@ fn serve(container: &Container, known: &'static str, address: Ipv4Addr) -> Arc<U
     socket
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn engines_dns_servers_search_domains_and_links_still_apply() {
-    let docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &[]);
-    }
-    let server = docker.engines[0].run(&["--name=server", "--network=blue"]);
-    let known = Ipv4Addr::new(192, 0, 2, 7);
-    let serving = serve(&server, "inside.example", known);
-    let address = server.addresses("blue")[0].to_string();
-    let friend = docker.engines[1].run(&["--name=friend", "--network=blue"]);
-    let more = ["--dns", &address, "--dns-search=example", "--link=friend:buddy"];
-    let asks = docker.engines[1].run(&[&["--network=blue"], &more[..]].concat());
-    eventually("the other host's containers are known", async || {
-        (resolve_with_libc(&asks, "server")? == server.addresses("blue")[0]).then_some(())
-    })
-    .await;
-    assert_eq!(resolve_with_libc(&asks, "buddy"), Some(friend.addresses("blue")[0]));
-    for name in ["inside.example", "inside"] {
-        assert_eq!(resolve_with_libc(&asks, name), Some(known.into()), "{name}");
-    }
-    drop(serving);
-    for container in [server, friend, asks] {
-        container.remove();
-    }
-    for engine in &docker.engines {
-        engine.remove_network("blue");
-    }
-    docker.nothing_is_left().await;
-}
-
 /// Looks up an unknown name in a container on an internal network.
 fn unknown_name_fails_on_internal_network(docker: &Docker) {
     let engine = &docker.engines[0];
@@ -302,4 +203,109 @@ fn unknown_name_fails_on_internal_network(docker: &Docker) {
     docker.testbed.hosts[0].weft(&["endpoint", "inspect", "inside"]).done();
     inside.remove();
     engine.remove_network("shut");
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn running_containers_resolve_by_name_on_all_hosts() {
+        let mut docker = Docker::cluster_with(2, &["--live-restore"]).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &[]);
+            engine.create_network("red", &[]);
+        }
+        let web = docker.engines[0].run(&["--name=web", "--network=blue", "--network-alias=shop"]);
+        let there = &docker.testbed.hosts[1];
+        let found =
+            eventually("the other host knows it", async || resolved(there, "web").await.pop())
+                .await;
+        assert_eq!((found.name.as_str(), found.network.as_str()), ("web", "blue"));
+        assert_eq!(
+            (&found.host, found.addresses),
+            (&docker.testbed.hosts[0].name, web.addresses("blue"))
+        );
+        for name in ["WEB", "web.blue", "shop", "shop.blue", &web.id[..12]] {
+            wait_for_matches(&docker, name, 1).await;
+        }
+        wait_for_matches(&docker, "web.red", 0).await;
+        let line = there.weft(&["resolve", "shop"]).line();
+        assert_eq!(line, web.addresses("blue")[0].to_string());
+        there.weft(&["resolve", "nobody"]).fails(1, "no container has the name `nobody`");
+
+        // A second container shares the alias, joins another network, and is renamed.
+        let more =
+            docker.engines[1].run(&["--name=more", "--network=blue", "--network-alias=shop"]);
+        wait_for_matches(&docker, "shop", 2).await;
+        docker.engines[1].docker(&["network", "connect", "--alias=api", "red", &more.id]).done();
+        wait_for_matches(&docker, "api.red", 1).await;
+        wait_for_matches(&docker, "api.blue", 0).await;
+        docker.engines[1].docker(&["rename", &more.id, "other"]).done();
+        wait_for_matches(&docker, "other.blue", 1).await;
+        wait_for_matches(&docker, "more", 0).await;
+        docker.engines[1].docker(&["network", "disconnect", "red", &more.id]).done();
+        wait_for_matches(&docker, "api", 0).await;
+
+        // The agent picks up changes that happened while it was down.
+        docker.testbed.hosts[1].kill();
+        docker.engines[1].docker(&["rename", &more.id, "late"]).done();
+        docker.start_agent(1).await;
+        wait_for_matches(&docker, "late", 1).await;
+        wait_for_matches(&docker, "other", 0).await;
+        docker.testbed.hosts[1].finds_well("docker names").await;
+
+        // The agent also catches up after the engine is killed while its containers keep running.
+        docker.engines[1].kill();
+        docker.testbed.hosts[1].finds("docker names", "cannot read container names").await;
+        wait_for_matches(&docker, "late", 1).await;
+        docker.engines[1].start(&["--live-restore"]);
+        docker.engines[1].answers().await;
+        docker.engines[1].docker(&["rename", &more.id, "last"]).done();
+        wait_for_matches(&docker, "last", 1).await;
+
+        let table = docker.testbed.hosts[0].weft(&["ps", "blue"]);
+        let hosts = docker.testbed.hosts.iter().map(|host| host.name.as_str());
+        for word in ["web", "last", "shop"].into_iter().chain(hosts) {
+            assert!(table.stdout.contains(word), "{word}: {}", table.stdout);
+        }
+        web.remove();
+        more.remove();
+        wait_for_matches(&docker, "shop", 0).await;
+        for engine in &docker.engines {
+            engine.remove_network("blue");
+            engine.remove_network("red");
+        }
+        docker.nothing_is_left().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn engines_dns_servers_search_domains_and_links_still_apply() {
+        let docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &[]);
+        }
+        let server = docker.engines[0].run(&["--name=server", "--network=blue"]);
+        let known = Ipv4Addr::new(192, 0, 2, 7);
+        let serving = serve(&server, "inside.example", known);
+        let address = server.addresses("blue")[0].to_string();
+        let friend = docker.engines[1].run(&["--name=friend", "--network=blue"]);
+        let more = ["--dns", &address, "--dns-search=example", "--link=friend:buddy"];
+        let asks = docker.engines[1].run(&[&["--network=blue"], &more[..]].concat());
+        eventually("the other host's containers are known", async || {
+            (resolve_with_libc(&asks, "server")? == server.addresses("blue")[0]).then_some(())
+        })
+        .await;
+        assert_eq!(resolve_with_libc(&asks, "buddy"), Some(friend.addresses("blue")[0]));
+        for name in ["inside.example", "inside"] {
+            assert_eq!(resolve_with_libc(&asks, name), Some(known.into()), "{name}");
+        }
+        drop(serving);
+        for container in [server, friend, asks] {
+            container.remove();
+        }
+        for engine in &docker.engines {
+            engine.remove_network("blue");
+        }
+        docker.nothing_is_left().await;
+    }
 }

@@ -22,26 +22,32 @@ async fn containers_of_two_engines_ping_each_other_by_address_in_both_families()
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn cluster_network_is_deleted_when_the_last_engine_removes_it() {
-    let docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &["--ipv6"]);
-        engine.create_network("shut", &["--internal"]);
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cluster_network_is_deleted_when_the_last_engine_removes_it() {
+        let docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &["--ipv6"]);
+            engine.create_network("shut", &["--internal"]);
+        }
+        let blue =
+            docker.testbed.hosts[0].client.network("blue", Detail::Plain).await.expect("blue");
+        for engine in &docker.engines {
+            let container = engine.run(&["--network", "blue"]);
+            engine.docker(&["network", "connect", "shut", &container.id]);
+            container.remove();
+        }
+        docker.engines[0].remove_network("blue");
+        let there =
+            docker.testbed.hosts[1].client.network("blue", Detail::Plain).await.expect("blue");
+        assert_eq!(there.id, blue.id, "the other engine still uses the network");
+        docker.engines[1].remove_network("blue");
+        docker.nothing_is_left_of(&blue).await;
+        for engine in &docker.engines {
+            engine.remove_network("shut");
+        }
+        docker.nothing_is_left().await;
     }
-    let blue = docker.testbed.hosts[0].client.network("blue", Detail::Plain).await.expect("blue");
-    for engine in &docker.engines {
-        let container = engine.run(&["--network", "blue"]);
-        engine.docker(&["network", "connect", "shut", &container.id]);
-        container.remove();
-    }
-    docker.engines[0].remove_network("blue");
-    let there = docker.testbed.hosts[1].client.network("blue", Detail::Plain).await.expect("blue");
-    assert_eq!(there.id, blue.id, "the other engine still uses the network");
-    docker.engines[1].remove_network("blue");
-    docker.nothing_is_left_of(&blue).await;
-    for engine in &docker.engines {
-        engine.remove_network("shut");
-    }
-    docker.nothing_is_left().await;
 }

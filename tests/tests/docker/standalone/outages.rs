@@ -78,83 +78,90 @@ impl Fixture {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn faults_in_the_client_and_the_server_are_located() {
-    let fixture = Fixture::new().await;
-    let Fixture { docker, app, srv } = &fixture;
-    fixture.works(&format!("{}:8080", docker.testbed.hosts[1].address())).await;
-    fixture.with_rule((srv, "input", "tcp dport 80 drop"), "srv:80", ("h2", "firewall")).await;
-    fixture.with_rule((app, "output", "tcp dport 80 drop"), "srv:80", ("h1", "firewall")).await;
-    fixture.with_rule((app, "output", "tcp dport 80 drop"), "web:80", ("h1", "firewall")).await;
+mod tier_long {
+    use super::*;
 
-    srv.exec(&["httpd", "-p", "127.0.0.1:81", "-h", "/www"]);
-    fixture.fails("srv:81", ("h2", "listener"), "httpd on 127.0.0.1:81");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn faults_in_the_client_and_the_server_are_located() {
+        let fixture = Fixture::new().await;
+        let Fixture { docker, app, srv } = &fixture;
+        fixture.works(&format!("{}:8080", docker.testbed.hosts[1].address())).await;
+        fixture.with_rule((srv, "input", "tcp dport 80 drop"), "srv:80", ("h2", "firewall")).await;
+        fixture.with_rule((app, "output", "tcp dport 80 drop"), "srv:80", ("h1", "firewall")).await;
+        fixture.with_rule((app, "output", "tcp dport 80 drop"), "web:80", ("h1", "firewall")).await;
 
-    fixture.works("srv:80").await;
-    docker.engines[1].docker(&["pause", "srv"]).line();
-    fixture.fails("srv:80", ("h2", "listener"), "does not accept connections");
-    docker.engines[1].docker(&["unpause", "srv"]).line();
+        srv.exec(&["httpd", "-p", "127.0.0.1:81", "-h", "/www"]);
+        fixture.fails("srv:81", ("h2", "listener"), "httpd on 127.0.0.1:81");
 
-    for (file, line) in [("hosts", "127.0.0.9 srv"), ("resolv.conf", "nameserver 127.0.0.9")] {
         fixture.works("srv:80").await;
-        app.exec(&["sh", "-c", &format!("cp /etc/{file} /saved && echo {line} >/etc/{file}")]);
-        fixture.fails("srv:80", ("h1", "name"), "127.0.0.9");
-        fixture.fails("srv", ("h1", "name"), "127.0.0.9");
-        app.exec(&["sh", "-c", &format!("cat /saved >/etc/{file}")]);
+        docker.engines[1].docker(&["pause", "srv"]).line();
+        fixture.fails("srv:80", ("h2", "listener"), "does not accept connections");
+        docker.engines[1].docker(&["unpause", "srv"]).line();
+
+        for (file, line) in [("hosts", "127.0.0.9 srv"), ("resolv.conf", "nameserver 127.0.0.9")] {
+            fixture.works("srv:80").await;
+            app.exec(&["sh", "-c", &format!("cp /etc/{file} /saved && echo {line} >/etc/{file}")]);
+            fixture.fails("srv:80", ("h1", "name"), "127.0.0.9");
+            fixture.fails("srv", ("h1", "name"), "127.0.0.9");
+            app.exec(&["sh", "-c", &format!("cat /saved >/etc/{file}")]);
+        }
+
+        let events: Vec<Event> = docker.testbed.hosts[0].weft(&["events", "--json"]).json();
+        let starts =
+            events.iter().filter(|event| event.text.contains(&fixture.address().to_string()));
+        assert_eq!(starts.map(|event| &*event.subject).collect::<Vec<_>>(), ["srv"], "{events:#?}");
     }
 
-    let events: Vec<Event> = docker.testbed.hosts[0].weft(&["events", "--json"]).json();
-    let starts = events.iter().filter(|event| event.text.contains(&fixture.address().to_string()));
-    assert_eq!(starts.map(|event| &*event.subject).collect::<Vec<_>>(), ["srv"], "{events:#?}");
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn faults_in_the_network_are_located() {
+        let fixture = Fixture::new().await;
+        let Fixture { docker, app, srv } = &fixture;
+        fixture.works("srv:80").await;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn faults_in_the_network_are_located() {
-    let fixture = Fixture::new().await;
-    let Fixture { docker, app, srv } = &fixture;
-    fixture.works("srv:80").await;
+        let other = docker.engines[0]
+            .run_program(&["--name=other", "--network=blue"], &["sh", "-c", SERVER]);
+        fixture.inside(&other, &format!("ip address add {}/32 dev eth0", fixture.address()));
+        other.exec(&["arping", "-U", "-c", "3", "-I", "eth0", &fixture.address().to_string()]);
+        // Weft's anti-spoofing port filter drops that gratuitous ARP, so add the wrong neighbour
+        // entry manually.
+        fixture.works("srv:80").await;
+        let mac = other.exec(&["cat", "/sys/class/net/eth0/address"]);
+        let entry = format!("{} dev eth0 lladdr {}", fixture.address(), mac.trim());
+        fixture.inside(app, &format!("ip neighbour replace {entry} nud permanent"));
+        fixture.fails("srv:80", ("h1", "neighbour"), "`other` on `h1`");
+        other.remove();
+        fixture.inside(app, "ip neighbour flush all nud permanent");
 
-    let other =
-        docker.engines[0].run_program(&["--name=other", "--network=blue"], &["sh", "-c", SERVER]);
-    fixture.inside(&other, &format!("ip address add {}/32 dev eth0", fixture.address()));
-    other.exec(&["arping", "-U", "-c", "3", "-I", "eth0", &fixture.address().to_string()]);
-    // Weft's anti-spoofing port filter drops that gratuitous ARP, so add the wrong neighbour entry
-    // manually.
-    fixture.works("srv:80").await;
-    let mac = other.exec(&["cat", "/sys/class/net/eth0/address"]);
-    let entry = format!("{} dev eth0 lladdr {}", fixture.address(), mac.trim());
-    fixture.inside(app, &format!("ip neighbour replace {entry} nud permanent"));
-    fixture.fails("srv:80", ("h1", "neighbour"), "`other` on `h1`");
-    other.remove();
-    fixture.inside(app, "ip neighbour flush all nud permanent");
+        fixture.works("srv:80").await;
+        let mac = srv.exec(&["cat", "/sys/class/net/eth0/address"]);
+        fixture.inside(srv, "ip link set eth0 address 02:00:00:00:00:99");
+        fixture.fails("srv:80", ("h2", "interface"), "has MAC 02:00:00:00:00:99, expected");
+        fixture.inside(srv, &format!("ip link set eth0 address {}", mac.trim()));
 
-    fixture.works("srv:80").await;
-    let mac = srv.exec(&["cat", "/sys/class/net/eth0/address"]);
-    fixture.inside(srv, "ip link set eth0 address 02:00:00:00:00:99");
-    fixture.fails("srv:80", ("h2", "interface"), "has MAC 02:00:00:00:00:99, expected");
-    fixture.inside(srv, &format!("ip link set eth0 address {}", mac.trim()));
+        // Without `--ipam-opt network=`, each engine gets a separate network.
+        for engine in &docker.engines {
+            engine
+                .docker(&["network", "create", "--driver=weft", "--ipam-driver=weft", "red"])
+                .line();
+        }
+        docker.engines[0].docker(&["network", "connect", "red", "app"]).done();
+        docker.engines[1].run_program(&["--name=apart", "--network=red"], &["sh", "-c", SERVER]);
+        eventually("the server is listed", async || {
+            (docker.testbed.hosts[0].weft(&["resolve", "apart"]).code == 0).then_some(())
+        })
+        .await;
+        fixture.fails("apart:80", ("h1", "network"), "isolated");
 
-    // Without `--ipam-opt network=`, each engine gets a separate network.
-    for engine in &docker.engines {
-        engine.docker(&["network", "create", "--driver=weft", "--ipam-driver=weft", "red"]).line();
+        fixture.works("srv:80").await;
+        let host = &docker.testbed.hosts[0];
+        let limit = "qdisc add dev eth0 root tbf rate 100kbit burst 4kb limit 64kb";
+        host.run("tc", &limit.split(' ').collect::<Vec<_>>());
+        let flood = format!("timeout 60 ping -q -i 0.005 -s 1400 {}", fixture.address());
+        docker.engines[0].docker(&["exec", "--detach", "app", "sh", "-c", &flood]).done();
+        eventually("HTTP is too slow", async || (!fixture.fetches("srv:80")).then_some(())).await;
+        let trace = host.trace("app", "srv:80");
+        let fault = trace.report.fault.as_ref().unwrap();
+        assert_eq!((&*fault.host, &*fault.hop), ("h1", "uplink"), "{trace:#?}");
+        host.run("tc", &["qdisc", "del", "dev", "eth0", "root"]);
     }
-    docker.engines[0].docker(&["network", "connect", "red", "app"]).done();
-    docker.engines[1].run_program(&["--name=apart", "--network=red"], &["sh", "-c", SERVER]);
-    eventually("the server is listed", async || {
-        (docker.testbed.hosts[0].weft(&["resolve", "apart"]).code == 0).then_some(())
-    })
-    .await;
-    fixture.fails("apart:80", ("h1", "network"), "isolated");
-
-    fixture.works("srv:80").await;
-    let host = &docker.testbed.hosts[0];
-    let limit = "qdisc add dev eth0 root tbf rate 100kbit burst 4kb limit 64kb";
-    host.run("tc", &limit.split(' ').collect::<Vec<_>>());
-    let flood = format!("timeout 60 ping -q -i 0.005 -s 1400 {}", fixture.address());
-    docker.engines[0].docker(&["exec", "--detach", "app", "sh", "-c", &flood]).done();
-    eventually("HTTP is too slow", async || (!fixture.fetches("srv:80")).then_some(())).await;
-    let trace = host.trace("app", "srv:80");
-    let fault = trace.report.fault.as_ref().unwrap();
-    assert_eq!((&*fault.host, &*fault.hop), ("h1", "uplink"), "{trace:#?}");
-    host.run("tc", &["qdisc", "del", "dev", "eth0", "root"]);
 }

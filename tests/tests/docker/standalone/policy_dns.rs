@@ -43,12 +43,16 @@ async fn isolate_egress(options: &[&str], interfaces: &str) {
     check();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn isolated_egress_covers_the_hosts_name_servers_with_wefts_gateway() {
-    isolate_egress(&["-o", "gateway=weft"], "").await;
-}
+mod tier_long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_interfaces_all_covers_the_hosts_name_servers_with_dockers_gateway() {
-    isolate_egress(&[], "interfaces: all").await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn isolated_egress_covers_the_hosts_name_servers_with_wefts_gateway() {
+        isolate_egress(&["-o", "gateway=weft"], "").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_interfaces_all_covers_the_hosts_name_servers_with_dockers_gateway() {
+        isolate_egress(&[], "interfaces: all").await;
+    }
 }

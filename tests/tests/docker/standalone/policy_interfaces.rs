@@ -25,85 +25,6 @@ async fn cluster() -> Docker {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn published_ports_stay_filtered_across_restarts_until_no_network_asks_for_it() {
-    let mut docker = cluster().await;
-    let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
-    let (engine, address) = (&docker.engines[0], host.address());
-    let partial = format!("network: blue\n{RULES}");
-    assert!(
-        host.apply_policy(&partial, &[]).stderr.contains("will not filter the published ports")
-    );
-    let db = engine.run(&[&PORTS[..], &["--network=blue"]].concat()).sandbox();
-    let _servers = [80, 6379].map(|port| Reporter::start(db.namespace(), "db", port));
-    let (web, redis) = ((address, 80).into(), (address, 6379).into());
-    reporter::reaches(&lan.namespace, redis).await;
-    host.finds("policy", "published port 6379/tcp of `db`").await;
-    let open = reporter::open(&lan.namespace, 0, web, PATIENCE).unwrap();
-    reporter::report_of(&open).unwrap();
-    let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
-    let check = |when: &str| {
-        assert!(is_closed(), "{when}");
-        reporter::assert_echoes(&open, 10);
-    };
-
-    host.enforce(&policy("blue"));
-    check("after apply");
-    host.finds_well("policy").await;
-    assert!(engine.docker(&["ps"]).stdout.contains("6379->6379/tcp"));
-    host.kill();
-    check("without the agent");
-    docker.start_agent(0).await;
-    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
-    let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
-    assert!(is_closed(), "after a restart");
-    reporter::assert_echoes(&open, 10);
-    let veth = "$(ip -o link show master docker_gwbridge | grep -o 'veth[0-9a-f]*')";
-    host.run("sh", &["-c", &format!("tc qdisc del dev {veth} clsact")]);
-    eventually("the filter is repaired", async || is_closed().then_some(())).await;
-
-    let engine = &docker.engines[0];
-    engine.create_network("red", &[]);
-    host.enforce(&policy("red"));
-    engine.docker(&["network", "connect", "red", "db"]).done();
-    host.enforce("network: blue\ninterfaces: all");
-    assert!(is_closed(), "each network must allow the connection");
-    engine.docker(&["network", "disconnect", "red", "db"]).done();
-    reporter::reaches(&lan.namespace, redis).await;
-    host.enforce(&partial);
-    host.run("sh", &["-c", &format!("! tc filter show dev {veth} egress | grep weft")]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_container_is_filtered_from_its_first_packet_where_the_engine_allows_it() {
-    const STARTS: usize = 5;
-    let docker = cluster().await;
-    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
-    let (engine, outside) = (&docker.engines[0], lan.address().to_string());
-    let (mut denied, mut allowed) = (Sink::on(&lan.namespace, 53), Sink::on(&lan.namespace, 54));
-    let start = |number| {
-        let query =
-            ["nslookup", "-type=a", "-timeout=1", "-retry=1", &format!("n{number}."), &outside];
-        let ran = engine.docker(&[&["run", "--rm", "--network=blue", IMAGE], &query[..]].concat());
-        assert!(ran.stdout.contains("timed out"), "{ran:?}");
-    };
-    start(STARTS);
-    let without_policy = denied.count("");
-    assert!(without_policy > 0);
-    host.enforce(&policy("blue"));
-    (0..STARTS).for_each(start);
-    let (leaked, version) = (denied.count("") - without_policy, engine.major_version());
-    eprintln!("Engine {version}: {leaked} of {STARTS} first packets preceded the filter");
-    assert!(leaked == 0 || version < 28);
-
-    let client = engine.run(&["--network=blue"]).sandbox();
-    host.finds_well("policy").await;
-    send(client.namespace(), (lan.address(), 53).into(), "later");
-    send(client.namespace(), (lan.address(), 54).into(), "later");
-    allowed.receives("later", 1).await;
-    assert_eq!(denied.count("later"), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
     let docker = Docker::cluster(1).await;
     let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
@@ -128,29 +49,6 @@ async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
     send(web.namespace(), (host.address(), 55).into(), "allowed");
     allowed.receives("", 1).await;
     assert_eq!(denied.count(""), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_published_port_stays_closed_while_its_container_is_disconnected() {
-    let docker = cluster().await;
-    let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
-    let engine = &docker.engines[0];
-    host.enforce(&policy("blue"));
-    let db = engine.run(&["--network=blue", "--name=db", "--publish=53:53/udp"]).sandbox();
-    host.finds_well("policy").await;
-    let (mut sink, port) = (Sink::on(db.namespace(), 53), (host.address(), 53).into());
-    let sender = Sender::start(&lan.namespace, port, ("denied", Duration::from_millis(2)));
-    engine.docker(&["network", "disconnect", "blue", "db"]).done();
-    assert!(sender.end() > 0);
-    assert_eq!(sink.count(""), 0);
-
-    host.enforce("network: blue\ninterfaces: all");
-    engine.docker(&["network", "connect", "blue", "db"]).done();
-    eventually("the port works", async || {
-        send(&lan.namespace, port, "allowed");
-        (sink.count("allowed") > 0).then_some(())
-    })
-    .await;
 }
 
 mod tier_long {
@@ -182,5 +80,109 @@ mod tier_long {
         testbed.hosts[old].start(&[]);
         let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
         eventually("the key is accepted", async || is_accepted().then_some(())).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_ports_stay_filtered_across_restarts_until_no_network_asks_for_it() {
+        let mut docker = cluster().await;
+        let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
+        let (engine, address) = (&docker.engines[0], host.address());
+        let partial = format!("network: blue\n{RULES}");
+        assert!(
+            host.apply_policy(&partial, &[]).stderr.contains("will not filter the published ports")
+        );
+        let db = engine.run(&[&PORTS[..], &["--network=blue"]].concat()).sandbox();
+        let _servers = [80, 6379].map(|port| Reporter::start(db.namespace(), "db", port));
+        let (web, redis) = ((address, 80).into(), (address, 6379).into());
+        reporter::reaches(&lan.namespace, redis).await;
+        host.finds("policy", "published port 6379/tcp of `db`").await;
+        let open = reporter::open(&lan.namespace, 0, web, PATIENCE).unwrap();
+        reporter::report_of(&open).unwrap();
+        let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
+        let check = |when: &str| {
+            assert!(is_closed(), "{when}");
+            reporter::assert_echoes(&open, 10);
+        };
+
+        host.enforce(&policy("blue"));
+        check("after apply");
+        host.finds_well("policy").await;
+        assert!(engine.docker(&["ps"]).stdout.contains("6379->6379/tcp"));
+        host.kill();
+        check("without the agent");
+        docker.start_agent(0).await;
+        let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+        let is_closed = || reporter::tcp(&lan.namespace, redis, ATTEMPT).is_err();
+        assert!(is_closed(), "after a restart");
+        reporter::assert_echoes(&open, 10);
+        let veth = "$(ip -o link show master docker_gwbridge | grep -o 'veth[0-9a-f]*')";
+        host.run("sh", &["-c", &format!("tc qdisc del dev {veth} clsact")]);
+        eventually("the filter is repaired", async || is_closed().then_some(())).await;
+
+        let engine = &docker.engines[0];
+        engine.create_network("red", &[]);
+        host.enforce(&policy("red"));
+        engine.docker(&["network", "connect", "red", "db"]).done();
+        host.enforce("network: blue\ninterfaces: all");
+        assert!(is_closed(), "each network must allow the connection");
+        engine.docker(&["network", "disconnect", "red", "db"]).done();
+        reporter::reaches(&lan.namespace, redis).await;
+        host.enforce(&partial);
+        host.run("sh", &["-c", &format!("! tc filter show dev {veth} egress | grep weft")]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_new_container_is_filtered_from_its_first_packet_where_the_engine_allows_it() {
+        const STARTS: usize = 5;
+        let docker = cluster().await;
+        let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+        let (engine, outside) = (&docker.engines[0], lan.address().to_string());
+        let (mut denied, mut allowed) =
+            (Sink::on(&lan.namespace, 53), Sink::on(&lan.namespace, 54));
+        let start = |number| {
+            let query =
+                ["nslookup", "-type=a", "-timeout=1", "-retry=1", &format!("n{number}."), &outside];
+            let ran =
+                engine.docker(&[&["run", "--rm", "--network=blue", IMAGE], &query[..]].concat());
+            assert!(ran.stdout.contains("timed out"), "{ran:?}");
+        };
+        start(STARTS);
+        let without_policy = denied.count("");
+        assert!(without_policy > 0);
+        host.enforce(&policy("blue"));
+        (0..STARTS).for_each(start);
+        let (leaked, version) = (denied.count("") - without_policy, engine.major_version());
+        eprintln!("Engine {version}: {leaked} of {STARTS} first packets preceded the filter");
+        assert!(leaked == 0 || version < 28);
+
+        let client = engine.run(&["--network=blue"]).sandbox();
+        host.finds_well("policy").await;
+        send(client.namespace(), (lan.address(), 53).into(), "later");
+        send(client.namespace(), (lan.address(), 54).into(), "later");
+        allowed.receives("later", 1).await;
+        assert_eq!(denied.count("later"), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_published_port_stays_closed_while_its_container_is_disconnected() {
+        let docker = cluster().await;
+        let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+        let engine = &docker.engines[0];
+        host.enforce(&policy("blue"));
+        let db = engine.run(&["--network=blue", "--name=db", "--publish=53:53/udp"]).sandbox();
+        host.finds_well("policy").await;
+        let (mut sink, port) = (Sink::on(db.namespace(), 53), (host.address(), 53).into());
+        let sender = Sender::start(&lan.namespace, port, ("denied", Duration::from_millis(2)));
+        engine.docker(&["network", "disconnect", "blue", "db"]).done();
+        assert!(sender.end() > 0);
+        assert_eq!(sink.count(""), 0);
+
+        host.enforce("network: blue\ninterfaces: all");
+        engine.docker(&["network", "connect", "blue", "db"]).done();
+        eventually("the port works", async || {
+            send(&lan.namespace, port, "allowed");
+            (sink.count("allowed") > 0).then_some(())
+        })
+        .await;
     }
 }

@@ -78,114 +78,122 @@ async fn service(docker: &Docker, port: u16) -> ServiceResource {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request() {
-    let mut docker = Docker::cluster(2).await;
-    docker.testbed.add_host().await;
-    let (host, outside) = (&docker.testbed.hosts[0], &docker.testbed.hosts[2].namespace);
-    host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
-    weft_tests::testbed::knows(&docker.testbed.hosts[1].client, "shop").await;
-    docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
-    let app = docker.engines[0].run(&["--network=shop"]).sandbox();
-    let astray = docker.engines[0].run(&["--network=none", "--label=weft.publish=7070:80"]);
-    let published = |port| Client(outside, (host.address(), port).into());
-    let inside = |ip: IpAddr, port| Client(app.namespace(), (ip, port).into());
+mod tier_long {
+    use super::*;
 
-    let first = json!({"weft.service": "web:80", "weft.publish": "8080:80"});
-    deploy(&docker, 0, 80, &first, &[]);
-    let virtual_ip = service(&docker, 80).await.addresses[0];
-    deploy(&docker, 1, 80, &first, &[]);
-    let clients = [&published(8080), &inside(virtual_ip, 80)];
-    for client in clients {
-        client.reaches(2).await;
-    }
-    deploy(&docker, 1, 80, &first, &clients);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request() {
+        let mut docker = Docker::cluster(2).await;
+        docker.testbed.add_host().await;
+        let (host, outside) = (&docker.testbed.hosts[0], &docker.testbed.hosts[2].namespace);
+        host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
+        weft_tests::testbed::knows(&docker.testbed.hosts[1].client, "shop").await;
+        docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
+        let app = docker.engines[0].run(&["--network=shop"]).sandbox();
+        let astray = docker.engines[0].run(&["--network=none", "--label=weft.publish=7070:80"]);
+        let published = |port| Client(outside, (host.address(), port).into());
+        let inside = |ip: IpAddr, port| Client(app.namespace(), (ip, port).into());
 
-    // The new container's labels apply while the old container still runs on the other host.
-    deploy(&docker, 1, 81, &json!({"weft.publish": "8080:81,9090:81"}), &clients);
-    published(9090).reaches(1).await;
-    assert_eq!(service(&docker, 81).await.addresses, [virtual_ip]);
+        let first = json!({"weft.service": "web:80", "weft.publish": "8080:80"});
+        deploy(&docker, 0, 80, &first, &[]);
+        let virtual_ip = service(&docker, 80).await.addresses[0];
+        deploy(&docker, 1, 80, &first, &[]);
+        let clients = [&published(8080), &inside(virtual_ip, 80)];
+        for client in clients {
+            client.reaches(2).await;
+        }
+        deploy(&docker, 1, 80, &first, &clients);
 
-    // When that label is gone, the old container's ports apply again.
-    let moved = json!({"weft.service": "web:80", "weft.service.ip": "10.94.0.200"});
-    deploy(&docker, 1, 80, &moved, &[]);
-    published(9090).is_refused().await;
-    published(8080).reaches(2).await;
-    inside([10, 94, 0, 200].into(), 80).reaches(2).await;
-    host.finds("label", "`weft.publish=7070:80`: none of its networks").await;
-    astray.remove();
+        // The new container's labels apply while the old container still runs on the other host.
+        deploy(&docker, 1, 81, &json!({"weft.publish": "8080:81,9090:81"}), &clients);
+        published(9090).reaches(1).await;
+        assert_eq!(service(&docker, 81).await.addresses, [virtual_ip]);
 
-    let events = host.weft(&["events"]).stdout;
-    assert!(!events.contains("unhealthy"), "{events}");
+        // When that label is gone, the old container's ports apply again.
+        let moved = json!({"weft.service": "web:80", "weft.service.ip": "10.94.0.200"});
+        deploy(&docker, 1, 80, &moved, &[]);
+        published(9090).is_refused().await;
+        published(8080).reaches(2).await;
+        inside([10, 94, 0, 200].into(), 80).reaches(2).await;
+        host.finds("label", "`weft.publish=7070:80`: none of its networks").await;
+        astray.remove();
 
-    // A command has precedence, also over a later container.
-    host.weft(&["service", "create", "web", "--network=shop", "--port=80", "-p", "6060:80"]).done();
-    deploy(&docker, 1, 80, &json!({"weft.publish": "9090:80"}), &[]);
-    host.finds("label", "`weft service create` has set the ports").await;
-    published(6060).reaches(2).await;
-    host.weft(&["service", "rm", "web", "--network=shop"]).done();
-    published(9090).reaches(2).await;
-    deploy(&docker, 0, 80, &json!({}), &[]);
-    deploy(&docker, 1, 81, &json!({}), &[]);
-    published(9090).is_refused().await;
-    // The health check ends with the last label, and the service stays.
-    let unlabelled = eventually("both containers are backends", async || {
-        let all = host.client.services(&ServiceQuery::default()).await.ok()?;
-        all.into_iter().find(|one| one.port.is_none() && one.containers.len() == 2)
-    })
-    .await;
-    // A renamed service takes over the fixed address.
-    for name in ["old", "new"] {
-        let (alias, label) = (format!("--network-alias={name}"), format!("-lweft.service={name}"));
-        let address = "-lweft.service.ip=10.94.0.201";
-        let container = docker.engines[0].run(&["--network=shop", &alias, &label, address]);
-        eventually(&format!("`{name}` has the address"), async || {
+        let events = host.weft(&["events"]).stdout;
+        assert!(!events.contains("unhealthy"), "{events}");
+
+        // A command has precedence, also over a later container.
+        host.weft(&["service", "create", "web", "--network=shop", "--port=80", "-p", "6060:80"])
+            .done();
+        deploy(&docker, 1, 80, &json!({"weft.publish": "9090:80"}), &[]);
+        host.finds("label", "`weft service create` has set the ports").await;
+        published(6060).reaches(2).await;
+        host.weft(&["service", "rm", "web", "--network=shop"]).done();
+        published(9090).reaches(2).await;
+        deploy(&docker, 0, 80, &json!({}), &[]);
+        deploy(&docker, 1, 81, &json!({}), &[]);
+        published(9090).is_refused().await;
+        // The health check ends with the last label, and the service stays.
+        let unlabelled = eventually("both containers are backends", async || {
             let all = host.client.services(&ServiceQuery::default()).await.ok()?;
-            all.into_iter()
-                .find(|it| it.name == name && it.addresses == [IpAddr::from([10, 94, 0, 201])])
+            all.into_iter().find(|one| one.port.is_none() && one.containers.len() == 2)
         })
         .await;
-        container.remove();
+        // A renamed service takes over the fixed address.
+        for name in ["old", "new"] {
+            let (alias, label) =
+                (format!("--network-alias={name}"), format!("-lweft.service={name}"));
+            let address = "-lweft.service.ip=10.94.0.201";
+            let container = docker.engines[0].run(&["--network=shop", &alias, &label, address]);
+            eventually(&format!("`{name}` has the address"), async || {
+                let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+                all.into_iter()
+                    .find(|it| it.name == name && it.addresses == [IpAddr::from([10, 94, 0, 201])])
+            })
+            .await;
+            container.remove();
+        }
+        let one_off =
+            ["--network=shop", "-lcom.docker.compose.oneoff=True", "-lweft.publish=5050:80"];
+        docker.engines[0].run(&one_off);
+        let is_recorded =
+            async || host.weft(&["events"]).stdout.contains("compose run").then_some(());
+        eventually("the ignored label has an event", is_recorded).await;
+        published(5050).is_refused().await;
+        host.finds_well("label").await;
+        // Only one container listens on port 80, so the other's refusals are retried.
+        inside(unlabelled.addresses[0], 80).reaches(1).await;
+        let events = host.weft(&["events"]).stdout;
+        assert_eq!(events.matches("unusable label `weft.publish=7070").count(), 1, "{events}");
     }
-    let one_off = ["--network=shop", "-lcom.docker.compose.oneoff=True", "-lweft.publish=5050:80"];
-    docker.engines[0].run(&one_off);
-    let is_recorded = async || host.weft(&["events"]).stdout.contains("compose run").then_some(());
-    eventually("the ignored label has an event", is_recorded).await;
-    published(5050).is_refused().await;
-    host.finds_well("label").await;
-    // Only one container listens on port 80, so the other's refusals are retried.
-    inside(unlabelled.addresses[0], 80).reaches(1).await;
-    let events = host.weft(&["events"]).stdout;
-    assert_eq!(events.matches("unusable label `weft.publish=7070").count(), 1, "{events}");
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_failed_hosts_container_does_not_keep_a_port_from_another_service() {
-    let mut docker = Docker::cluster(2).await;
-    docker.testbed.add_host().await;
-    docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
-    let serve = async |docker: &Docker, host: usize, name| {
-        let flags = ["--network=shop", "--name", name, "-lweft.publish=8080:80"];
-        docker.engines[host].run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
-        let hosts = &docker.testbed.hosts;
-        Client(&hosts[2].namespace, (hosts[0].address(), 8080).into()).reaches(1).await;
-    };
-    serve(&docker, 1, "old").await;
-    docker.power_off(1);
-    serve(&docker, 0, "new").await;
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_failed_hosts_container_does_not_keep_a_port_from_another_service() {
+        let mut docker = Docker::cluster(2).await;
+        docker.testbed.add_host().await;
+        docker.engines.iter().for_each(|engine| engine.create_network("shop", &[]));
+        let serve = async |docker: &Docker, host: usize, name| {
+            let flags = ["--network=shop", "--name", name, "-lweft.publish=8080:80"];
+            docker.engines[host].run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
+            let hosts = &docker.testbed.hosts;
+            Client(&hosts[2].namespace, (hosts[0].address(), 8080).into()).reaches(1).await;
+        };
+        serve(&docker, 1, "old").await;
+        docker.power_off(1);
+        serve(&docker, 0, "new").await;
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_network_with_a_published_port_can_be_recreated_at_once_with_other_settings() {
-    let docker = Docker::cluster(2).await;
-    let (engine, hosts) = (&docker.engines[0], &docker.testbed.hosts);
-    let [old, new] = ["--subnet=10.94.0.0/24", "--subnet=10.95.0.0/24"];
-    for settings in [&[old][..], &[new], &[new, "-ocom.docker.network.driver.mtu=1300"]] {
-        engine.create_network("shop", settings);
-        let flags = ["--network=shop", "--name=web", "-lweft.publish=8080:80"];
-        let web = engine.run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
-        Client(&hosts[0].namespace, (hosts[1].address(), 8080).into()).reaches(1).await;
-        web.remove();
-        engine.remove_network("shop");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_network_with_a_published_port_can_be_recreated_at_once_with_other_settings() {
+        let docker = Docker::cluster(2).await;
+        let (engine, hosts) = (&docker.engines[0], &docker.testbed.hosts);
+        let [old, new] = ["--subnet=10.94.0.0/24", "--subnet=10.95.0.0/24"];
+        for settings in [&[old][..], &[new], &[new, "-ocom.docker.network.driver.mtu=1300"]] {
+            engine.create_network("shop", settings);
+            let flags = ["--network=shop", "--name=web", "-lweft.publish=8080:80"];
+            let web = engine.run_program(&flags, &["httpd", "-f", "-h", "/etc"]);
+            Client(&hosts[0].namespace, (hosts[1].address(), 8080).into()).reaches(1).await;
+            web.remove();
+            engine.remove_network("shop");
+        }
     }
 }

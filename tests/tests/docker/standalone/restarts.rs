@@ -75,16 +75,6 @@ async fn containers_outlive_an_engine(end: Shutdown) {
     remove_all(&docker, containers).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn containers_lose_nothing_when_their_engine_is_killed_and_restores_them_live() {
-    containers_outlive_an_engine(Shutdown::Kill).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn containers_lose_nothing_when_their_engine_stops_and_restores_them_live() {
-    containers_outlive_an_engine(Shutdown::Stop).await;
-}
-
 async fn containers_outlive_an_agent(end: Shutdown) {
     let (mut docker, containers) = live_pair().await;
     let [near, far] = &containers;
@@ -109,190 +99,6 @@ async fn containers_outlive_an_agent(end: Shutdown) {
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_lose_nothing_when_an_agent_is_killed_and_started_again() {
     containers_outlive_an_agent(Shutdown::Kill).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn containers_lose_nothing_when_an_agent_stops_and_starts_again() {
-    containers_outlive_an_agent(Shutdown::Stop).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_crashed_engine_comes_back_without_stale_endpoints() {
-    let mut docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &["--subnet", "10.78.0.0/24", "--ipv6"]);
-    }
-    let far = docker.engines[1].run(&["--network", "blue"]);
-    let engine = &docker.engines[0];
-    let always = ["--network", "blue", "--restart", "always", "--ip", "10.78.0.9"];
-    let back = engine.run(&always);
-    let gone = engine.run(&["--network", "blue"]);
-    far.sandbox().reaches(&gone.addresses("blue")).await;
-    // A test host that starts now must not keep the containers' namespaces alive.
-    let _neighbour = Docker::hosts(1).await;
-    docker.engines[0].kill();
-    docker.engines[0].start(&[]);
-    docker.engines[0].answers().await;
-    eventually("the container that always runs is back", async || {
-        let running = back.inspect()["State"]["Running"].as_bool()?;
-        (running && !back.addresses("blue").is_empty()).then_some(())
-    })
-    .await;
-    far.sandbox().reaches(&back.addresses("blue")).await;
-    let host = &docker.testbed.hosts[0];
-    eventually("one endpoint is left, and it is joined", async || {
-        let all = host.client.endpoints(None, &ListFilter::default()).await.ok()?;
-        let joined = all.iter().all(|endpoint| endpoint.state == EndpointState::Joined);
-        (all.len() == 1 && joined).then_some(())
-    })
-    .await;
-    // A container without a restart policy can be started manually.
-    docker.engines[0].docker(&["start", &gone.id]).done();
-    far.sandbox().reaches(&gone.addresses("blue")).await;
-    for container in [back, gone, far] {
-        container.remove();
-    }
-    for engine in &docker.engines {
-        engine.remove_network("blue");
-    }
-    docker.nothing_is_left().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn engine_restarts_its_containers_after_a_clean_shutdown() {
-    let mut docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &["--ipv6"]);
-    }
-    let far = docker.engines[1].run(&["--network", "blue"]);
-    let back = docker.engines[0].run(&["--network", "blue", "--restart", "always"]);
-    far.sandbox().reaches(&back.addresses("blue")).await;
-    docker.engines[0].stop();
-    // The engine and its plugin start concurrently, as they do at boot.
-    docker.testbed.hosts[0].stop();
-    docker.engines[0].start(&[]);
-    docker.start_agent(0).await;
-    docker.engines[0].answers().await;
-    eventually("the container runs again", async || {
-        back.inspect()["State"]["Running"].as_bool()?.then_some(())
-    })
-    .await;
-    far.sandbox().reaches(&back.addresses("blue")).await;
-    back.sandbox().reaches(&far.addresses("blue")).await;
-    for container in [back, far] {
-        container.remove();
-    }
-    for engine in &docker.engines {
-        engine.remove_network("blue");
-    }
-    docker.nothing_is_left().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn host_recovers_from_power_loss_without_stale_endpoints() {
-    let mut docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("blue", &["--subnet", "10.80.0.0/24", "--ipv6"]);
-    }
-    let far = docker.engines[1].run(&["--network", "blue"]);
-    let engine = &docker.engines[0];
-    let always = ["--network", "blue", "--restart", "always"];
-    let named = engine.run(&[&always[..], &["--ip", "10.80.0.9"]].concat());
-    let any = engine.run(&always);
-    let stays_down = engine.run(&["--network", "blue"]);
-    far.sandbox().reaches(&stays_down.addresses("blue")).await;
-    docker.reboot(0).await;
-    for back in [&named, &any] {
-        eventually("a container that always runs is back", async || {
-            (back.runs() && !back.addresses("blue").is_empty()).then_some(())
-        })
-        .await;
-        far.sandbox().reaches(&back.addresses("blue")).await;
-        back.sandbox().reaches(&far.addresses("blue")).await;
-    }
-    assert_eq!(named.addresses("blue")[0].to_string(), "10.80.0.9");
-    // Only the names of running containers resolve.
-    let client = Client::inside(far.sandbox().namespace(), SERVER, None).expect("a socket");
-    for (container, expected) in [(&named, 1), (&any, 1), (&stays_down, 0)] {
-        eventually("a name is found as long as its container runs", async || {
-            // The engine may forward an unknown name to upstream servers, which are unreachable.
-            let answer = client.ask(&container.id[..12], Duration::from_secs(1));
-            let found = answer.expect("a query").map_or(0, |answer| answer.addresses.len());
-            (found == expected).then_some(())
-        })
-        .await;
-    }
-    for host in &docker.testbed.hosts {
-        eventually("the endpoints are those that run", async || {
-            let all = host.client.endpoints(None, &ListFilter::default()).await.ok()?;
-            let joined = all.iter().all(|endpoint| endpoint.state == EndpointState::Joined);
-            let expected = if host.name == "h1" { 2 } else { 1 };
-            (all.len() == expected && joined).then_some(())
-        })
-        .await;
-    }
-    docker.engines[0].docker(&["start", &stays_down.id]).done();
-    far.sandbox().reaches(&stays_down.addresses("blue")).await;
-    for container in [named, any, stays_down, far] {
-        container.remove();
-    }
-    for engine in &docker.engines {
-        engine.remove_network("blue");
-    }
-    docker.nothing_is_left().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn container_removed_while_the_agent_is_down_is_cleaned_up() {
-    let mut docker = Docker::cluster(1).await;
-    docker.engines[0].create_network("kept", &["--subnet", "10.83.0.0/24"]);
-    let fixed = ["--network", "kept", "--ip", "10.83.0.9"];
-    let removed = docker.engines[0].run(&fixed);
-    docker.testbed.hosts[0].kill();
-    // The engine times out waiting for the plugin, and drops the endpoint anyway.
-    removed.remove();
-    docker.start_agent(0).await;
-    let client = &docker.testbed.hosts[0].client;
-    eventually("the endpoint is marked as stale", async || {
-        let all = client.endpoints(None, &ListFilter::default()).await.ok()?;
-        let stale = all.iter().all(|endpoint| endpoint.state == EndpointState::Stale);
-        (all.len() == 1 && stale).then_some(())
-    })
-    .await;
-    // A new container can explicitly request the stale endpoint's address.
-    let again = docker.engines[0].run(&fixed);
-    again.remove();
-    docker.engines[0].remove_network("kept");
-    docker.nothing_is_left().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_another_host() {
-    let docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network("fixed", &["--subnet", "10.84.0.0/24"]);
-    }
-    let far = docker.engines[1].run(&["--network", "fixed"]);
-    let fixed = ["--network", "fixed", "--ip", "10.84.0.50"];
-    let db = docker.engines[0].run(&fixed);
-    far.sandbox().reaches(&db.addresses("fixed")).await;
-    docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
-    // Wait until the address is no longer reserved for the stopped container's restart, but is
-    // still in the reuse delay of released addresses. The container must get it back anyway.
-    tokio::time::sleep(std::time::Duration::from_secs(32)).await;
-    docker.engines[0].docker(&["start", &db.id]).done();
-    far.sandbox().reaches(&db.addresses("fixed")).await;
-    db.remove();
-    for host in [1, 0, 1] {
-        let moved = docker.engines[host].run(&fixed);
-        far.sandbox().reaches(&moved.addresses("fixed")).await;
-        moved.remove();
-    }
-    far.remove();
-    for engine in &docker.engines {
-        engine.remove_network("fixed");
-    }
-    docker.nothing_is_left().await;
 }
 
 mod tier_long {
@@ -320,5 +126,200 @@ mod tier_long {
             new_containers_work(&docker, &containers[1]).await;
         }
         remove_all(&docker, containers).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn containers_lose_nothing_when_their_engine_is_killed_and_restores_them_live() {
+        containers_outlive_an_engine(Shutdown::Kill).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn containers_lose_nothing_when_their_engine_stops_and_restores_them_live() {
+        containers_outlive_an_engine(Shutdown::Stop).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn containers_lose_nothing_when_an_agent_stops_and_starts_again() {
+        containers_outlive_an_agent(Shutdown::Stop).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_crashed_engine_comes_back_without_stale_endpoints() {
+        let mut docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &["--subnet", "10.78.0.0/24", "--ipv6"]);
+        }
+        let far = docker.engines[1].run(&["--network", "blue"]);
+        let engine = &docker.engines[0];
+        let always = ["--network", "blue", "--restart", "always", "--ip", "10.78.0.9"];
+        let back = engine.run(&always);
+        let gone = engine.run(&["--network", "blue"]);
+        far.sandbox().reaches(&gone.addresses("blue")).await;
+        // A test host that starts now must not keep the containers' namespaces alive.
+        let _neighbour = Docker::hosts(1).await;
+        docker.engines[0].kill();
+        docker.engines[0].start(&[]);
+        docker.engines[0].answers().await;
+        eventually("the container that always runs is back", async || {
+            let running = back.inspect()["State"]["Running"].as_bool()?;
+            (running && !back.addresses("blue").is_empty()).then_some(())
+        })
+        .await;
+        far.sandbox().reaches(&back.addresses("blue")).await;
+        let host = &docker.testbed.hosts[0];
+        eventually("one endpoint is left, and it is joined", async || {
+            let all = host.client.endpoints(None, &ListFilter::default()).await.ok()?;
+            let joined = all.iter().all(|endpoint| endpoint.state == EndpointState::Joined);
+            (all.len() == 1 && joined).then_some(())
+        })
+        .await;
+        // A container without a restart policy can be started manually.
+        docker.engines[0].docker(&["start", &gone.id]).done();
+        far.sandbox().reaches(&gone.addresses("blue")).await;
+        for container in [back, gone, far] {
+            container.remove();
+        }
+        for engine in &docker.engines {
+            engine.remove_network("blue");
+        }
+        docker.nothing_is_left().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn engine_restarts_its_containers_after_a_clean_shutdown() {
+        let mut docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &["--ipv6"]);
+        }
+        let far = docker.engines[1].run(&["--network", "blue"]);
+        let back = docker.engines[0].run(&["--network", "blue", "--restart", "always"]);
+        far.sandbox().reaches(&back.addresses("blue")).await;
+        docker.engines[0].stop();
+        // The engine and its plugin start concurrently, as they do at boot.
+        docker.testbed.hosts[0].stop();
+        docker.engines[0].start(&[]);
+        docker.start_agent(0).await;
+        docker.engines[0].answers().await;
+        eventually("the container runs again", async || {
+            back.inspect()["State"]["Running"].as_bool()?.then_some(())
+        })
+        .await;
+        far.sandbox().reaches(&back.addresses("blue")).await;
+        back.sandbox().reaches(&far.addresses("blue")).await;
+        for container in [back, far] {
+            container.remove();
+        }
+        for engine in &docker.engines {
+            engine.remove_network("blue");
+        }
+        docker.nothing_is_left().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn host_recovers_from_power_loss_without_stale_endpoints() {
+        let mut docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("blue", &["--subnet", "10.80.0.0/24", "--ipv6"]);
+        }
+        let far = docker.engines[1].run(&["--network", "blue"]);
+        let engine = &docker.engines[0];
+        let always = ["--network", "blue", "--restart", "always"];
+        let named = engine.run(&[&always[..], &["--ip", "10.80.0.9"]].concat());
+        let any = engine.run(&always);
+        let stays_down = engine.run(&["--network", "blue"]);
+        far.sandbox().reaches(&stays_down.addresses("blue")).await;
+        docker.reboot(0).await;
+        for back in [&named, &any] {
+            eventually("a container that always runs is back", async || {
+                (back.runs() && !back.addresses("blue").is_empty()).then_some(())
+            })
+            .await;
+            far.sandbox().reaches(&back.addresses("blue")).await;
+            back.sandbox().reaches(&far.addresses("blue")).await;
+        }
+        assert_eq!(named.addresses("blue")[0].to_string(), "10.80.0.9");
+        // Only the names of running containers resolve.
+        let client = Client::inside(far.sandbox().namespace(), SERVER, None).expect("a socket");
+        for (container, expected) in [(&named, 1), (&any, 1), (&stays_down, 0)] {
+            eventually("a name is found as long as its container runs", async || {
+                // The engine may forward an unknown name to upstream servers, which are
+                // unreachable.
+                let answer = client.ask(&container.id[..12], Duration::from_secs(1));
+                let found = answer.expect("a query").map_or(0, |answer| answer.addresses.len());
+                (found == expected).then_some(())
+            })
+            .await;
+        }
+        for host in &docker.testbed.hosts {
+            eventually("the endpoints are those that run", async || {
+                let all = host.client.endpoints(None, &ListFilter::default()).await.ok()?;
+                let joined = all.iter().all(|endpoint| endpoint.state == EndpointState::Joined);
+                let expected = if host.name == "h1" { 2 } else { 1 };
+                (all.len() == expected && joined).then_some(())
+            })
+            .await;
+        }
+        docker.engines[0].docker(&["start", &stays_down.id]).done();
+        far.sandbox().reaches(&stays_down.addresses("blue")).await;
+        for container in [named, any, stays_down, far] {
+            container.remove();
+        }
+        for engine in &docker.engines {
+            engine.remove_network("blue");
+        }
+        docker.nothing_is_left().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn container_removed_while_the_agent_is_down_is_cleaned_up() {
+        let mut docker = Docker::cluster(1).await;
+        docker.engines[0].create_network("kept", &["--subnet", "10.83.0.0/24"]);
+        let fixed = ["--network", "kept", "--ip", "10.83.0.9"];
+        let removed = docker.engines[0].run(&fixed);
+        docker.testbed.hosts[0].kill();
+        // The engine times out waiting for the plugin, and drops the endpoint anyway.
+        removed.remove();
+        docker.start_agent(0).await;
+        let client = &docker.testbed.hosts[0].client;
+        eventually("the endpoint is marked as stale", async || {
+            let all = client.endpoints(None, &ListFilter::default()).await.ok()?;
+            let stale = all.iter().all(|endpoint| endpoint.state == EndpointState::Stale);
+            (all.len() == 1 && stale).then_some(())
+        })
+        .await;
+        // A new container can explicitly request the stale endpoint's address.
+        let again = docker.engines[0].run(&fixed);
+        again.remove();
+        docker.engines[0].remove_network("kept");
+        docker.nothing_is_left().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_another_host() {
+        let docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network("fixed", &["--subnet", "10.84.0.0/24"]);
+        }
+        let far = docker.engines[1].run(&["--network", "fixed"]);
+        let fixed = ["--network", "fixed", "--ip", "10.84.0.50"];
+        let db = docker.engines[0].run(&fixed);
+        far.sandbox().reaches(&db.addresses("fixed")).await;
+        docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
+        // Wait until the address is no longer reserved for the stopped container's restart, but is
+        // still in the reuse delay of released addresses. The container must get it back anyway.
+        tokio::time::sleep(std::time::Duration::from_secs(32)).await;
+        docker.engines[0].docker(&["start", &db.id]).done();
+        far.sandbox().reaches(&db.addresses("fixed")).await;
+        db.remove();
+        for host in [1, 0, 1] {
+            let moved = docker.engines[host].run(&fixed);
+            far.sandbox().reaches(&moved.addresses("fixed")).await;
+            moved.remove();
+        }
+        far.remove();
+        for engine in &docker.engines {
+            engine.remove_network("fixed");
+        }
+        docker.nothing_is_left().await;
     }
 }

@@ -23,73 +23,79 @@ async fn answered_by(caller: &Caller, to: IpAddr, expected: &[&Container]) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
-    let mut docker = Docker::cluster(2).await;
-    for engine in &docker.engines {
-        engine.create_network(NETWORK, &[]);
-    }
-    // The server is not the container's main process, so it can exit while the container runs.
-    let sleeps = ["--network", NETWORK, "--network-alias", SERVICE];
-    let servers: Vec<Container> = docker.engines.iter().map(|engine| engine.run(&sleeps)).collect();
-    let server = format!("({SERVER}) & echo $! >/server.pid");
-    let serve = |one: &Container| drop(one.exec(&["sh", "-c", &server]));
-    servers.iter().for_each(serve);
-    let client = docker.engines[0].run(&["--network", NETWORK]);
-    let caller = Caller::inside(client.sandbox().namespace());
+mod tier_long {
+    use super::*;
 
-    let create = ["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
-    let address = docker.testbed.hosts[0].weft(&create).line();
-    assert_eq!(docker.testbed.hosts[1].weft(&create).line(), address, "create is idempotent");
-    let other = ["service", "create", SERVICE, "--network", NETWORK];
-    docker.testbed.hosts[1].weft(&other).fails(1, "with port 80");
-    let address: IpAddr = address.parse().expect("an address");
-    let both = [&servers[0], &servers[1]];
-    answered_by(&caller, address, &both).await;
-    eventually("`web` resolves to the VIP and `tasks.web` to the backends", async || {
-        let found = client.exec(&["sh", "-c", "nslookup web; nslookup tasks.web; true"]);
-        let found: Vec<&str> = found.lines().filter(|line| line.starts_with("Address: ")).collect();
-        let is_virtual = |line: &&&str| line.ends_with(&format!(" {address}"));
-        (found.iter().filter(is_virtual).count() == 1 && found.len() == 3).then_some(())
-    })
-    .await;
-    for host in &docker.testbed.hosts {
-        let listed = host.client.services(&ServiceQuery::default()).await.expect("services");
-        assert_eq!((listed.len(), listed[0].containers.len()), (1, 2), "{listed:?}");
-    }
-    let table = docker.testbed.hosts[1].weft(&["service", "ls", NETWORK]).stdout;
-    assert!(table.contains(SERVICE) && table.contains("h1, h2"), "{table}");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
+        let mut docker = Docker::cluster(2).await;
+        for engine in &docker.engines {
+            engine.create_network(NETWORK, &[]);
+        }
+        // The server is not the container's main process, so it can exit while the container runs.
+        let sleeps = ["--network", NETWORK, "--network-alias", SERVICE];
+        let servers: Vec<Container> =
+            docker.engines.iter().map(|engine| engine.run(&sleeps)).collect();
+        let server = format!("({SERVER}) & echo $! >/server.pid");
+        let serve = |one: &Container| drop(one.exec(&["sh", "-c", &server]));
+        servers.iter().for_each(serve);
+        let client = docker.engines[0].run(&["--network", NETWORK]);
+        let caller = Caller::inside(client.sandbox().namespace());
 
-    // A backend that fails its health check gets no connections.
-    // `killall httpd` would fail if a process that answers a health check exits meanwhile.
-    servers[1].exec(&["sh", "-c", "kill $(cat /server.pid)"]);
-    answered_by(&caller, address, &both[..1]).await;
-    serve(&servers[1]);
-    answered_by(&caller, address, &both).await;
+        let create = ["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
+        let address = docker.testbed.hosts[0].weft(&create).line();
+        assert_eq!(docker.testbed.hosts[1].weft(&create).line(), address, "create is idempotent");
+        let other = ["service", "create", SERVICE, "--network", NETWORK];
+        docker.testbed.hosts[1].weft(&other).fails(1, "with port 80");
+        let address: IpAddr = address.parse().expect("an address");
+        let both = [&servers[0], &servers[1]];
+        answered_by(&caller, address, &both).await;
+        eventually("`web` resolves to the VIP and `tasks.web` to the backends", async || {
+            let found = client.exec(&["sh", "-c", "nslookup web; nslookup tasks.web; true"]);
+            let found: Vec<&str> =
+                found.lines().filter(|line| line.starts_with("Address: ")).collect();
+            let is_virtual = |line: &&&str| line.ends_with(&format!(" {address}"));
+            (found.iter().filter(is_virtual).count() == 1 && found.len() == 3).then_some(())
+        })
+        .await;
+        for host in &docker.testbed.hosts {
+            let listed = host.client.services(&ServiceQuery::default()).await.expect("services");
+            assert_eq!((listed.len(), listed[0].containers.len()), (1, 2), "{listed:?}");
+        }
+        let table = docker.testbed.hosts[1].weft(&["service", "ls", NETWORK]).stdout;
+        assert!(table.contains(SERVICE) && table.contains("h1, h2"), "{table}");
 
-    // Load balancing continues without the agent.
-    let calls = Caller::inside(client.sandbox().namespace()).goes_on(address);
-    docker.testbed.hosts[0].kill();
-    answered_by(&caller, address, &both).await;
-    docker.start_agent(0).await;
-    answered_by(&caller, address, &both).await;
-    calls.all_succeeded();
+        // A backend that fails its health check gets no connections.
+        // `killall httpd` would fail if a process that answers a health check exits meanwhile.
+        servers[1].exec(&["sh", "-c", "kill $(cat /server.pid)"]);
+        answered_by(&caller, address, &both[..1]).await;
+        serve(&servers[1]);
+        answered_by(&caller, address, &both).await;
 
-    docker.testbed.hosts[1].weft(&["service", "rm", SERVICE, "--network", NETWORK]).done();
-    eventually("`web` resolves to the containers again", async || {
-        let found = client.exec(&["sh", "-c", "nslookup web; true"]);
-        let found = found.lines().filter(|line| line.starts_with("Address: "));
-        (found.count() == 2).then_some(())
-    })
-    .await;
-    let rm = ["service", "rm", SERVICE, "--network", NETWORK];
-    docker.testbed.hosts[0].weft(&rm).fails(1, "no service `web`");
-    drop(caller);
-    for container in servers.iter().chain([&client]) {
-        container.remove();
+        // Load balancing continues without the agent.
+        let calls = Caller::inside(client.sandbox().namespace()).goes_on(address);
+        docker.testbed.hosts[0].kill();
+        answered_by(&caller, address, &both).await;
+        docker.start_agent(0).await;
+        answered_by(&caller, address, &both).await;
+        calls.all_succeeded();
+
+        docker.testbed.hosts[1].weft(&["service", "rm", SERVICE, "--network", NETWORK]).done();
+        eventually("`web` resolves to the containers again", async || {
+            let found = client.exec(&["sh", "-c", "nslookup web; true"]);
+            let found = found.lines().filter(|line| line.starts_with("Address: "));
+            (found.count() == 2).then_some(())
+        })
+        .await;
+        let rm = ["service", "rm", SERVICE, "--network", NETWORK];
+        docker.testbed.hosts[0].weft(&rm).fails(1, "no service `web`");
+        drop(caller);
+        for container in servers.iter().chain([&client]) {
+            container.remove();
+        }
+        for engine in &docker.engines {
+            engine.remove_network(NETWORK);
+        }
+        docker.nothing_is_left().await;
     }
-    for engine in &docker.engines {
-        engine.remove_network(NETWORK);
-    }
-    docker.nothing_is_left().await;
 }

@@ -20,43 +20,48 @@ const EDGES: [&str; 11] = [
     "worker → queue 5672/tcp (allowed)",
 ];
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_map_shows_a_project_and_its_ports_and_after_an_audit_its_connections() {
-    let mut docker = Docker::cluster(2).await;
-    let clients = [docker.testbed.add_host().await, docker.testbed.add_host().await];
-    let (hosts, directory) = (&docker.testbed.hosts, docker.testbed.path("shop"));
-    hosts[0].weft(&["network", "create", "shop", "--docker"]).line();
-    std::fs::create_dir(&directory).unwrap();
-    std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).unwrap();
-    for (engine, line) in docker.engines.iter().zip(["up -d proxy web api", "up -d"]).rev() {
-        engine.cli.compose_with(COMPOSE_5, &directory, &Vec::from_iter(line.split(' '))).done();
-    }
-    let (page, browser) = (Page::of(&hosts[0]), &mut Browser::start());
-    let screen = json!({ "width": 1200, "height": 450, "deviceScaleFactor": 2, "mobile": false });
-    browser.call("Emulation.setDeviceMetricsOverride", screen);
-    browser.open(&page.address());
-    let names = ["Outside", "proxy", "admin", "web", "api", "worker", "cache", "queue", "db"];
-    lists(browser, ".card strong", &names);
-    lists(browser, ".group", &["shop project"]);
-    lists(browser, ".card .port", &["published 8080", "published 9000"]);
-    browser.shows("weft policy audit shop");
+mod tier_long {
+    use super::*;
 
-    hosts[0].weft(&["policy", "audit", "shop"]).done();
-    for (client, port) in clients.into_iter().zip([8080, 9000]) {
-        let server = (hosts[1].address(), port).into();
-        eventually("the port responds", async || hostname_at(&hosts[client], server)).await;
-    }
-    lists(browser, ".edge[data-to^=shop]", &EDGES);
-    lists(browser, ".card[data-key=Outside]", &["Outside 2 clients"]);
-    lists(browser, ".notice", &[]);
-    if let Some(path) = std::env::var_os("WEFT_SCREENSHOT") {
-        browser.shows("No problems");
-        browser.screenshot(path.as_ref());
-    }
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_map_shows_a_project_and_its_ports_and_after_an_audit_its_connections() {
+        let mut docker = Docker::cluster(2).await;
+        let clients = [docker.testbed.add_host().await, docker.testbed.add_host().await];
+        let (hosts, directory) = (&docker.testbed.hosts, docker.testbed.path("shop"));
+        hosts[0].weft(&["network", "create", "shop", "--docker"]).line();
+        std::fs::create_dir(&directory).unwrap();
+        std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).unwrap();
+        for (engine, line) in docker.engines.iter().zip(["up -d proxy web api", "up -d"]).rev() {
+            engine.cli.compose_with(COMPOSE_5, &directory, &Vec::from_iter(line.split(' '))).done();
+        }
+        let (page, browser) = (Page::of(&hosts[0]), &mut Browser::start());
+        let screen =
+            json!({ "width": 1200, "height": 450, "deviceScaleFactor": 2, "mobile": false });
+        browser.call("Emulation.setDeviceMetricsOverride", screen);
+        browser.open(&page.address());
+        let names = ["Outside", "proxy", "admin", "web", "api", "worker", "cache", "queue", "db"];
+        lists(browser, ".card strong", &names);
+        lists(browser, ".group", &["shop project"]);
+        lists(browser, ".card .port", &["published 8080", "published 9000"]);
+        browser.shows("weft policy audit shop");
 
-    click(browser, ".card[data-key='shop/proxy']");
-    browser.shows("proxy.1\th2\thealthy");
-    visit(browser, "services");
-    browser.shows("shop/proxy\t8080/tcp\t80/tcp\tall\tany\tWeft");
-    browser.shows("shop/admin\t9000/tcp\t80/tcp\th2\tany\tDocker");
+        hosts[0].weft(&["policy", "audit", "shop"]).done();
+        for (client, port) in clients.into_iter().zip([8080, 9000]) {
+            let server = (hosts[1].address(), port).into();
+            eventually("the port responds", async || hostname_at(&hosts[client], server)).await;
+        }
+        lists(browser, ".edge[data-to^=shop]", &EDGES);
+        lists(browser, ".card[data-key=Outside]", &["Outside 2 clients"]);
+        lists(browser, ".notice", &[]);
+        if let Some(path) = std::env::var_os("WEFT_SCREENSHOT") {
+            browser.shows("No problems");
+            browser.screenshot(path.as_ref());
+        }
+
+        click(browser, ".card[data-key='shop/proxy']");
+        browser.shows("proxy.1\th2\thealthy");
+        visit(browser, "services");
+        browser.shows("shop/proxy\t8080/tcp\t80/tcp\tall\tany\tWeft");
+        browser.shows("shop/admin\t9000/tcp\t80/tcp\th2\tany\tDocker");
+    }
 }
