@@ -365,61 +365,6 @@ async fn add_and_delete_repeatedly(host: &Host, sandbox: &Sandbox) -> [Vec<Durat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_outlives_its_last_container_for_a_moment() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let sandbox = testbed.sandbox("web");
-    for (what, mut took) in
-        ["ADD", "DEL"].iter().zip(add_and_delete_repeatedly(host, &sandbox).await)
-    {
-        took.sort_unstable();
-        eprintln!("{what} of one after the other: median {:?}, last {:?}", took[20], took[39]);
-    }
-    let before = host.kernel().await;
-    assert_eq!(before.pins.len(), 1, "the network still exists");
-    added(host, &add("web", &sandbox)).await;
-    assert_eq!(host.kernel().await.links, before.links, "the transit veth is reused");
-    gone(host, "web").await;
-    eventually("the host's kernel is clean", async || host.kernel().await.is_clean().then_some(()))
-        .await;
-    added(host, &add("web", &sandbox)).await;
-    gone(host, "web").await;
-    let removed = host.weft(&["network", "rm", "blue"]);
-    assert_eq!(removed.code, 0, "nothing waits for it: {}", removed.stderr);
-    assert!(host.kernel().await.is_clean());
-    assert_eq!(host.client.status().await.expect("status").counters["kernel_operations_failed"], 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_del_during_an_add_removes_the_attachment() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let sandbox = testbed.sandbox("web");
-    // If the caller disconnects before the response, DEL must remove the attachment.
-    for round in 0..20_u64 {
-        let (client, request) = (host.client.clone(), add("web", &sandbox));
-        let adding = tokio::spawn(async move { client.add_attachment(&request).await });
-        tokio::time::sleep(Duration::from_micros(round * 500)).await;
-        if round % 2 == 0 {
-            adding.abort();
-            // Wait for the aborted task, because its connection to the agent closes only when it
-            // exits.
-            assert!(adding.await.is_err() || round > 0);
-        }
-        gone(host, "web").await;
-        eventually("the attachment is gone for good", async || {
-            // Repeat the DEL. An ADD that the agent had not yet read when the first DEL arrived may
-            // still be carried out.
-            gone(host, "web").await;
-            host.client.attachments(None).await.ok()?.is_empty().then_some(())
-        })
-        .await;
-    }
-    assert_eq!(sandbox.links().await.len(), 1, "only lo is left");
-    assert_eq!(used(&host.client).await, 1, "the gateway's alone");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_deleted() {
     let mut testbed = Testbed::cluster(2).await;
     let boxes = ["stays", "goes", "far"].map(|name| testbed.sandbox(name));
@@ -477,69 +422,6 @@ async fn throughput(from: &Sandbox, to: &Sandbox, address: IpAddr) -> f64 {
     received.await.expect("it was received")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bandwidth_limits_apply_only_to_the_limited_container() {
-    const RATE: u64 = 20_000_000;
-    let testbed = Testbed::cluster(2).await;
-    let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
-    let boxes = ["slow", "free", "far"].map(|name| testbed.sandbox(name));
-    let [slow, free, far] = &boxes;
-    let rates = Bandwidth { ingress_rate: RATE, egress_rate: RATE, ..Bandwidth::default() };
-    let limited = AttachmentAdd { bandwidth: Some(rates), ..add("slow", slow) };
-    let limited = added(host, &limited).await;
-    let unlimited = added(host, &add("free", free)).await;
-    let far_end = added(other, &add("far", far)).await;
-    let of = |one: &AttachmentResource| addresses(&one.endpoint)[0];
-    slow.reaches(&[of(&unlimited), of(&far_end)]).await;
-    let wanted = RATE as f64;
-    let near_it = |what: &str, seen: f64| {
-        eprintln!("{what}: {:.1} Mbit/s", seen / 1e6);
-        assert!((0.3 * wanted..1.7 * wanted).contains(&seen), "{what}: {seen}");
-    };
-    near_it("to the limited one", throughput(free, slow, of(&limited)).await);
-    near_it("from the limited one", throughput(slow, free, of(&unlimited)).await);
-    near_it("from the limited one, over the tunnel", throughput(slow, far, of(&far_end)).await);
-    let between = throughput(free, far, of(&far_end)).await;
-    assert!(between > 5.0 * wanted, "the others: {between}");
-
-    // The agent restores the device that limits bandwidth after the device is deleted manually.
-    let kernel = host.kernel().await;
-    let shapers = |kernel: &Kernel| -> Vec<String> {
-        kernel.observed.namespaces.values().flat_map(|there| there.shapers.clone()).collect()
-    };
-    let [shaper] = &shapers(&kernel)[..] else { panic!("one shaper: {kernel:?}") };
-    let mut rates = kernel.observed.namespaces.values().flat_map(|there| there.rates.values());
-    let both = Some(RATE / 8);
-    assert_eq!(rates.next(), Some(&Rates { ingress: both, egress: both }), "as it is read back");
-    let network = host.run_dir().join("netns").join(&kernel.pins[0]);
-    let network = Namespace::open(network).expect("the network's namespace");
-    let mut connection = Connection::open(&network).await.expect("netlink");
-    link::remove(&mut connection, shaper).await.expect("it goes");
-    drop(connection);
-    eventually("the limits are repaired", async || {
-        let status = host.client.status().await.ok()?;
-        status.counters.get("repaired_limits_missing").filter(|count| **count == 1).map(drop)
-    })
-    .await;
-    near_it("from the limited one, repaired", throughput(slow, free, of(&unlimited)).await);
-    let namespaces = host.kernel().await.observed.namespaces;
-    let port = namespaces.values().flat_map(|there| there.rates.keys()).next().expect("a port");
-    let filter = ["filter", "del", "dev", port, "ingress"];
-    let removed = run_in(&network, || Command::new("tc").args(filter).status());
-    assert!(removed.expect("the namespace").expect("tc runs").success());
-    eventually("the redirect filter is repaired", async || {
-        let status = host.client.status().await.ok()?;
-        status.counters.get("repaired_limits_missing").filter(|count| **count == 2).map(drop)
-    })
-    .await;
-    near_it(
-        "from the limited one, redirect repaired",
-        throughput(slow, free, of(&unlimited)).await,
-    );
-    gone(host, "slow").await;
-    assert!(shapers(&host.kernel().await).is_empty());
-}
-
 /// Adds containers concurrently; returns the duration of each ADD in microseconds.
 async fn add_all(host: &Host, boxes: &[Sandbox]) -> Vec<u128> {
     let mut tasks = JoinSet::new();
@@ -554,30 +436,167 @@ async fn add_all(host: &Host, boxes: &[Sandbox]) -> Vec<u128> {
     took.expect("all are attached")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn two_hundred_concurrent_adds_get_distinct_addresses_and_leak_none() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let boxes: Vec<Sandbox> =
-        (0..200).map(|number| testbed.sandbox(&format!("c{number}"))).collect();
-    let mut took = add_all(host, &boxes).await;
-    took.sort_unstable();
-    eprintln!("ADD of 200 at once: median {} us, last {} us", took[100], took[199]);
-    let found = host.client.attachments(Some("blue")).await.expect("a list");
-    let distinct: BTreeSet<IpAddr> =
-        found.iter().flat_map(|one| addresses(&one.endpoint)).collect();
-    assert_eq!((found.len(), distinct.len()), (200, 200));
+mod tier_ci {
+    use super::*;
 
-    let mut tasks = JoinSet::new();
-    for number in 0..200 {
-        let client = host.client.clone();
-        let of = of_blue(&format!("c{number}"));
-        tasks.spawn(async move { client.delete_attachment(&of).await });
-    }
-    let deleted = tasks.join_all().await.into_iter().collect::<Called<Vec<()>>>();
-    deleted.expect("all are gone");
-    assert!(host.client.attachments(None).await.expect("a list").is_empty());
-    assert_eq!(used(&host.client).await, 1, "the gateway's alone");
-    eventually("the host's kernel is clean", async || host.kernel().await.is_clean().then_some(()))
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_network_outlives_its_last_container_for_a_moment() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let sandbox = testbed.sandbox("web");
+        for (what, mut took) in
+            ["ADD", "DEL"].iter().zip(add_and_delete_repeatedly(host, &sandbox).await)
+        {
+            took.sort_unstable();
+            eprintln!("{what} of one after the other: median {:?}, last {:?}", took[20], took[39]);
+        }
+        let before = host.kernel().await;
+        assert_eq!(before.pins.len(), 1, "the network still exists");
+        added(host, &add("web", &sandbox)).await;
+        assert_eq!(host.kernel().await.links, before.links, "the transit veth is reused");
+        gone(host, "web").await;
+        eventually("the host's kernel is clean", async || {
+            host.kernel().await.is_clean().then_some(())
+        })
         .await;
+        added(host, &add("web", &sandbox)).await;
+        gone(host, "web").await;
+        let removed = host.weft(&["network", "rm", "blue"]);
+        assert_eq!(removed.code, 0, "nothing waits for it: {}", removed.stderr);
+        assert!(host.kernel().await.is_clean());
+        assert_eq!(
+            host.client.status().await.expect("status").counters["kernel_operations_failed"],
+            0
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn bandwidth_limits_apply_only_to_the_limited_container() {
+        const RATE: u64 = 20_000_000;
+        let testbed = Testbed::cluster(2).await;
+        let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
+        let boxes = ["slow", "free", "far"].map(|name| testbed.sandbox(name));
+        let [slow, free, far] = &boxes;
+        let rates = Bandwidth { ingress_rate: RATE, egress_rate: RATE, ..Bandwidth::default() };
+        let limited = AttachmentAdd { bandwidth: Some(rates), ..add("slow", slow) };
+        let limited = added(host, &limited).await;
+        let unlimited = added(host, &add("free", free)).await;
+        let far_end = added(other, &add("far", far)).await;
+        let of = |one: &AttachmentResource| addresses(&one.endpoint)[0];
+        slow.reaches(&[of(&unlimited), of(&far_end)]).await;
+        let wanted = RATE as f64;
+        let near_it = |what: &str, seen: f64| {
+            eprintln!("{what}: {:.1} Mbit/s", seen / 1e6);
+            assert!((0.3 * wanted..1.7 * wanted).contains(&seen), "{what}: {seen}");
+        };
+        near_it("to the limited one", throughput(free, slow, of(&limited)).await);
+        near_it("from the limited one", throughput(slow, free, of(&unlimited)).await);
+        near_it("from the limited one, over the tunnel", throughput(slow, far, of(&far_end)).await);
+        let between = throughput(free, far, of(&far_end)).await;
+        assert!(between > 5.0 * wanted, "the others: {between}");
+
+        // The agent restores the device that limits bandwidth after the device is deleted manually.
+        let kernel = host.kernel().await;
+        let shapers = |kernel: &Kernel| -> Vec<String> {
+            kernel.observed.namespaces.values().flat_map(|there| there.shapers.clone()).collect()
+        };
+        let [shaper] = &shapers(&kernel)[..] else { panic!("one shaper: {kernel:?}") };
+        let mut rates = kernel.observed.namespaces.values().flat_map(|there| there.rates.values());
+        let both = Some(RATE / 8);
+        assert_eq!(
+            rates.next(),
+            Some(&Rates { ingress: both, egress: both }),
+            "as it is read back"
+        );
+        let network = host.run_dir().join("netns").join(&kernel.pins[0]);
+        let network = Namespace::open(network).expect("the network's namespace");
+        let mut connection = Connection::open(&network).await.expect("netlink");
+        link::remove(&mut connection, shaper).await.expect("it goes");
+        drop(connection);
+        eventually("the limits are repaired", async || {
+            let status = host.client.status().await.ok()?;
+            status.counters.get("repaired_limits_missing").filter(|count| **count == 1).map(drop)
+        })
+        .await;
+        near_it("from the limited one, repaired", throughput(slow, free, of(&unlimited)).await);
+        let namespaces = host.kernel().await.observed.namespaces;
+        let port = namespaces.values().flat_map(|there| there.rates.keys()).next().expect("a port");
+        let filter = ["filter", "del", "dev", port, "ingress"];
+        let removed = run_in(&network, || Command::new("tc").args(filter).status());
+        assert!(removed.expect("the namespace").expect("tc runs").success());
+        eventually("the redirect filter is repaired", async || {
+            let status = host.client.status().await.ok()?;
+            status.counters.get("repaired_limits_missing").filter(|count| **count == 2).map(drop)
+        })
+        .await;
+        near_it(
+            "from the limited one, redirect repaired",
+            throughput(slow, free, of(&unlimited)).await,
+        );
+        gone(host, "slow").await;
+        assert!(shapers(&host.kernel().await).is_empty());
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_del_during_an_add_removes_the_attachment() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let sandbox = testbed.sandbox("web");
+        // If the caller disconnects before the response, DEL must remove the attachment.
+        for round in 0..20_u64 {
+            let (client, request) = (host.client.clone(), add("web", &sandbox));
+            let adding = tokio::spawn(async move { client.add_attachment(&request).await });
+            tokio::time::sleep(Duration::from_micros(round * 500)).await;
+            if round % 2 == 0 {
+                adding.abort();
+                // Wait for the aborted task, because its connection to the agent closes only when
+                // it exits.
+                assert!(adding.await.is_err() || round > 0);
+            }
+            gone(host, "web").await;
+            eventually("the attachment is gone for good", async || {
+                // Repeat the DEL. An ADD that the agent had not yet read when the first DEL arrived
+                // may still be carried out.
+                gone(host, "web").await;
+                host.client.attachments(None).await.ok()?.is_empty().then_some(())
+            })
+            .await;
+        }
+        assert_eq!(sandbox.links().await.len(), 1, "only lo is left");
+        assert_eq!(used(&host.client).await, 1, "the gateway's alone");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_hundred_concurrent_adds_get_distinct_addresses_and_leak_none() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let boxes: Vec<Sandbox> =
+            (0..200).map(|number| testbed.sandbox(&format!("c{number}"))).collect();
+        let mut took = add_all(host, &boxes).await;
+        took.sort_unstable();
+        eprintln!("ADD of 200 at once: median {} us, last {} us", took[100], took[199]);
+        let found = host.client.attachments(Some("blue")).await.expect("a list");
+        let distinct: BTreeSet<IpAddr> =
+            found.iter().flat_map(|one| addresses(&one.endpoint)).collect();
+        assert_eq!((found.len(), distinct.len()), (200, 200));
+
+        let mut tasks = JoinSet::new();
+        for number in 0..200 {
+            let client = host.client.clone();
+            let of = of_blue(&format!("c{number}"));
+            tasks.spawn(async move { client.delete_attachment(&of).await });
+        }
+        let deleted = tasks.join_all().await.into_iter().collect::<Called<Vec<()>>>();
+        deleted.expect("all are gone");
+        assert!(host.client.attachments(None).await.expect("a list").is_empty());
+        assert_eq!(used(&host.client).await, 1, "the gateway's alone");
+        eventually("the host's kernel is clean", async || {
+            host.kernel().await.is_clean().then_some(())
+        })
+        .await;
+    }
 }

@@ -59,41 +59,6 @@ async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_knows_all_networks_when_join_returns() {
-    let mut testbed = Testbed::cluster(1).await;
-    for n in 0..20 {
-        let request = with_subnets(&format!("n{n}"), &[&format!("10.{}.0.0/24", 70 + n)]);
-        testbed.hosts[0].client.create_network(&request).await.expect("a network");
-    }
-    for _ in 0..5 {
-        let new = testbed.add_host().await;
-        testbed.hosts[new].start(&[]);
-        testbed.hosts[new].answers().await;
-        testbed.join(new).await;
-        let client = &testbed.hosts[new].client;
-        let networks = client.networks(&ListFilter::default()).await.expect("networks");
-        assert_eq!(networks.len(), 20);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_network_is_immediately_known_on_all_hosts() {
-    let testbed = Testbed::cluster(3).await;
-    let mut late = 0;
-    for n in 0..20 {
-        let (name, subnet) = (format!("n{n}"), format!("10.{}.0.0/24", 70 + n));
-        let [maker, others @ ..] = &testbed.hosts[..] else { panic!("three hosts") };
-        maker.client.create_network(&with_subnets(&name, &[&subnet])).await.expect("a network");
-        for host in others {
-            let found = host.client.network(&name, Detail::Plain).await;
-            late += usize::from(found.is_err());
-        }
-    }
-    // On a busy host, a few lookups may run before the new network has reached the other node.
-    assert!(late <= 4, "{late} of 40");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_partitioned_node_can_leave_only_with_force() {
     let testbed = Testbed::cluster(2).await;
     let [_, two] = &testbed.hosts[..] else { panic!("two hosts") };
@@ -117,40 +82,6 @@ async fn a_partitioned_node_can_leave_only_with_force() {
     testbed.cut(&[]);
     testbed.join(1).await;
     testbed.settled().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_failed_join_changes_nothing_and_can_be_retried() {
-    let mut testbed = Testbed::cluster(1).await;
-    for _ in 0..2 {
-        let host = testbed.add_host().await;
-        testbed.hosts[host].start(&[]);
-        testbed.hosts[host].answers().await;
-    }
-    let [one, two, other] = &testbed.hosts[..] else { panic!("three hosts") };
-    one.weft(&["init"]).fails(1, "is already in cluster");
-    other.weft(&["init"]).line();
-    let foreign = testbed.path("foreign");
-    let good = testbed.path("good");
-    let write = |host: &Host, path: &std::path::Path| {
-        let written = host.weft(&["token", "-o", path.to_str().expect("a path")]);
-        assert_eq!(written.code, 0, "{written:?}");
-        path.to_str().expect("a path").to_owned()
-    };
-    let (foreign, good) = (write(other, &foreign), write(one, &good));
-    let seed = one.address().to_string();
-    let refused = two.weft(&["join", "--token-file", &foreign, &seed]);
-    assert_eq!(refused.code, 1, "{refused:?}");
-    assert!(refused.stderr.contains("hint: "), "{refused:?}");
-    assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
-    let deaf = format!("{seed}:7951");
-    two.weft(&["join", "--token-file", &good, &deaf]).fails(1, &deaf);
-    two.weft(&["join", "--token-file", &good, "198.18.7.99"]).fails(1, "198.18.7.99");
-    assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
-    assert_eq!(two.weft(&["join", "--token-file", &good, &deaf, &seed]).code, 0);
-    assert_eq!(status(two).cluster, status(one).cluster);
-    two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is already in cluster");
-    two.weft(&["init"]).fails(1, "is already in cluster");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,5 +161,82 @@ async fn init_and_join_print_the_advertised_address_if_the_host_has_several() {
         if number == 0 {
             host.weft(&["token", "-o", &token]).done();
         }
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_new_network_is_immediately_known_on_all_hosts() {
+        let testbed = Testbed::cluster(3).await;
+        let mut late = 0;
+        for n in 0..20 {
+            let (name, subnet) = (format!("n{n}"), format!("10.{}.0.0/24", 70 + n));
+            let [maker, others @ ..] = &testbed.hosts[..] else { panic!("three hosts") };
+            maker.client.create_network(&with_subnets(&name, &[&subnet])).await.expect("a network");
+            for host in others {
+                let found = host.client.network(&name, Detail::Plain).await;
+                late += usize::from(found.is_err());
+            }
+        }
+        // On a busy host, a few lookups may run before the new network has reached the other node.
+        assert!(late <= 4, "{late} of 40");
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_knows_all_networks_when_join_returns() {
+        let mut testbed = Testbed::cluster(1).await;
+        for n in 0..20 {
+            let request = with_subnets(&format!("n{n}"), &[&format!("10.{}.0.0/24", 70 + n)]);
+            testbed.hosts[0].client.create_network(&request).await.expect("a network");
+        }
+        for _ in 0..5 {
+            let new = testbed.add_host().await;
+            testbed.hosts[new].start(&[]);
+            testbed.hosts[new].answers().await;
+            testbed.join(new).await;
+            let client = &testbed.hosts[new].client;
+            let networks = client.networks(&ListFilter::default()).await.expect("networks");
+            assert_eq!(networks.len(), 20);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_failed_join_changes_nothing_and_can_be_retried() {
+        let mut testbed = Testbed::cluster(1).await;
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].start(&[]);
+            testbed.hosts[host].answers().await;
+        }
+        let [one, two, other] = &testbed.hosts[..] else { panic!("three hosts") };
+        one.weft(&["init"]).fails(1, "is already in cluster");
+        other.weft(&["init"]).line();
+        let foreign = testbed.path("foreign");
+        let good = testbed.path("good");
+        let write = |host: &Host, path: &std::path::Path| {
+            let written = host.weft(&["token", "-o", path.to_str().expect("a path")]);
+            assert_eq!(written.code, 0, "{written:?}");
+            path.to_str().expect("a path").to_owned()
+        };
+        let (foreign, good) = (write(other, &foreign), write(one, &good));
+        let seed = one.address().to_string();
+        let refused = two.weft(&["join", "--token-file", &foreign, &seed]);
+        assert_eq!(refused.code, 1, "{refused:?}");
+        assert!(refused.stderr.contains("hint: "), "{refused:?}");
+        assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
+        let deaf = format!("{seed}:7951");
+        two.weft(&["join", "--token-file", &good, &deaf]).fails(1, &deaf);
+        two.weft(&["join", "--token-file", &good, "198.18.7.99"]).fails(1, "198.18.7.99");
+        assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
+        assert_eq!(two.weft(&["join", "--token-file", &good, &deaf, &seed]).code, 0);
+        assert_eq!(status(two).cluster, status(one).cluster);
+        two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is already in cluster");
+        two.weft(&["init"]).fails(1, "is already in cluster");
     }
 }

@@ -63,42 +63,6 @@ async fn a_node_without_containers_gives_the_same_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_tunnel_between_other_nodes_becomes_an_event_and_a_finding() {
-    let testbed = Testbed::cluster(3).await;
-    let host = &testbed.hosts[0];
-    host.client.create_network(&NetworkCreate::named("blue")).await.unwrap();
-    let rule = format!("ip daddr {} udp dport 4789 drop", testbed.hosts[2].address());
-    let wall =
-        format!("table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
-    testbed.hosts[1].run("nft", &[&wall]);
-    event(host, Topic::Tunnel, Severity::Error, "tunnel to h3 is down").await;
-    assert_eq!(host.weft(&["doctor"]).code, 0);
-    for scope in ["--cluster", "h2"] {
-        let ran = host.weft(&["doctor", scope, "--json"]);
-        let Findings { checks } = serde_json::from_str(&ran.stdout).unwrap();
-        assert!(
-            ran.code == 1 && checks.is_sorted_by(|a, b| a.check.status >= b.check.status),
-            "{ran:?}"
-        );
-        let found = checks.iter().find(|one| one.check.check == "tunnel h3").unwrap();
-        assert_eq!(
-            (found.check.status, &found.nodes[..]),
-            (CheckStatus::Fail, &["h2".to_owned()][..])
-        );
-    }
-    let shown = host.weft(&["doctor", "--cluster"]).stdout;
-    assert!(shown.starts_with("FAIL") && shown.contains("on h1, h2, h3: "), "{shown}");
-    host.weft(&["doctor", "h9"]).fails(1, "h9");
-    testbed.hosts[1].run("nft", &["delete table ip wall"]);
-    event(host, Topic::Tunnel, Severity::Info, "tunnel to h3 is up again").await;
-
-    // Cut all traffic between two nodes. Both stay alive, because the third node probes each of
-    // them on behalf of the other.
-    testbed.hosts[2].run("ip", &["route", "add", "blackhole", &host.address().to_string()]);
-    event(&testbed.hosts[1], Topic::Tunnel, Severity::Error, "tunnel to h1 is down").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_nearly_full_pool_becomes_an_event_and_a_finding() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0]
@@ -115,41 +79,83 @@ async fn a_nearly_full_pool_becomes_an_event_and_a_finding() {
     prints(&testbed.hosts[1], &["doctor", "--cluster"], "pool small").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn setting_the_forward_policy_to_drop_is_not_reported_as_damage() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    host.client.create_network(&NetworkCreate::named("blue")).await.unwrap();
-    let _web = testbed.attach(0, "blue", "web").await;
-    host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
-    let rules = || {
-        host.run_agent(
-            std::process::Command::new("nft").args(["list", "chain", "ip", "filter", "FORWARD"]),
-        )
-    };
-    eventually("Weft adds its accept rules", async || {
-        rules().stdout.contains("accept").then_some(())
-    })
-    .await;
-    let shown = host.weft(&["doctor"]).stdout;
-    assert!(!shown.contains("warn  repairs"), "{shown}");
-    host.run("nft", &["flush ruleset"]);
-    prints(host, &["doctor"], "warn  repairs").await;
-}
+mod tier_long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_sees_a_gap_for_a_failed_node_and_until_may_be_ahead() {
-    let mut testbed = Testbed::cluster(2).await;
-    let client = testbed.hosts[0].client.clone();
-    let mut events = Views(&client).follow_events(&Default::default()).await.unwrap();
-    testbed.hosts[1].kill();
-    let gap = async { while events.next().await.unwrap().unwrap().kind != Topic::Gap {} };
-    tokio::time::timeout(PATIENCE, gap).await.expect("a gap event");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_tunnel_between_other_nodes_becomes_an_event_and_a_finding() {
+        let testbed = Testbed::cluster(3).await;
+        let host = &testbed.hosts[0];
+        host.client.create_network(&NetworkCreate::named("blue")).await.unwrap();
+        let rule = format!("ip daddr {} udp dport 4789 drop", testbed.hosts[2].address());
+        let wall = format!(
+            "table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"
+        );
+        testbed.hosts[1].run("nft", &[&wall]);
+        event(host, Topic::Tunnel, Severity::Error, "tunnel to h3 is down").await;
+        assert_eq!(host.weft(&["doctor"]).code, 0);
+        for scope in ["--cluster", "h2"] {
+            let ran = host.weft(&["doctor", scope, "--json"]);
+            let Findings { checks } = serde_json::from_str(&ran.stdout).unwrap();
+            assert!(
+                ran.code == 1 && checks.is_sorted_by(|a, b| a.check.status >= b.check.status),
+                "{ran:?}"
+            );
+            let found = checks.iter().find(|one| one.check.check == "tunnel h3").unwrap();
+            assert_eq!(
+                (found.check.status, &found.nodes[..]),
+                (CheckStatus::Fail, &["h2".to_owned()][..])
+            );
+        }
+        let shown = host.weft(&["doctor", "--cluster"]).stdout;
+        assert!(shown.starts_with("FAIL") && shown.contains("on h1, h2, h3: "), "{shown}");
+        host.weft(&["doctor", "h9"]).fails(1, "h9");
+        testbed.hosts[1].run("nft", &["delete table ip wall"]);
+        event(host, Topic::Tunnel, Severity::Info, "tunnel to h3 is up again").await;
 
-    let clock = |offset: &str| {
-        let date = std::process::Command::new("date").args(["+%H:%M", "-d", offset]).output();
-        String::from_utf8(date.unwrap().stdout).unwrap().trim().to_owned()
-    };
-    let range = ["events", "--since", &clock("-10 min"), "--until", &clock("+10 min")];
-    assert!(testbed.hosts[0].weft(&range).stdout.contains("h2 is unreachable"));
+        // Cut all traffic between two nodes. Both stay alive, because the third node probes each of
+        // them on behalf of the other.
+        testbed.hosts[2].run("ip", &["route", "add", "blackhole", &host.address().to_string()]);
+        event(&testbed.hosts[1], Topic::Tunnel, Severity::Error, "tunnel to h1 is down").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn setting_the_forward_policy_to_drop_is_not_reported_as_damage() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        host.client.create_network(&NetworkCreate::named("blue")).await.unwrap();
+        let _web = testbed.attach(0, "blue", "web").await;
+        host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
+        let rules = || {
+            host.run_agent(
+                std::process::Command::new("nft")
+                    .args(["list", "chain", "ip", "filter", "FORWARD"]),
+            )
+        };
+        eventually("Weft adds its accept rules", async || {
+            rules().stdout.contains("accept").then_some(())
+        })
+        .await;
+        let shown = host.weft(&["doctor"]).stdout;
+        assert!(!shown.contains("warn  repairs"), "{shown}");
+        host.run("nft", &["flush ruleset"]);
+        prints(host, &["doctor"], "warn  repairs").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_follower_sees_a_gap_for_a_failed_node_and_until_may_be_ahead() {
+        let mut testbed = Testbed::cluster(2).await;
+        let client = testbed.hosts[0].client.clone();
+        let mut events = Views(&client).follow_events(&Default::default()).await.unwrap();
+        testbed.hosts[1].kill();
+        let gap = async { while events.next().await.unwrap().unwrap().kind != Topic::Gap {} };
+        tokio::time::timeout(PATIENCE, gap).await.expect("a gap event");
+
+        let clock = |offset: &str| {
+            let date = std::process::Command::new("date").args(["+%H:%M", "-d", offset]).output();
+            String::from_utf8(date.unwrap().stdout).unwrap().trim().to_owned()
+        };
+        let range = ["events", "--since", &clock("-10 min"), "--until", &clock("+10 min")];
+        assert!(testbed.hosts[0].weft(&range).stdout.contains("h2 is unreachable"));
+    }
 }

@@ -48,36 +48,44 @@ fn fuzz_targets_programs_and_corpora_match() {
     assert_eq!(names(&corpus("")), targets);
 }
 
-#[test]
-fn mutated_selectors_and_policy_files_are_parsed_or_refused() {
-    use rand::{RngExt, SeedableRng};
+mod tier_ci {
+    use super::*;
 
-    let (_, target) = TARGETS.into_iter().find(|(name, _)| *name == "policy").unwrap();
-    let corpus: Vec<_> = inputs("policy").iter().map(|path| fs::read(path).unwrap()).collect();
-    let alphabet = [corpus.concat(), b"\t\r\0\"'\\&*!|>%#?~-=(),\xc2\xa0".to_vec()].concat();
-    let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(0);
-    for original in corpus.iter().cycle().take(40_000) {
-        let mut input = original.clone();
-        for _ in 0..random.random_range(1..4) {
-            let at = random.random_range(0..=input.len());
-            let end = input.len().min(at + random.random_range(0..3));
-            let from = random.random_range(0..alphabet.len());
-            let new = alphabet[from..].iter().take(random.random_range(0..4));
-            input.splice(at..end, new.copied());
+    #[test]
+    fn mutated_selectors_and_policy_files_are_parsed_or_refused() {
+        use rand::{RngExt, SeedableRng};
+
+        let (_, target) = TARGETS.into_iter().find(|(name, _)| *name == "policy").unwrap();
+        let corpus: Vec<_> = inputs("policy").iter().map(|path| fs::read(path).unwrap()).collect();
+        let alphabet = [corpus.concat(), b"\t\r\0\"'\\&*!|>%#?~-=(),\xc2\xa0".to_vec()].concat();
+        let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(0);
+        for original in corpus.iter().cycle().take(40_000) {
+            let mut input = original.clone();
+            for _ in 0..random.random_range(1..4) {
+                let at = random.random_range(0..=input.len());
+                let end = input.len().min(at + random.random_range(0..3));
+                let from = random.random_range(0..alphabet.len());
+                let new = alphabet[from..].iter().take(random.random_range(0..4));
+                input.splice(at..end, new.copied());
+            }
+            let outcome = std::panic::catch_unwind(|| target(&input));
+            assert!(outcome.is_ok(), "{:?}", String::from_utf8_lossy(&input));
         }
-        let outcome = std::panic::catch_unwind(|| target(&input));
-        assert!(outcome.is_ok(), "{:?}", String::from_utf8_lossy(&input));
     }
 }
 
-#[test]
-fn random_invitation_exchanges_agree_with_the_model() {
-    use rand::{RngExt, SeedableRng};
+mod tier_long {
+    use super::*;
 
-    for seed in 0..200 {
-        let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
-        let input: Vec<u8> = (0..40).map(|_| random.random()).collect();
-        let outcome = std::panic::catch_unwind(|| weft_tests::fuzz::invitation(&input));
-        assert!(outcome.is_ok(), "seed {seed}");
+    #[test]
+    fn random_invitation_exchanges_agree_with_the_model() {
+        use rand::{RngExt, SeedableRng};
+
+        for seed in 0..200 {
+            let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
+            let input: Vec<u8> = (0..40).map(|_| random.random()).collect();
+            let outcome = std::panic::catch_unwind(|| weft_tests::fuzz::invitation(&input));
+            assert!(outcome.is_ok(), "seed {seed}");
+        }
     }
 }

@@ -171,18 +171,6 @@ async fn internal_networks_forward_no_query_through_the_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_upstream_is_awaited_and_a_silent_one_is_servfail() {
-    let testbed = with_networks(&["blue"]).await;
-    let (sandbox, app) = testbed.attach(0, "blue", "app").await;
-    wait_for(sandbox.namespace(), "app", &addresses(&app)).await;
-    upstream(&testbed.hosts[0]);
-    wait_for(sandbox.namespace(), "slow.test", &[OUTSIDE.into()]).await;
-    assert_eq!(lookup(sandbox.namespace(), "silent.test").code, RCODE::ServerFailure);
-    let response = over_tcp(sandbox.namespace(), SERVER, &query("no-tcp.test"));
-    assert_eq!(Packet::parse(&response).unwrap().rcode(), RCODE::ServerFailure);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stateful_firewall_in_the_container_passes_responses() {
     let testbed = with_networks(&["blue"]).await;
     let (sandbox, app) = testbed.attach(0, "blue", "app").await;
@@ -247,25 +235,6 @@ async fn negative_responses_and_edns_follow_the_rfcs() {
         let response = over_tcp(host, server, &query);
         assert_eq!((response.last_chunk(), response[7]), (Some(&[code, 0, 0, 0, 0, 0]), answers));
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_without_tcp_resolves_a_name_with_many_addresses() {
-    const REPLICAS: usize = 32;
-    let testbed = with_networks(&["blue"]).await;
-    let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("replicas"));
-    let list = runtime.list("blue", "1.0.0", json!({}), &[]);
-    for number in 0..REPLICAS {
-        let mut attachment = pod("web", &sandbox);
-        attachment.if_name = format!("eth{number}");
-        runtime.added(&list, &attachment);
-    }
-    eventually("TCP returns all addresses", async || {
-        let response = over_tcp(sandbox.namespace(), SERVER, &query("web"));
-        (weft_names::addresses(&response)?.len() == REPLICAS).then_some(())
-    })
-    .await;
-    assert_eq!(lookup(sandbox.namespace(), "web").addresses.len(), 30, "512 bytes hold 30");
 }
 
 /// A host whose agent has `text` as /etc/resolv.conf.
@@ -398,5 +367,36 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn no_lookup_fails_in_a_rollback_to_0_2_0_and_an_upgrade() {
         roll_back_and_upgrade(Release::V0_2_0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slow_upstream_is_awaited_and_a_silent_one_is_servfail() {
+        let testbed = with_networks(&["blue"]).await;
+        let (sandbox, app) = testbed.attach(0, "blue", "app").await;
+        wait_for(sandbox.namespace(), "app", &addresses(&app)).await;
+        upstream(&testbed.hosts[0]);
+        wait_for(sandbox.namespace(), "slow.test", &[OUTSIDE.into()]).await;
+        assert_eq!(lookup(sandbox.namespace(), "silent.test").code, RCODE::ServerFailure);
+        let response = over_tcp(sandbox.namespace(), SERVER, &query("no-tcp.test"));
+        assert_eq!(Packet::parse(&response).unwrap().rcode(), RCODE::ServerFailure);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_client_without_tcp_resolves_a_name_with_many_addresses() {
+        const REPLICAS: usize = 32;
+        let testbed = with_networks(&["blue"]).await;
+        let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("replicas"));
+        let list = runtime.list("blue", "1.0.0", json!({}), &[]);
+        for number in 0..REPLICAS {
+            let mut attachment = pod("web", &sandbox);
+            attachment.if_name = format!("eth{number}");
+            runtime.added(&list, &attachment);
+        }
+        eventually("TCP returns all addresses", async || {
+            let response = over_tcp(sandbox.namespace(), SERVER, &query("web"));
+            (weft_names::addresses(&response)?.len() == REPLICAS).then_some(())
+        })
+        .await;
+        assert_eq!(lookup(sandbox.namespace(), "web").addresses.len(), 30, "512 bytes hold 30");
     }
 }

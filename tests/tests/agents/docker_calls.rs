@@ -156,19 +156,6 @@ async fn an_endpoint_whose_creation_is_repeated_keeps_its_address_until_it_is_jo
     callers[0].call("NetworkDriver.Join", join_of(1, *number));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repeatedly_requested_address_does_not_expire() {
-    let (_testbed, callers) = plugins(1, LOCAL, "docker_unused_seconds = 2\n").await;
-    let pool = callers[0].whole_network(&engine_id(1), "blue", "10.93.0.0/24");
-    let address = callers[0].address(&pool, "", MACS[0]);
-    let until = Instant::now() + Duration::from_secs(5);
-    while Instant::now() < until {
-        assert_eq!(callers[0].address(&pool, "", MACS[0]), address);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
-}
-
 /// Creates a dual-stack network; returns its two pools.
 fn dual(caller: &Caller, id: u32, subnets: [&str; 2]) -> [Value; 2] {
     let pools = subnets.map(|subnet| caller.pool("dual", subnet));
@@ -359,65 +346,6 @@ async fn auxiliary_addresses_are_released_with_the_last_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() {
-    let (testbed, callers) = plugins(2, LOCAL, "").await;
-    let client = &testbed.hosts[0].client;
-    client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
-    let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
-    let pool = firm.subnets[0].pool;
-    let subnet = pool.to_string();
-    let aside = pool.iter().nth(200).expect("a host address").to_string();
-    let reserve = |caller: &Caller, pool: &Value| {
-        let body = json!({"PoolID": pool, "Address": aside, "Options": null});
-        caller.call("IpamDriver.RequestAddress", body);
-    };
-    let theirs = callers[1].whole_network(&engine_id(1), "firm", &subnet);
-    reserve(&callers[1], &theirs);
-    let own = callers[0].pool("firm", &subnet);
-    let gateway = callers[0].gateway(&own, "");
-    reserve(&callers[0], &own);
-    let before = in_use(client, "firm").await.expect("a pool");
-    // The other engine removes its network before this engine creates its own.
-    callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);
-    eventually("the auxiliary address is released", async || {
-        (in_use(client, "firm").await? < before).then_some(())
-    })
-    .await;
-    let named = json!({"printer": format!("{aside}/{}", pool.prefix())});
-    let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway,
-        "AuxAddresses": named}]);
-    let options = json!({"com.docker.network.generic": {"network": "firm"}});
-    let body = json!({"NetworkID": engine_id(2), "IPv4Data": data, "IPv6Data": [],
-        "Options": options});
-    callers[0].call("NetworkDriver.CreateNetwork", body);
-    assert_eq!(in_use(client, "firm").await, Some(before));
-    let asked = callers[0].ask_address(&own, &aside, MACS[0]);
-    assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unresponsive_peer_does_not_delay_address_release() {
-    let (mut testbed, callers) = plugins(2, LOCAL, "docker_unused_seconds = 2\n").await;
-    let pool = callers[0].whole_network(&engine_id(1), "blue", "10.95.0.0/24");
-    let spare: Vec<_> = (1..6)
-        .map(|number| callers[0].pool(&format!("spare-{number}"), &format!("10.96.{number}.0/24")))
-        .collect();
-    let before = in_use(&testbed.hosts[0].client, "blue").await.expect("a pool");
-    testbed.hosts[1].freeze();
-    callers[0].address(&pool, "", MACS[0]);
-    for pool in &spare {
-        callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
-    }
-    eventually("the unused address is released", async || {
-        (in_use(&testbed.hosts[0].client, "blue").await? == before).then_some(())
-    })
-    .await;
-    let networks = testbed.hosts[0].client.networks(&Default::default()).await.expect("networks");
-    let is_pending = networks.iter().any(|network| network.name.starts_with("spare-"));
-    assert!(is_pending, "the release waited for the deletions, which need the frozen node");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_pool_is_refused_immediately() {
     let (_testbed, callers) = plugins(1, LOCAL, "").await;
     let pools = ["255.255.255.255/32", "10.87.0.1/24", "224.0.0.0/8", "fd00::/127"];
@@ -496,4 +424,83 @@ async fn a_network_may_be_ipv6_only() {
     let all = testbed.hosts[0].client.endpoints(None, &Default::default()).await.expect("one");
     assert_eq!((all[0].address, all.len()), (None, 1));
     assert_eq!(all[0].address_ipv6.map(|one| json!(one.to_string())), Some(address));
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_repeatedly_requested_address_does_not_expire() {
+        let (_testbed, callers) = plugins(1, LOCAL, "docker_unused_seconds = 2\n").await;
+        let pool = callers[0].whole_network(&engine_id(1), "blue", "10.93.0.0/24");
+        let address = callers[0].address(&pool, "", MACS[0]);
+        let until = Instant::now() + Duration::from_secs(5);
+        while Instant::now() < until {
+            assert_eq!(callers[0].address(&pool, "", MACS[0]), address);
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() {
+        let (testbed, callers) = plugins(2, LOCAL, "").await;
+        let client = &testbed.hosts[0].client;
+        client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
+        let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
+        let pool = firm.subnets[0].pool;
+        let subnet = pool.to_string();
+        let aside = pool.iter().nth(200).expect("a host address").to_string();
+        let reserve = |caller: &Caller, pool: &Value| {
+            let body = json!({"PoolID": pool, "Address": aside, "Options": null});
+            caller.call("IpamDriver.RequestAddress", body);
+        };
+        let theirs = callers[1].whole_network(&engine_id(1), "firm", &subnet);
+        reserve(&callers[1], &theirs);
+        let own = callers[0].pool("firm", &subnet);
+        let gateway = callers[0].gateway(&own, "");
+        reserve(&callers[0], &own);
+        let before = in_use(client, "firm").await.expect("a pool");
+        // The other engine removes its network before this engine creates its own.
+        callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);
+        eventually("the auxiliary address is released", async || {
+            (in_use(client, "firm").await? < before).then_some(())
+        })
+        .await;
+        let named = json!({"printer": format!("{aside}/{}", pool.prefix())});
+        let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway,
+            "AuxAddresses": named}]);
+        let options = json!({"com.docker.network.generic": {"network": "firm"}});
+        let body = json!({"NetworkID": engine_id(2), "IPv4Data": data, "IPv6Data": [],
+            "Options": options});
+        callers[0].call("NetworkDriver.CreateNetwork", body);
+        assert_eq!(in_use(client, "firm").await, Some(before));
+        let asked = callers[0].ask_address(&own, &aside, MACS[0]);
+        assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unresponsive_peer_does_not_delay_address_release() {
+        let (mut testbed, callers) = plugins(2, LOCAL, "docker_unused_seconds = 2\n").await;
+        let pool = callers[0].whole_network(&engine_id(1), "blue", "10.95.0.0/24");
+        let spare: Vec<_> = (1..6)
+            .map(|number| {
+                callers[0].pool(&format!("spare-{number}"), &format!("10.96.{number}.0/24"))
+            })
+            .collect();
+        let before = in_use(&testbed.hosts[0].client, "blue").await.expect("a pool");
+        testbed.hosts[1].freeze();
+        callers[0].address(&pool, "", MACS[0]);
+        for pool in &spare {
+            callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
+        }
+        eventually("the unused address is released", async || {
+            (in_use(&testbed.hosts[0].client, "blue").await? == before).then_some(())
+        })
+        .await;
+        let networks =
+            testbed.hosts[0].client.networks(&Default::default()).await.expect("networks");
+        let is_pending = networks.iter().any(|network| network.name.starts_with("spare-"));
+        assert!(is_pending, "the release waited for the deletions, which need the frozen node");
+    }
 }

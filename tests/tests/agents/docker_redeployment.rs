@@ -128,30 +128,6 @@ async fn answer_requests(mut stream: UnixStream, swarm: &str) -> Option<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_detects_a_missed_removal_and_spares_another_swarms_network() {
-    let (mut testbed, engines) = plugins(2, "global", "").await;
-    serve_manager(&testbed, "h1", "ours");
-    // This leader's engine is unreadable, so its network has no Swarm id, as in release 0.3.0.
-    allocate(&engines[1], "foreign", "foreign");
-    for (id, subnet) in [("kept", "10.0.2.0/24"), ("removed", "10.0.3.0/24")] {
-        let mut request = allocation(id, id);
-        request["IPv4Data"] = json!([{"Pool": subnet}]);
-        engines[0].call("NetworkDriver.AllocateNetwork", request);
-    }
-    testbed.hosts[0].kill();
-    start_again(&mut testbed, 0, "global").await;
-    engines[0].call("NetworkDriver.GetCapabilities", json!({}));
-    eventually("only the removed network is deleted", async || {
-        let networks = testbed.hosts[0].client.networks(&Default::default()).await.ok()?;
-        networks.iter().map(|one| one.name.as_str()).eq(["foreign", "kept"]).then_some(())
-    })
-    .await;
-    for name in ["foreign", "kept"] {
-        engines[0].refused("NetworkDriver.AllocateNetwork", allocation("new", name), &[name]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn stopping_tasks_keep_their_network_beside_its_successor() {
     let (testbed, engines) = plugins(2, "global", "").await;
     let network = allocate(&engines[0], "old", NAME);
@@ -183,73 +159,6 @@ async fn stopping_tasks_keep_their_network_beside_its_successor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_power_cut_blocks_no_stack_and_leaves_no_endpoints() {
-    let (mut testbed, engines) = plugins(3, "global", "").await;
-    let task = start_task(&testbed, 2, &allocate(&engines[0], "old", NAME), 2);
-    testbed.cut(&[Cut::Both(2)]);
-    testbed.hosts[2].kill();
-    task.vanish();
-    free(&engines[0], "old");
-    let network = allocate(&engines[0], "other", "blog");
-    let first = start_task(&testbed, 1, &network, 2);
-    testbed.cut(&[]);
-    start_again(&mut testbed, 2, "global").await;
-    eventually("the node has no record of the removed network", async || {
-        let checks = testbed.hosts[2].doctor().checks;
-        checks.iter().all(|one| !one.check.starts_with("docker network")).then_some(())
-    })
-    .await;
-    let _second = start_task(&testbed, 2, &network, 3);
-    first.reaches(&[address(3)]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_task_gets_the_address_of_a_task_on_a_host_without_power() {
-    let (mut testbed, engines) = plugins(3, "global", "").await;
-    let network = allocate(&engines[0], "net", NAME);
-    let (client, _old) =
-        (start_task(&testbed, 0, &network, 2), start_task(&testbed, 2, &network, 3));
-    client.reaches(&[address(3)]).await;
-    testbed.cut(&[Cut::Both(2)]);
-    testbed.hosts[2].kill();
-    is_suspected(&testbed, 1).await;
-    let _new = start_task(&testbed, 1, &network, 3);
-    client.reaches(&[address(3)]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_fails_during_an_allocation_does_not_block_the_next() {
-    let (mut testbed, engines) = plugins(4, "global", "").await;
-    // The silent host keeps the first leader's proposal pending.
-    testbed.hosts[3].kill();
-    let first = Caller::new(socket(&testbed, 0));
-    let call = std::thread::spawn(move || {
-        first.post("NetworkDriver.AllocateNetwork", &allocation("net", NAME))
-    });
-    is_suspected(&testbed, 1).await;
-    testbed.hosts[0].kill();
-    drop(call.join());
-    let network = allocate(&engines[1], "net", NAME);
-    let tasks = [start_task(&testbed, 1, &network, 2), start_task(&testbed, 2, &network, 3)];
-    tasks[0].reaches(&[address(3)]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn more_deployments_than_default_subnets_exhaust_nothing() {
-    let (testbed, engines) = plugins(1, "global", "").await;
-    for round in 0..260 {
-        let (pool, subnet, gateway) = any_pool(&engines[0], "weft-global", json!({}));
-        let (id, data) = (format!("net{round}"), json!([{"Gateway": gateway, "Pool": subnet}]));
-        let request = json!({"NetworkID": id, "Options": {"network": NAME}, "IPv4Data": data});
-        engines[0].call("NetworkDriver.AllocateNetwork", request);
-        engines[0].call("IpamDriver.RequestAddress", json!({"PoolID": pool}));
-        free(&engines[0], &id);
-        engines[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
-    }
-    has_no_networks(&testbed, 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn compose_up_survives_a_down_and_up_on_another_host() {
     let (testbed, engines) = plugins(2, "local", "").await;
     let pool = up(&engines[0], 1, &json!({}));
@@ -262,33 +171,132 @@ async fn compose_up_survives_a_down_and_up_on_another_host() {
     assert_eq!(knows(&testbed.hosts[0].client, NAME).await.subnets[0].pool, subnet);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn compose_down_and_up_race_on_three_hosts() {
-    let (testbed, engines) = plugins(3, "local", "").await;
-    let mtu = json!({"com.docker.network.generic": {"com.docker.network.driver.mtu": "1300"}});
-    for options in [&json!({}), &mtu] {
-        std::thread::scope(|threads| {
-            for engine in &engines {
-                threads.spawn(move || {
-                    for round in 0..50 {
-                        let pool = up(engine, round, options);
-                        engine.remove_network(&engine_id(round), &pool, &[]);
-                    }
-                });
-            }
-        });
-        has_no_networks(&testbed, 0).await;
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_power_cut_blocks_no_stack_and_leaves_no_endpoints() {
+        let (mut testbed, engines) = plugins(3, "global", "").await;
+        let task = start_task(&testbed, 2, &allocate(&engines[0], "old", NAME), 2);
+        testbed.cut(&[Cut::Both(2)]);
+        testbed.hosts[2].kill();
+        task.vanish();
+        free(&engines[0], "old");
+        let network = allocate(&engines[0], "other", "blog");
+        let first = start_task(&testbed, 1, &network, 2);
+        testbed.cut(&[]);
+        start_again(&mut testbed, 2, "global").await;
+        eventually("the node has no record of the removed network", async || {
+            let checks = testbed.hosts[2].doctor().checks;
+            checks.iter().all(|one| !one.check.starts_with("docker network")).then_some(())
+        })
+        .await;
+        let _second = start_task(&testbed, 2, &network, 3);
+        first.reaches(&[address(3)]).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn compose_changes_a_subnet_right_after_a_power_cut() {
-    let (mut testbed, engines) = plugins(3, "local", "").await;
-    let pool = engines[0].whole_network(&engine_id(1), NAME, SUBNET);
-    testbed.hosts[2].kill();
-    engines[0].remove_network(&engine_id(1), &pool, &[]);
-    for engine in &engines[..2] {
-        let pool = engine.whole_network(&engine_id(2), NAME, "10.0.0.0/22");
-        engine.address(&pool, "", "02:42:0a:00:00:01");
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_manager_detects_a_missed_removal_and_spares_another_swarms_network() {
+        let (mut testbed, engines) = plugins(2, "global", "").await;
+        serve_manager(&testbed, "h1", "ours");
+        // This leader's engine is unreadable, so its network has no Swarm id, as in release 0.3.0.
+        allocate(&engines[1], "foreign", "foreign");
+        for (id, subnet) in [("kept", "10.0.2.0/24"), ("removed", "10.0.3.0/24")] {
+            let mut request = allocation(id, id);
+            request["IPv4Data"] = json!([{"Pool": subnet}]);
+            engines[0].call("NetworkDriver.AllocateNetwork", request);
+        }
+        testbed.hosts[0].kill();
+        start_again(&mut testbed, 0, "global").await;
+        engines[0].call("NetworkDriver.GetCapabilities", json!({}));
+        eventually("only the removed network is deleted", async || {
+            let networks = testbed.hosts[0].client.networks(&Default::default()).await.ok()?;
+            networks.iter().map(|one| one.name.as_str()).eq(["foreign", "kept"]).then_some(())
+        })
+        .await;
+        for name in ["foreign", "kept"] {
+            engines[0].refused("NetworkDriver.AllocateNetwork", allocation("new", name), &[name]);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_task_gets_the_address_of_a_task_on_a_host_without_power() {
+        let (mut testbed, engines) = plugins(3, "global", "").await;
+        let network = allocate(&engines[0], "net", NAME);
+        let (client, _old) =
+            (start_task(&testbed, 0, &network, 2), start_task(&testbed, 2, &network, 3));
+        client.reaches(&[address(3)]).await;
+        testbed.cut(&[Cut::Both(2)]);
+        testbed.hosts[2].kill();
+        is_suspected(&testbed, 1).await;
+        let _new = start_task(&testbed, 1, &network, 3);
+        client.reaches(&[address(3)]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leader_that_fails_during_an_allocation_does_not_block_the_next() {
+        let (mut testbed, engines) = plugins(4, "global", "").await;
+        // The silent host keeps the first leader's proposal pending.
+        testbed.hosts[3].kill();
+        let first = Caller::new(socket(&testbed, 0));
+        let call = std::thread::spawn(move || {
+            first.post("NetworkDriver.AllocateNetwork", &allocation("net", NAME))
+        });
+        is_suspected(&testbed, 1).await;
+        testbed.hosts[0].kill();
+        drop(call.join());
+        let network = allocate(&engines[1], "net", NAME);
+        let tasks = [start_task(&testbed, 1, &network, 2), start_task(&testbed, 2, &network, 3)];
+        tasks[0].reaches(&[address(3)]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn more_deployments_than_default_subnets_exhaust_nothing() {
+        let (testbed, engines) = plugins(1, "global", "").await;
+        for round in 0..260 {
+            let (pool, subnet, gateway) = any_pool(&engines[0], "weft-global", json!({}));
+            let (id, data) = (format!("net{round}"), json!([{"Gateway": gateway, "Pool": subnet}]));
+            let request = json!({"NetworkID": id, "Options": {"network": NAME}, "IPv4Data": data});
+            engines[0].call("NetworkDriver.AllocateNetwork", request);
+            engines[0].call("IpamDriver.RequestAddress", json!({"PoolID": pool}));
+            free(&engines[0], &id);
+            engines[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
+        }
+        has_no_networks(&testbed, 0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn compose_down_and_up_race_on_three_hosts() {
+        let (testbed, engines) = plugins(3, "local", "").await;
+        let mtu = json!({"com.docker.network.generic": {"com.docker.network.driver.mtu": "1300"}});
+        for options in [&json!({}), &mtu] {
+            std::thread::scope(|threads| {
+                for engine in &engines {
+                    threads.spawn(move || {
+                        for round in 0..50 {
+                            let pool = up(engine, round, options);
+                            engine.remove_network(&engine_id(round), &pool, &[]);
+                        }
+                    });
+                }
+            });
+            has_no_networks(&testbed, 0).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn compose_changes_a_subnet_right_after_a_power_cut() {
+        let (mut testbed, engines) = plugins(3, "local", "").await;
+        let pool = engines[0].whole_network(&engine_id(1), NAME, SUBNET);
+        testbed.hosts[2].kill();
+        engines[0].remove_network(&engine_id(1), &pool, &[]);
+        for engine in &engines[..2] {
+            let pool = engine.whole_network(&engine_id(2), NAME, "10.0.0.0/22");
+            engine.address(&pool, "", "02:42:0a:00:00:01");
+        }
     }
 }

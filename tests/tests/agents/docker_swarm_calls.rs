@@ -273,36 +273,6 @@ async fn swarm_networks_sharing_a_weft_network_keep_each_others_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() {
-    let (mut testbed, callers) = plugins(2, GLOBAL, "").await;
-    let network = allocate(&callers[0], ONE);
-    let address = task(&callers[0], &network, "");
-    let pool_id = create_on_node(&callers[1], &network);
-    started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
-    testbed.hosts[1].kill();
-    eventually("the node is dead", async || {
-        let members = testbed.hosts[0].client.members().await.ok()?;
-        let is_dead = |name: &str, state| name == "h2" && state == MemberState::Failed;
-        members.iter().any(|member| is_dead(&member.name, member.state)).then_some(())
-    })
-    .await;
-    // Only the Swarm may delete its network.
-    testbed.hosts[0].weft(&["network", "rm", NAME]).refuses(&["h2"]);
-    callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    let new = allocate(&callers[0], OTHER);
-    assert_ne!(new.cluster_id(), network.cluster_id());
-    // The second node restarts while it still has a task in the deleted network. Its engine then
-    // removes the task and that network.
-    start_again(&mut testbed, 1, GLOBAL).await;
-    ended(&callers[1], &network, &pool_id, "e1", &address);
-    callers[1].call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
-    let pool_id = create_on_node(&callers[1], &new);
-    started(&callers[1], &new, &pool_id, "e2", &task(&callers[0], &new, ""), MACS[1]);
-    let endpoints = testbed.hosts[1].client.endpoints(None, &Default::default()).await;
-    assert_eq!(endpoints.expect("endpoints").len(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn weft_allocates_nothing_in_a_network_with_the_swarms_own_ipam() {
     let (testbed, callers) = plugins(2, GLOBAL, "metrics = '127.0.0.1:9464'").await;
     let (subnet, gateway) = ("10.0.1.0/24", json!("10.0.1.1/24"));
@@ -488,4 +458,38 @@ async fn the_wrong_plugin_scope_is_refused_with_a_hint() {
     let (_testbed, callers) = plugins(1, GLOBAL, "").await;
     let set = ["scope `global`", "docker_scope = \"local\"", "WEFT_DOCKER_SCOPE=local"];
     callers[0].refused(create, body(&engine_id(1)), &[&set[..], &["on a manager"]].concat());
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() {
+        let (mut testbed, callers) = plugins(2, GLOBAL, "").await;
+        let network = allocate(&callers[0], ONE);
+        let address = task(&callers[0], &network, "");
+        let pool_id = create_on_node(&callers[1], &network);
+        started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
+        testbed.hosts[1].kill();
+        eventually("the node is dead", async || {
+            let members = testbed.hosts[0].client.members().await.ok()?;
+            let is_dead = |name: &str, state| name == "h2" && state == MemberState::Failed;
+            members.iter().any(|member| is_dead(&member.name, member.state)).then_some(())
+        })
+        .await;
+        // Only the Swarm may delete its network.
+        testbed.hosts[0].weft(&["network", "rm", NAME]).refuses(&["h2"]);
+        callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
+        let new = allocate(&callers[0], OTHER);
+        assert_ne!(new.cluster_id(), network.cluster_id());
+        // The second node restarts while it still has a task in the deleted network. Its engine
+        // then removes the task and that network.
+        start_again(&mut testbed, 1, GLOBAL).await;
+        ended(&callers[1], &network, &pool_id, "e1", &address);
+        callers[1].call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
+        let pool_id = create_on_node(&callers[1], &new);
+        started(&callers[1], &new, &pool_id, "e2", &task(&callers[0], &new, ""), MACS[1]);
+        let endpoints = testbed.hosts[1].client.endpoints(None, &Default::default()).await;
+        assert_eq!(endpoints.expect("endpoints").len(), 1);
+    }
 }

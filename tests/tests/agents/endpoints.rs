@@ -165,24 +165,6 @@ async fn the_second_network_of_a_sandbox_has_no_default_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fixed_address_comes_back_and_moves_at_once_and_neighbours_follow() {
-    let testbed = with_network(3).await;
-    let (near, _) = testbed.attach(2, "blue", "near").await;
-    let fixed = ["10.63.0.50", "fd00:63::50"];
-    let addresses = fixed.map(|text| text.parse().expect("an address"));
-    for (round, host) in [0, 0, 1, 1, 0, 2].into_iter().enumerate() {
-        let host = &testbed.hosts[host];
-        let (name, mac) = (format!("db{round}"), format!("02:42:00:00:00:{round:02}"));
-        let sandbox = testbed.sandbox(&name);
-        let attach = ["attach", "blue", "--netns", sandbox.text(), "--name", &name];
-        host.weft(&[&attach[..], &["--ip", fixed[0], "--ip", fixed[1], "--mac", &mac]].concat())
-            .line();
-        near.reaches(&addresses).await;
-        host.detach(&name).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_small_pool_serves_any_number_of_short_lived_endpoints() {
     let testbed = Testbed::cluster(2).await;
     let network = with_subnets("small", &["10.66.0.0/28"]);
@@ -260,4 +242,28 @@ async fn address_and_mac_conflicts_name_the_owner() {
     // Unlike the IP address, the MAC address of the failed node's container can be reused. That
     // container may still run, but this node no longer knows its MAC address.
     create(host, "more", &mac).line();
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_fixed_address_comes_back_and_moves_at_once_and_neighbours_follow() {
+        let testbed = with_network(3).await;
+        let (near, _) = testbed.attach(2, "blue", "near").await;
+        let fixed = ["10.63.0.50", "fd00:63::50"];
+        let addresses = fixed.map(|text| text.parse().expect("an address"));
+        for (round, host) in [0, 0, 1, 1, 0, 2].into_iter().enumerate() {
+            let host = &testbed.hosts[host];
+            let (name, mac) = (format!("db{round}"), format!("02:42:00:00:00:{round:02}"));
+            let sandbox = testbed.sandbox(&name);
+            let attach = ["attach", "blue", "--netns", sandbox.text(), "--name", &name];
+            host.weft(
+                &[&attach[..], &["--ip", fixed[0], "--ip", fixed[1], "--mac", &mac]].concat(),
+            )
+            .line();
+            near.reaches(&addresses).await;
+            host.detach(&name).await;
+        }
+    }
 }

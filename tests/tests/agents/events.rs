@@ -45,37 +45,6 @@ async fn events_record_detaches_and_failures_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_journal_of_another_host_is_returned_completely() {
-    let testbed = Testbed::cluster(2).await;
-    let event = |number: u64| EventResource {
-        at_ms: 1_000 + number / 7,
-        host: "h2".to_owned(),
-        kind: EventKind::Endpoint,
-        network: Some("blue".to_owned()),
-        subject: format!("job-{number:04}"),
-        text: "left".to_owned(),
-    };
-    let night: Vec<_> = (0..1_000).map(event).collect();
-    let lines = night.iter().map(|event| serde_json::to_string(event).expect("JSON") + "\n");
-    let file = testbed.hosts[1].data_dir().join("events.older.jsonl");
-    std::fs::write(file, lines.collect::<String>()).expect("a file");
-    let client = &testbed.hosts[0].client;
-    let query = EventQuery { network: Some("blue".to_owned()), ..EventQuery::default() };
-    let is_whole = async || (client.events(&query).await.ok()? == night).then_some(());
-    eventually("all events are returned", is_whole).await;
-    let early = EventQuery { until_ms: Some(1_001), ..query.clone() };
-    assert_eq!(client.events(&early).await.expect("events"), night[..14]);
-    // A client that follows the events receives the newest ones, and a gap marker for older ones.
-    let mut following = client.follow_events(&query).await.expect("events");
-    let mut kinds = Vec::new();
-    for _ in 0..8 {
-        kinds.extend(following.next().await.expect("an event").map(|event| event.kind));
-    }
-    assert!(kinds.contains(&EventKind::Gap), "{kinds:?}");
-    testbed.hosts[0].weft(&["events", "--until", "2h"]).fails(2, "before `--since`");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn remote_repairs_and_lost_containers_are_listed_under_their_network() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
@@ -89,4 +58,40 @@ async fn remote_repairs_and_lost_containers_are_listed_under_their_network() {
     wait_for_event("were repaired").await;
     db.vanish();
     wait_for_event("db lost its container").await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_long_journal_of_another_host_is_returned_completely() {
+        let testbed = Testbed::cluster(2).await;
+        let event = |number: u64| EventResource {
+            at_ms: 1_000 + number / 7,
+            host: "h2".to_owned(),
+            kind: EventKind::Endpoint,
+            network: Some("blue".to_owned()),
+            subject: format!("job-{number:04}"),
+            text: "left".to_owned(),
+        };
+        let night: Vec<_> = (0..1_000).map(event).collect();
+        let lines = night.iter().map(|event| serde_json::to_string(event).expect("JSON") + "\n");
+        let file = testbed.hosts[1].data_dir().join("events.older.jsonl");
+        std::fs::write(file, lines.collect::<String>()).expect("a file");
+        let client = &testbed.hosts[0].client;
+        let query = EventQuery { network: Some("blue".to_owned()), ..EventQuery::default() };
+        let is_whole = async || (client.events(&query).await.ok()? == night).then_some(());
+        eventually("all events are returned", is_whole).await;
+        let early = EventQuery { until_ms: Some(1_001), ..query.clone() };
+        assert_eq!(client.events(&early).await.expect("events"), night[..14]);
+        // A client that follows the events receives the newest ones, and a gap marker for older
+        // ones.
+        let mut following = client.follow_events(&query).await.expect("events");
+        let mut kinds = Vec::new();
+        for _ in 0..8 {
+            kinds.extend(following.next().await.expect("an event").map(|event| event.kind));
+        }
+        assert!(kinds.contains(&EventKind::Gap), "{kinds:?}");
+        testbed.hosts[0].weft(&["events", "--until", "2h"]).fails(2, "before `--since`");
+    }
 }

@@ -281,31 +281,6 @@ fn preload(testbed: &mut Testbed, code: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_program_recovers_from_every_fault() {
-    let mut fixture = Fixture::on(Testbed::cluster(2).await).await;
-    fixture.has_filters(&BTreeSet::new()).await;
-    let open = fixture.connect().await;
-    for fault in [
-        Fault::KilledAgent,
-        Fault::DeletedTunnel,
-        Fault::DeletedTunnelWithoutAgent,
-        Fault::FailedLoad,
-        Fault::FailedLoadWithoutTunnel,
-        Fault::RemovedFilters,
-        Fault::StaleFilters,
-    ] {
-        eprintln!("{fault:?}");
-        let keeps_filters = !matches!(fault, Fault::RemovedFilters | Fault::StaleFilters);
-        let flood = keeps_filters.then(|| fixture.flood());
-        let outdated = fixture.inject(fault, &open).await;
-        fixture.has_filters(&outdated).await;
-        assert_ne!(flood.map(Sender::end), Some(0));
-        fixture.assert_working(&open).await;
-    }
-    fixture.host().finds_well("ebpf").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_new_container_is_refused_until_an_enforced_policy_has_loaded() {
     let mut testbed = Testbed::cluster(1).await;
     weft(&testbed.hosts[0], "network create blue").done();
@@ -365,5 +340,30 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_verdicts_and_filters_stay_in_an_upgrade_from_0_3_0() {
         upgrade_from(Release::V0_3_0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_program_recovers_from_every_fault() {
+        let mut fixture = Fixture::on(Testbed::cluster(2).await).await;
+        fixture.has_filters(&BTreeSet::new()).await;
+        let open = fixture.connect().await;
+        for fault in [
+            Fault::KilledAgent,
+            Fault::DeletedTunnel,
+            Fault::DeletedTunnelWithoutAgent,
+            Fault::FailedLoad,
+            Fault::FailedLoadWithoutTunnel,
+            Fault::RemovedFilters,
+            Fault::StaleFilters,
+        ] {
+            eprintln!("{fault:?}");
+            let keeps_filters = !matches!(fault, Fault::RemovedFilters | Fault::StaleFilters);
+            let flood = keeps_filters.then(|| fixture.flood());
+            let outdated = fixture.inject(fault, &open).await;
+            fixture.has_filters(&outdated).await;
+            assert_ne!(flood.map(Sender::end), Some(0));
+            fixture.assert_working(&open).await;
+        }
+        fixture.host().finds_well("ebpf").await;
     }
 }

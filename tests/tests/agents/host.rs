@@ -58,50 +58,6 @@ async fn doctor_and_new_endpoints_follow_the_uplink_mtu() {
     testbed.ends_clean().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_reports_a_forward_chain_that_docker_left_open() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    let check = "firewall ip filter FORWARD";
-    // Create Docker's chains, but leave the FORWARD policy at ACCEPT, as Docker does if IP
-    // forwarding was already enabled when it started.
-    host.run("iptables-nft", &["-N", "DOCKER-USER"]);
-    host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
-    host.finds(check, "its policy is ACCEPT").await;
-    // Engines that have this chain block unpublished ports themselves.
-    host.run("iptables-nft", &["-N", "DOCKER-FORWARD"]);
-    host.finds_well(check).await;
-    host.run("iptables-nft", &["-X", "DOCKER-FORWARD"]);
-    host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
-    host.finds_well(check).await;
-    testbed.ends_clean().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_reports_an_address_added_inside_a_container() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let subnet = SubnetRequest::of("10.66.0.0/24".parse().expect("a subnet"));
-    let blue = NetworkCreate { subnets: vec![subnet], ..NetworkCreate::named("blue") };
-    host.client.create_network(&blue).await.expect("blue");
-    let (sandbox, _) = testbed.attach(0, "blue", "web").await;
-    host.finds_well("endpoint web").await;
-    let mut inside = Connection::open(sandbox.namespace()).await.expect("netlink");
-    let link = sandbox.link("eth0").await.index;
-    let added: IpNetwork = "10.66.0.100/24".parse().expect("an address");
-    let elsewhere = "10.9.9.9/24".parse().expect("an address");
-    // Add addresses inside the container, as keepalived does. `weft doctor` does not report an
-    // address outside the network's subnets.
-    for address in [added, elsewhere] {
-        address::add(&mut inside, link, address).await.expect("an address more");
-    }
-    host.finds("endpoint web", "10.66.0.100 was added inside").await;
-    address::remove(&mut inside, link, added).await.expect("an address less");
-    host.finds_well("endpoint web").await;
-    testbed.ends_clean().await;
-}
-
 /// Waits until a doctor check's detail contains `words`, regardless of its status.
 async fn says(host: &Host, check: &str, words: &str) {
     eventually(&format!("`{check}` on {} says: {words}", host.name), async || {
@@ -110,4 +66,52 @@ async fn says(host: &Host, check: &str, words: &str) {
         found.detail.contains(words).then_some(())
     })
     .await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_reports_a_forward_chain_that_docker_left_open() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+        let check = "firewall ip filter FORWARD";
+        // Create Docker's chains, but leave the FORWARD policy at ACCEPT, as Docker does if IP
+        // forwarding was already enabled when it started.
+        host.run("iptables-nft", &["-N", "DOCKER-USER"]);
+        host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
+        host.finds(check, "its policy is ACCEPT").await;
+        // Engines that have this chain block unpublished ports themselves.
+        host.run("iptables-nft", &["-N", "DOCKER-FORWARD"]);
+        host.finds_well(check).await;
+        host.run("iptables-nft", &["-X", "DOCKER-FORWARD"]);
+        host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
+        host.finds_well(check).await;
+        testbed.ends_clean().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_reports_an_address_added_inside_a_container() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let subnet = SubnetRequest::of("10.66.0.0/24".parse().expect("a subnet"));
+        let blue = NetworkCreate { subnets: vec![subnet], ..NetworkCreate::named("blue") };
+        host.client.create_network(&blue).await.expect("blue");
+        let (sandbox, _) = testbed.attach(0, "blue", "web").await;
+        host.finds_well("endpoint web").await;
+        let mut inside = Connection::open(sandbox.namespace()).await.expect("netlink");
+        let link = sandbox.link("eth0").await.index;
+        let added: IpNetwork = "10.66.0.100/24".parse().expect("an address");
+        let elsewhere = "10.9.9.9/24".parse().expect("an address");
+        // Add addresses inside the container, as keepalived does. `weft doctor` does not report an
+        // address outside the network's subnets.
+        for address in [added, elsewhere] {
+            address::add(&mut inside, link, address).await.expect("an address more");
+        }
+        host.finds("endpoint web", "10.66.0.100 was added inside").await;
+        address::remove(&mut inside, link, added).await.expect("an address less");
+        host.finds_well("endpoint web").await;
+        testbed.ends_clean().await;
+    }
 }

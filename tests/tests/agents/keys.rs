@@ -169,44 +169,52 @@ fn assert_not_disclosed(testbed: &Testbed, secrets: &[[u8; 32]]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unreachable_node_blocks_rotation_unless_forced_and_rejoins_by_token() {
-    let mut testbed = Testbed::cluster(3).await;
-    let node = status(&testbed.hosts[2]).node;
-    testbed.hosts[2].kill();
-    eventually("h3 is declared failed", async || {
-        (status(&testbed.hosts[0]).members.failed == 1).then_some(())
-    })
-    .await;
-    let rotate = |words: &[&str]| testbed.hosts[0].weft(&[&["key", "rotate"][..], words].concat());
-    rotate(&[]).refuses(&["cannot rotate the key: no answer from `h3`", "--force"]);
-    rotate(&["--force"]).done();
-    eventually("the unreachable node is listed as missing", async || {
-        (keys(&testbed.hosts[0])[0].missing == ["h3"]).then_some(())
-    })
-    .await;
-    let ring = keys(&testbed.hosts[0]);
-    testbed.hosts[0].weft(&["key", "rm", &ring[1].id]).fails(1, "`h3` would be cut off");
-    testbed.hosts[0].weft(&["key", "rm", "--force", &ring[1].id]).done();
-    testbed.hosts[2].start(&[]);
-    testbed.hosts[2].answers().await;
-    let back = &testbed.hosts[2];
-    eventually("doctor reports the cause and the fix", async || {
-        let report: DoctorReport =
-            serde_json::from_str(&back.weft(&["doctor", "--json"]).stdout).ok()?;
-        let explains =
-            |text: &str| text.contains("none of this node's keys") && text.contains("weft join");
-        report.checks.iter().any(|check| explains(&check.detail)).then_some(())
-    })
-    .await;
-    eventually("both peers have failed", async || (status(back).members.failed == 2).then_some(()))
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unreachable_node_blocks_rotation_unless_forced_and_rejoins_by_token() {
+        let mut testbed = Testbed::cluster(3).await;
+        let node = status(&testbed.hosts[2]).node;
+        testbed.hosts[2].kill();
+        eventually("h3 is declared failed", async || {
+            (status(&testbed.hosts[0]).members.failed == 1).then_some(())
+        })
         .await;
-    let file = testbed.path("token").to_str().expect("a path").to_owned();
-    testbed.hosts[0].weft(&["token", "-o", &file]).done();
-    let seed = testbed.hosts[0].address().to_string();
-    back.weft(&["join", "--token-file", &file, &seed]).done();
-    testbed.settled().await;
-    agreed(&testbed).await;
-    assert_eq!(status(&testbed.hosts[2]).node, node, "it is the same node");
-    assert_eq!(keys(&testbed.hosts[2]), keys(&testbed.hosts[0]));
+        let rotate =
+            |words: &[&str]| testbed.hosts[0].weft(&[&["key", "rotate"][..], words].concat());
+        rotate(&[]).refuses(&["cannot rotate the key: no answer from `h3`", "--force"]);
+        rotate(&["--force"]).done();
+        eventually("the unreachable node is listed as missing", async || {
+            (keys(&testbed.hosts[0])[0].missing == ["h3"]).then_some(())
+        })
+        .await;
+        let ring = keys(&testbed.hosts[0]);
+        testbed.hosts[0].weft(&["key", "rm", &ring[1].id]).fails(1, "`h3` would be cut off");
+        testbed.hosts[0].weft(&["key", "rm", "--force", &ring[1].id]).done();
+        testbed.hosts[2].start(&[]);
+        testbed.hosts[2].answers().await;
+        let back = &testbed.hosts[2];
+        eventually("doctor reports the cause and the fix", async || {
+            let report: DoctorReport =
+                serde_json::from_str(&back.weft(&["doctor", "--json"]).stdout).ok()?;
+            let explains = |text: &str| {
+                text.contains("none of this node's keys") && text.contains("weft join")
+            };
+            report.checks.iter().any(|check| explains(&check.detail)).then_some(())
+        })
+        .await;
+        eventually("both peers have failed", async || {
+            (status(back).members.failed == 2).then_some(())
+        })
+        .await;
+        let file = testbed.path("token").to_str().expect("a path").to_owned();
+        testbed.hosts[0].weft(&["token", "-o", &file]).done();
+        let seed = testbed.hosts[0].address().to_string();
+        back.weft(&["join", "--token-file", &file, &seed]).done();
+        testbed.settled().await;
+        agreed(&testbed).await;
+        assert_eq!(status(&testbed.hosts[2]).node, node, "it is the same node");
+        assert_eq!(keys(&testbed.hosts[2]), keys(&testbed.hosts[0]));
+    }
 }

@@ -39,45 +39,6 @@ async fn doctor_accepts_a_full_subnet_while_another_has_room() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_hint_frees_addresses_that_a_dead_node_owns() {
-    let mut testbed = Testbed::cluster(3).await;
-    testbed.hosts[2].weft(&["network", "create", "tiny", "--subnet", "10.66.0.0/30"]).done();
-    testbed.hosts[2].weft(&["endpoint", "create", "tiny"]).done();
-    knows(&testbed.hosts[0].client, "tiny").await;
-    testbed.hosts[2].kill();
-    for host in &testbed.hosts[..2] {
-        eventually("the owner has failed", async || {
-            let members = host.client.members().await.ok()?;
-            members.iter().any(|member| member.state == MemberState::Failed).then_some(())
-        })
-        .await;
-    }
-    let host = &testbed.hosts[0];
-    let create = || host.weft(&["endpoint", "create", "tiny"]);
-    let refused = create();
-    refused.fails(1, "weft forget");
-    host.weft(&hinted_command(&refused)).done();
-    eventually("the address is free", async || (create().code == 0).then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
-    let mut testbed = Testbed::cluster(3).await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    knows(&testbed.hosts[1].client, "blue").await;
-    let _attached = [testbed.attach(0, "blue", "app").await, testbed.attach(1, "blue", "db").await];
-    let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
-    eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
-    testbed.hosts[1].kill();
-    let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
-    eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
-    let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
-    let refused = attach();
-    host.weft(&hinted_command(&refused)).done();
-    attach().done();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_hint_reattaches_an_endpoint_whose_namespace_is_gone() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
@@ -109,22 +70,6 @@ async fn restart_under(testbed: &mut Testbed, restriction: &str) {
     testbed.upgrade_to(&launcher).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn published_ports_exceed_the_soft_file_limit_and_a_closed_port_names_its_cause() {
-    let mut testbed = Testbed::cluster(1).await;
-    restart_under(&mut testbed, "prlimit --nofile=128:").await;
-    let host = &testbed.hosts[0];
-    host.weft(&["network", "create", "blue"]).done();
-    let (web, _) = testbed.attach(0, "blue", "web").await;
-    let _server = Reporter::start(web.namespace(), "web", 80);
-    let mut create = host.command(&["service", "create", "web", "--network", "blue"]);
-    host.run_agent(create.args((1023..=1086).map(|port| format!("-p{port}:80")))).line();
-    reporter::reaches(&host.namespace, (host.address(), 1086).into()).await;
-
-    restart_under(&mut testbed, "setpriv --bounding-set -net_bind_service").await;
-    testbed.hosts[0].finds("host-access", "Permission denied").await;
-}
-
 #[test]
 fn oversized_configuration_gets_a_short_error() {
     let check = |path: &str| {
@@ -143,12 +88,72 @@ fn oversized_configuration_gets_a_short_error() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_do_not_block_the_web_ui() {
-    let testbed = Testbed::cluster(1).await;
-    let page = Page::of(&testbed.hosts[0]);
-    let mut idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&page.at).unwrap()).collect();
-    assert!(page.asked("/api/status", &page.at, &page.token).starts_with("HTTP/1.1 200"));
-    idle[0].set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    idle[0].read_to_end(&mut Vec::new()).expect("the server closes an idle connection");
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_hint_frees_addresses_that_a_dead_node_owns() {
+        let mut testbed = Testbed::cluster(3).await;
+        testbed.hosts[2].weft(&["network", "create", "tiny", "--subnet", "10.66.0.0/30"]).done();
+        testbed.hosts[2].weft(&["endpoint", "create", "tiny"]).done();
+        knows(&testbed.hosts[0].client, "tiny").await;
+        testbed.hosts[2].kill();
+        for host in &testbed.hosts[..2] {
+            eventually("the owner has failed", async || {
+                let members = host.client.members().await.ok()?;
+                members.iter().any(|member| member.state == MemberState::Failed).then_some(())
+            })
+            .await;
+        }
+        let host = &testbed.hosts[0];
+        let create = || host.weft(&["endpoint", "create", "tiny"]);
+        let refused = create();
+        refused.fails(1, "weft forget");
+        host.weft(&hinted_command(&refused)).done();
+        eventually("the address is free", async || (create().code == 0).then_some(())).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
+        let mut testbed = Testbed::cluster(3).await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+        knows(&testbed.hosts[1].client, "blue").await;
+        let _attached =
+            [testbed.attach(0, "blue", "app").await, testbed.attach(1, "blue", "db").await];
+        let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
+        eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
+        testbed.hosts[1].kill();
+        let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
+        eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
+        let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
+        let refused = attach();
+        host.weft(&hinted_command(&refused)).done();
+        attach().done();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn published_ports_exceed_the_soft_file_limit_and_a_closed_port_names_its_cause() {
+        let mut testbed = Testbed::cluster(1).await;
+        restart_under(&mut testbed, "prlimit --nofile=128:").await;
+        let host = &testbed.hosts[0];
+        host.weft(&["network", "create", "blue"]).done();
+        let (web, _) = testbed.attach(0, "blue", "web").await;
+        let _server = Reporter::start(web.namespace(), "web", 80);
+        let mut create = host.command(&["service", "create", "web", "--network", "blue"]);
+        host.run_agent(create.args((1023..=1086).map(|port| format!("-p{port}:80")))).line();
+        reporter::reaches(&host.namespace, (host.address(), 1086).into()).await;
+
+        restart_under(&mut testbed, "setpriv --bounding-set -net_bind_service").await;
+        testbed.hosts[0].finds("host-access", "Permission denied").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_connections_do_not_block_the_web_ui() {
+        let testbed = Testbed::cluster(1).await;
+        let page = Page::of(&testbed.hosts[0]);
+        let mut idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&page.at).unwrap()).collect();
+        assert!(page.asked("/api/status", &page.at, &page.token).starts_with("HTTP/1.1 200"));
+        idle[0].set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        idle[0].read_to_end(&mut Vec::new()).expect("the server closes an idle connection");
+    }
 }

@@ -112,72 +112,6 @@ async fn containers_of_a_host_whose_agent_is_down_are_listed_and_resolved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
-    let mut testbed = with_blue(2).await;
-    let (sandbox, _) = testbed.attach(0, "blue", "web").await;
-    let (_db_sandbox, db) = testbed.attach(1, "blue", "db").await;
-    let client = client_in(&sandbox);
-    resolves_to(&client, "db", &addresses(&db)).await;
-    let stops = Arc::new(AtomicBool::new(false));
-    let asking = thread::spawn({
-        let (stops, expected) = (stops.clone(), addresses(&db));
-        move || {
-            let mut count = 0;
-            while !stops.load(Ordering::Relaxed) {
-                assert_eq!(asked(&client, "db").addresses, expected, "after {count} lookups");
-                count += 1;
-                thread::sleep(Duration::from_millis(1));
-            }
-            (client, count)
-        }
-    });
-    let config = testbed.config();
-    for _ in 0..3 {
-        testbed.hosts[0].kill();
-        thread::sleep(Duration::from_millis(300));
-        testbed.hosts[0].start(&["--config", &config]);
-        testbed.hosts[0].answers().await;
-        testbed.settled().await;
-    }
-    // An endpoint is detached on another host while this agent is stopped. The resolver keeps the
-    // stale DNS record until the restarted agent removes it.
-    testbed.hosts[0].stop();
-    stops.store(true, Ordering::Relaxed);
-    let (client, count) = asking.join().expect("every lookup is answered");
-    assert!(count > 100, "{count} lookups");
-    testbed.hosts[1].detach("db").await;
-    assert_eq!(asked(&client, "db").addresses, addresses(&db), "the record is stale");
-    testbed.hosts[0].start(&["--config", &config]);
-    testbed.hosts[0].answers().await;
-    resolves_to(&client, "db", &[]).await;
-    testbed.ends_clean().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn dns_flood_does_not_starve_other_containers() {
-    let testbed = with_blue(1).await;
-    let (noisy, _) = testbed.attach(0, "blue", "noisy").await;
-    let (quiet, endpoint) = testbed.attach(0, "blue", "quiet").await;
-    let stops = Arc::new(AtomicBool::new(false));
-    let floods = ["quiet", "nobody.example"].map(|name| {
-        let (stops, client) = (stops.clone(), client_in(&noisy));
-        // The client does not wait for responses, so it sends as fast as it can.
-        thread::spawn(move || {
-            while !stops.load(Ordering::Relaxed) {
-                let _ = client.ask(name, Duration::from_micros(1));
-            }
-        })
-    });
-    let client = client_in(&quiet);
-    for _ in 0..1000 {
-        assert_eq!(asked(&client, "quiet").addresses, addresses(&endpoint));
-    }
-    stops.store(true, Ordering::Relaxed);
-    floods.into_iter().for_each(|flood| flood.join().expect("a flood ends"));
-    testbed.ends_clean().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn programs_in_a_named_namespace_find_containers() {
     let testbed = with_blue(1).await;
     let (_sandbox, web) = testbed.attach(0, "blue", "web").await;
@@ -200,4 +134,74 @@ async fn programs_in_a_named_namespace_find_containers() {
         "{found:?}, {resolv_conf:?}"
     );
     testbed.ends_clean().await;
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
+        let mut testbed = with_blue(2).await;
+        let (sandbox, _) = testbed.attach(0, "blue", "web").await;
+        let (_db_sandbox, db) = testbed.attach(1, "blue", "db").await;
+        let client = client_in(&sandbox);
+        resolves_to(&client, "db", &addresses(&db)).await;
+        let stops = Arc::new(AtomicBool::new(false));
+        let asking = thread::spawn({
+            let (stops, expected) = (stops.clone(), addresses(&db));
+            move || {
+                let mut count = 0;
+                while !stops.load(Ordering::Relaxed) {
+                    assert_eq!(asked(&client, "db").addresses, expected, "after {count} lookups");
+                    count += 1;
+                    thread::sleep(Duration::from_millis(1));
+                }
+                (client, count)
+            }
+        });
+        let config = testbed.config();
+        for _ in 0..3 {
+            testbed.hosts[0].kill();
+            thread::sleep(Duration::from_millis(300));
+            testbed.hosts[0].start(&["--config", &config]);
+            testbed.hosts[0].answers().await;
+            testbed.settled().await;
+        }
+        // An endpoint is detached on another host while this agent is stopped. The resolver keeps
+        // the stale DNS record until the restarted agent removes it.
+        testbed.hosts[0].stop();
+        stops.store(true, Ordering::Relaxed);
+        let (client, count) = asking.join().expect("every lookup is answered");
+        assert!(count > 100, "{count} lookups");
+        testbed.hosts[1].detach("db").await;
+        assert_eq!(asked(&client, "db").addresses, addresses(&db), "the record is stale");
+        testbed.hosts[0].start(&["--config", &config]);
+        testbed.hosts[0].answers().await;
+        resolves_to(&client, "db", &[]).await;
+        testbed.ends_clean().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn dns_flood_does_not_starve_other_containers() {
+        let testbed = with_blue(1).await;
+        let (noisy, _) = testbed.attach(0, "blue", "noisy").await;
+        let (quiet, endpoint) = testbed.attach(0, "blue", "quiet").await;
+        let stops = Arc::new(AtomicBool::new(false));
+        let floods = ["quiet", "nobody.example"].map(|name| {
+            let (stops, client) = (stops.clone(), client_in(&noisy));
+            // The client does not wait for responses, so it sends as fast as it can.
+            thread::spawn(move || {
+                while !stops.load(Ordering::Relaxed) {
+                    let _ = client.ask(name, Duration::from_micros(1));
+                }
+            })
+        });
+        let client = client_in(&quiet);
+        for _ in 0..1000 {
+            assert_eq!(asked(&client, "quiet").addresses, addresses(&endpoint));
+        }
+        stops.store(true, Ordering::Relaxed);
+        floods.into_iter().for_each(|flood| flood.join().expect("a flood ends"));
+        testbed.ends_clean().await;
+    }
 }

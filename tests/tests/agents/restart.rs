@@ -64,11 +64,6 @@ async fn kill_9_and_restart_lose_no_packet_and_recreate_nothing() {
     traffic_outlives(Termination::Kill).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_graceful_restart_loses_no_packet_and_recreates_nothing() {
-    traffic_outlives(Termination::Stop).await;
-}
-
 /// Waits until a host's kernel state satisfies `as_wanted`.
 async fn kernel_becomes(
     testbed: &Testbed,
@@ -135,44 +130,6 @@ fn neighbour_entry(sandbox: &Sandbox, address: IpAddr) -> String {
     String::from_utf8_lossy(&shown.stdout).into_owned()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_mac_that_changed_while_the_agent_was_down_is_announced_after_the_restart() {
-    // Shorten the reuse delay of addresses, which is one minute by default.
-    let mut testbed = Testbed::configured(2, "rest_seconds = 1\n").await;
-    let network = NetworkCreate { ipv6: true, ..NetworkCreate::named("blue") };
-    testbed.hosts[0].client.create_network(&network).await.expect("blue");
-    let (near, _) = testbed.attach(0, "blue", "near").await;
-    let (_before, peer) = testbed.attach(1, "blue", "before").await;
-    near.reaches(&addresses(&peer)).await;
-    testbed.hosts[0].kill();
-    testbed.hosts[1].detach("before").await;
-    let after = testbed.sandbox("blue-after");
-    let mac = "02:42:00:00:00:99";
-    let request = AttachRequest {
-        network: "blue".to_owned(),
-        name: Some("after".to_owned()),
-        addresses: addresses(&peer),
-        mac: Some(mac.parse().expect("a MAC")),
-        netns: after.text().to_owned(),
-        ifname: None,
-        options: Default::default(),
-    };
-    eventually("the same addresses are free again", async || {
-        testbed.hosts[1].client.attach(&request).await.ok()
-    })
-    .await;
-    testbed.hosts[0].start(&[]);
-    testbed.hosts[0].answers().await;
-    for address in addresses(&peer) {
-        assert!(!neighbour_entry(&near, address).is_empty(), "the test needs a neighbour entry");
-        eventually(&format!("{address} is announced with its new MAC"), async || {
-            neighbour_entry(&near, address).contains(mac).then_some(())
-        })
-        .await;
-    }
-    near.reaches(&addresses(&peer)).await;
-}
-
 /// Simulates a crash between two commits: deletes the endpoint's record but keeps its entries.
 fn lose_endpoint(data_dir: &Path, id: EndpointId) {
     let store = Store::open(&data_dir.join("weft.redb")).expect("the state file");
@@ -182,41 +139,6 @@ fn lose_endpoint(data_dir: &Path, id: EndpointId) {
         keys.map(|key| Write { space: Space::Controller, key, value: None }).collect();
     assert_eq!(removals.len(), 1, "the endpoint has one record");
     store.commit(&removals).expect("a commit");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn orphaned_entries_are_deleted_and_their_name_is_free_at_once() {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    let (near, _) = testbed.attach(0, "blue", "near").await;
-    knows(&testbed.hosts[1].client, "blue").await;
-    let (lost, left) = testbed.attach(1, "blue", "web").await;
-    near.reaches(&addresses(&left)).await;
-    testbed.hosts[1].stop();
-    lose_endpoint(&testbed.hosts[1].data_dir(), left.id);
-    lost.vanish();
-    testbed.hosts[1].start(&[]);
-    testbed.hosts[1].answers().await;
-
-    let sandbox = testbed.sandbox("blue-web-again");
-    let again = testbed.hosts[1].attach("blue", "web", &sandbox).await;
-    near.reaches(&addresses(&again)).await;
-    let peers = async || {
-        let client = &testbed.hosts[0].client;
-        let entries = client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
-        Some(entries.into_iter().map(|entry| entry.key).collect::<Vec<String>>())
-    };
-    // The agent deletes an orphaned entry only after it has synchronised its tables with the peer.
-    eventually_within(Duration::from_secs(40), "the orphaned entry is deleted", async || {
-        (!peers().await?.contains(&left.id.to_string())).then_some(())
-    })
-    .await;
-    assert!(peers().await.expect("entries").contains(&again.id.to_string()));
-    near.reaches(&addresses(&again)).await;
-    testbed.hosts[1].detach("web").await;
-    testbed.hosts[0].detach("near").await;
-    testbed.hosts[0].client.delete_network("blue", HeldByEngine::Refuse).await.expect("delete");
-    testbed.ends_clean().await;
 }
 
 /// Waits until a host has rejoined with a new node id and reports a rollback or clone.
@@ -233,82 +155,177 @@ async fn node_of(host: &Host) -> Option<NodeId> {
     host.client.status().await.ok()?.node
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_rolled_back_disk_rejoins_with_a_new_id() {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    let (near, _) = testbed.attach(0, "blue", "near").await;
-    knows(&testbed.hosts[1].client, "blue").await;
-    let old = node_of(&testbed.hosts[1]).await.expect("a node");
-    testbed.hosts[1].stop();
-    let file = testbed.hosts[1].data_dir().join("weft.redb");
-    let older = std::fs::read(&file).expect("the state file");
-    testbed.hosts[1].start(&[]);
-    testbed.hosts[1].answers().await;
-    testbed.settled().await;
-    let (_later, later) = testbed.attach(1, "blue", "later").await;
-    near.reaches(&addresses(&later)).await;
-    testbed.hosts[1].stop();
-    std::fs::write(&file, older).expect("a file");
-    testbed.hosts[1].start(&[]);
-    testbed.hosts[1].answers().await;
-    rejoins_with_new_id(&testbed.hosts[1], old).await;
-    let (_anew, anew) = testbed.attach(1, "blue", "anew").await;
-    near.reaches(&addresses(&anew)).await;
-    testbed.hosts[1].detach("anew").await;
-}
+mod tier_ci {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
-    let mut testbed = Testbed::cluster(2).await;
-    let copy = testbed.add_host().await;
-    let old = node_of(&testbed.hosts[1]).await.expect("a node");
-    testbed.hosts[1].stop();
-    let state = |host: &Host| host.data_dir().join("weft.redb");
-    std::fs::create_dir_all(testbed.hosts[copy].data_dir()).expect("a directory");
-    std::fs::copy(state(&testbed.hosts[1]), state(&testbed.hosts[copy])).expect("a copy");
-    for host in [1, copy] {
-        testbed.hosts[host].start(&[]);
-        testbed.hosts[host].answers().await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_with_a_rolled_back_disk_rejoins_with_a_new_id() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+        let (near, _) = testbed.attach(0, "blue", "near").await;
+        knows(&testbed.hosts[1].client, "blue").await;
+        let old = node_of(&testbed.hosts[1]).await.expect("a node");
+        testbed.hosts[1].stop();
+        let file = testbed.hosts[1].data_dir().join("weft.redb");
+        let older = std::fs::read(&file).expect("the state file");
+        testbed.hosts[1].start(&[]);
+        testbed.hosts[1].answers().await;
+        testbed.settled().await;
+        let (_later, later) = testbed.attach(1, "blue", "later").await;
+        near.reaches(&addresses(&later)).await;
+        testbed.hosts[1].stop();
+        std::fs::write(&file, older).expect("a file");
+        testbed.hosts[1].start(&[]);
+        testbed.hosts[1].answers().await;
+        rejoins_with_new_id(&testbed.hosts[1], old).await;
+        let (_anew, anew) = testbed.attach(1, "blue", "anew").await;
+        near.reaches(&addresses(&anew)).await;
+        testbed.hosts[1].detach("anew").await;
     }
-    let changed = eventually_within(Duration::from_secs(60), "the node ids differ", async || {
-        let nodes = [node_of(&testbed.hosts[1]).await?, node_of(&testbed.hosts[copy]).await?];
-        (nodes[0] != nodes[1]).then_some(if nodes[0] == old { copy } else { 1 })
-    })
-    .await;
-    rejoins_with_new_id(&testbed.hosts[changed], old).await;
-    eventually("all three are alive", async || {
-        let status = testbed.hosts[0].client.status().await.ok()?;
-        (status.members.alive == 3).then_some(())
-    })
-    .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_agent_keeps_the_path_to_containers_of_a_stopped_peer() {
-    // The third node stays up, but has no container in the network. It therefore has no endpoint
-    // records that the restarted first agent could fetch while the second agent is down.
-    let mut testbed = Testbed::cluster(3).await;
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
-    let (here, _) = testbed.attach(0, "blue", "one").await;
-    let (_there, two) = testbed.attach(1, "blue", "two").await;
-    here.reaches(&addresses(&two)).await;
-    testbed.hosts[..2].iter_mut().for_each(Host::kill);
-    // Add a kernel entry that belongs to no endpoint. The restarted agent removes it only after it
-    // has stopped waiting for other nodes' endpoint records, so the test can wait for that removal.
-    let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
-    let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
-    let in_network = |script: &str| {
-        let ran = Command::new("nsenter").args([&network, "sh", "-ec", script]).status();
-        ran.unwrap().success()
-    };
-    let device = "$(ip -br link | grep -o '^wx[0-9]*')";
-    let orphan = "02:00:00:00:00:99";
-    assert!(in_network(&format!("ip neigh add 192.0.2.9 lladdr {orphan} dev {device}")));
-    let pings = here.stream_to(addresses(&two)[0]);
-    testbed.hosts[0].start(&[]);
-    let is_removed = async || (!in_network(&format!("ip neigh | grep -q {orphan}"))).then_some(());
-    eventually_within(Duration::from_secs(90), "the orphan is removed", is_removed).await;
-    tokio::time::sleep(TRAFFIC_TIME).await;
-    pings.lost_nothing().await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_graceful_restart_loses_no_packet_and_recreates_nothing() {
+        traffic_outlives(Termination::Stop).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_mac_that_changed_while_the_agent_was_down_is_announced_after_the_restart() {
+        // Shorten the reuse delay of addresses, which is one minute by default.
+        let mut testbed = Testbed::configured(2, "rest_seconds = 1\n").await;
+        let network = NetworkCreate { ipv6: true, ..NetworkCreate::named("blue") };
+        testbed.hosts[0].client.create_network(&network).await.expect("blue");
+        let (near, _) = testbed.attach(0, "blue", "near").await;
+        let (_before, peer) = testbed.attach(1, "blue", "before").await;
+        near.reaches(&addresses(&peer)).await;
+        testbed.hosts[0].kill();
+        testbed.hosts[1].detach("before").await;
+        let after = testbed.sandbox("blue-after");
+        let mac = "02:42:00:00:00:99";
+        let request = AttachRequest {
+            network: "blue".to_owned(),
+            name: Some("after".to_owned()),
+            addresses: addresses(&peer),
+            mac: Some(mac.parse().expect("a MAC")),
+            netns: after.text().to_owned(),
+            ifname: None,
+            options: Default::default(),
+        };
+        eventually("the same addresses are free again", async || {
+            testbed.hosts[1].client.attach(&request).await.ok()
+        })
+        .await;
+        testbed.hosts[0].start(&[]);
+        testbed.hosts[0].answers().await;
+        for address in addresses(&peer) {
+            assert!(
+                !neighbour_entry(&near, address).is_empty(),
+                "the test needs a neighbour entry"
+            );
+            eventually(&format!("{address} is announced with its new MAC"), async || {
+                neighbour_entry(&near, address).contains(mac).then_some(())
+            })
+            .await;
+        }
+        near.reaches(&addresses(&peer)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn orphaned_entries_are_deleted_and_their_name_is_free_at_once() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+        let (near, _) = testbed.attach(0, "blue", "near").await;
+        knows(&testbed.hosts[1].client, "blue").await;
+        let (lost, left) = testbed.attach(1, "blue", "web").await;
+        near.reaches(&addresses(&left)).await;
+        testbed.hosts[1].stop();
+        lose_endpoint(&testbed.hosts[1].data_dir(), left.id);
+        lost.vanish();
+        testbed.hosts[1].start(&[]);
+        testbed.hosts[1].answers().await;
+
+        let sandbox = testbed.sandbox("blue-web-again");
+        let again = testbed.hosts[1].attach("blue", "web", &sandbox).await;
+        near.reaches(&addresses(&again)).await;
+        let peers = async || {
+            let client = &testbed.hosts[0].client;
+            let entries = client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
+            Some(entries.into_iter().map(|entry| entry.key).collect::<Vec<String>>())
+        };
+        // The agent deletes an orphaned entry only after it has synchronised its tables with the
+        // peer.
+        eventually_within(Duration::from_secs(40), "the orphaned entry is deleted", async || {
+            (!peers().await?.contains(&left.id.to_string())).then_some(())
+        })
+        .await;
+        assert!(peers().await.expect("entries").contains(&again.id.to_string()));
+        near.reaches(&addresses(&again)).await;
+        testbed.hosts[1].detach("web").await;
+        testbed.hosts[0].detach("near").await;
+        testbed.hosts[0].client.delete_network("blue", HeldByEngine::Refuse).await.expect("delete");
+        testbed.ends_clean().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
+        let mut testbed = Testbed::cluster(2).await;
+        let copy = testbed.add_host().await;
+        let old = node_of(&testbed.hosts[1]).await.expect("a node");
+        testbed.hosts[1].stop();
+        let state = |host: &Host| host.data_dir().join("weft.redb");
+        std::fs::create_dir_all(testbed.hosts[copy].data_dir()).expect("a directory");
+        std::fs::copy(state(&testbed.hosts[1]), state(&testbed.hosts[copy])).expect("a copy");
+        for host in [1, copy] {
+            testbed.hosts[host].start(&[]);
+            testbed.hosts[host].answers().await;
+        }
+        let changed =
+            eventually_within(Duration::from_secs(60), "the node ids differ", async || {
+                let nodes =
+                    [node_of(&testbed.hosts[1]).await?, node_of(&testbed.hosts[copy]).await?];
+                (nodes[0] != nodes[1]).then_some(if nodes[0] == old { copy } else { 1 })
+            })
+            .await;
+        rejoins_with_new_id(&testbed.hosts[changed], old).await;
+        eventually("all three are alive", async || {
+            let status = testbed.hosts[0].client.status().await.ok()?;
+            (status.members.alive == 3).then_some(())
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_restarted_agent_keeps_the_path_to_containers_of_a_stopped_peer() {
+        // The third node stays up, but has no container in the network. It therefore has no
+        // endpoint records that the restarted first agent could fetch while the second agent is
+        // down.
+        let mut testbed = Testbed::cluster(3).await;
+        testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
+        let (here, _) = testbed.attach(0, "blue", "one").await;
+        let (_there, two) = testbed.attach(1, "blue", "two").await;
+        here.reaches(&addresses(&two)).await;
+        testbed.hosts[..2].iter_mut().for_each(Host::kill);
+        // Add a kernel entry that belongs to no endpoint. The restarted agent removes it only after
+        // it has stopped waiting for other nodes' endpoint records, so the test can wait for that
+        // removal.
+        let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
+        let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
+        let in_network = |script: &str| {
+            let ran = Command::new("nsenter").args([&network, "sh", "-ec", script]).status();
+            ran.unwrap().success()
+        };
+        let device = "$(ip -br link | grep -o '^wx[0-9]*')";
+        let orphan = "02:00:00:00:00:99";
+        assert!(in_network(&format!("ip neigh add 192.0.2.9 lladdr {orphan} dev {device}")));
+        let pings = here.stream_to(addresses(&two)[0]);
+        testbed.hosts[0].start(&[]);
+        let is_removed =
+            async || (!in_network(&format!("ip neigh | grep -q {orphan}"))).then_some(());
+        eventually_within(Duration::from_secs(90), "the orphan is removed", is_removed).await;
+        tokio::time::sleep(TRAFFIC_TIME).await;
+        pings.lost_nothing().await;
+    }
 }

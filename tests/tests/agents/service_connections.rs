@@ -153,40 +153,6 @@ async fn connections_survive_the_graceful_stop_of_the_last_backend() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_closed_connections_outlast_the_conntrack_timeout() {
-    let fixture =
-        Fixture::new(Balancer::Nftables, &[("netfilter/nf_conntrack_tcp_timeout_close_wait", "1")])
-            .await;
-    let downloads = fixture.connect([ANY_PORT; 2]).await;
-    let uploads = fixture.connect([ANY_PORT; 2]).await;
-    let downloads = downloads.iter().map(|one| (&one.server, &one.client));
-    let all: Vec<_> =
-        downloads.chain(uploads.iter().map(|one| (&one.client, &one.server))).collect();
-    for (_, receiver) in &all {
-        receiver.shutdown(Shutdown::Write).unwrap();
-    }
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    for (sender, receiver) in all {
-        transfer(sender, receiver);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_outlast_the_conntrack_timeout() {
-    let fixture = Fixture::new(
-        Balancer::Nftables,
-        &[("netfilter/nf_conntrack_tcp_timeout_established", "14")],
-    )
-    .await;
-    let connections = fixture.connect([ANY_PORT; 2]).await;
-    // Exchange data first. Until data has been acknowledged, conntrack may apply a timeout other
-    // than the one for established connections.
-    assert_open(&connections);
-    tokio::time::sleep(Duration::from_secs(16)).await;
-    assert_open(&connections);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_out_of_window_segment_does_not_reset_a_connection() {
     for balancer in BALANCERS {
         let fixture = Fixture::new(balancer, &[]).await;
@@ -268,5 +234,41 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_survive_a_rollback_to_0_2_0_and_an_upgrade() {
         roll_back_and_upgrade(Release::V0_2_0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn half_closed_connections_outlast_the_conntrack_timeout() {
+        let fixture = Fixture::new(
+            Balancer::Nftables,
+            &[("netfilter/nf_conntrack_tcp_timeout_close_wait", "1")],
+        )
+        .await;
+        let downloads = fixture.connect([ANY_PORT; 2]).await;
+        let uploads = fixture.connect([ANY_PORT; 2]).await;
+        let downloads = downloads.iter().map(|one| (&one.server, &one.client));
+        let all: Vec<_> =
+            downloads.chain(uploads.iter().map(|one| (&one.client, &one.server))).collect();
+        for (_, receiver) in &all {
+            receiver.shutdown(Shutdown::Write).unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        for (sender, receiver) in all {
+            transfer(sender, receiver);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_connections_outlast_the_conntrack_timeout() {
+        let fixture = Fixture::new(
+            Balancer::Nftables,
+            &[("netfilter/nf_conntrack_tcp_timeout_established", "14")],
+        )
+        .await;
+        let connections = fixture.connect([ANY_PORT; 2]).await;
+        // Exchange data first. Until data has been acknowledged, conntrack may apply a timeout
+        // other than the one for established connections.
+        assert_open(&connections);
+        tokio::time::sleep(Duration::from_secs(16)).await;
+        assert_open(&connections);
     }
 }

@@ -121,68 +121,74 @@ async fn captured_gossip_is_encrypted_and_cannot_be_replayed() {
     here.reaches(&addresses(&two)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn idle_unauthenticated_connections_do_not_block_a_join() {
-    const SILENT: usize = 200;
-    let mut testbed = Testbed::cluster(1).await;
-    let outsider = testbed.add_host().await;
-    let to = gossip(&testbed.hosts[0]);
-    let dial = || -> Vec<TcpStream> {
-        (0..SILENT).map(|_| TcpStream::connect(to).expect("it listens")).collect()
-    };
-    let namespace = &testbed.hosts[outsider].namespace;
-    let silent = tokio::task::block_in_place(|| run_in(namespace, dial)).expect("the namespace");
-    let joiner = testbed.add_host().await;
-    testbed.hosts[joiner].start(&[]);
-    testbed.hosts[joiner].answers().await;
-    testbed.join(joiner).await;
-    drop(silent);
-    let members = testbed.hosts[0].client.members().await.expect("members");
-    assert_eq!(members.len(), 2);
-}
+mod tier_ci {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_flood_changes_no_state_and_blocks_no_api_call() {
-    const FLOOD: Duration = Duration::from_secs(2);
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    let (here, one) = testbed.attach(0, "blue", "one").await;
-    let (there, two) = testbed.attach(1, "blue", "two").await;
-    here.reaches(&addresses(&two)).await;
-    let outsider = testbed.add_host().await;
-    let victim = &testbed.hosts[0];
-    let before = state(victim).await;
-    let cluster = victim.client.status().await.expect("status").cluster.expect("a cluster");
-    for kind in [Kind::Noise, Kind::Forged(cluster)] {
-        let (socket, to) = (socket(&testbed.hosts[outsider]), gossip(victim));
-        let flood = tokio::task::spawn_blocking(move || {
-            let (mut junk, mut sent) = (Junk::new(kind), 0);
-            // A slow host needs several rounds.
-            (0..5).any(|_| {
-                sent += junk.flood(&socket, to, FLOOD).expect("a working socket");
-                sent > 1000
-            })
-        });
-        while !flood.is_finished() {
-            victim.client.status().await.expect("it answers");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        assert!(flood.await.expect("the flood"), "too few datagrams were sent");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_unauthenticated_connections_do_not_block_a_join() {
+        const SILENT: usize = 200;
+        let mut testbed = Testbed::cluster(1).await;
+        let outsider = testbed.add_host().await;
+        let to = gossip(&testbed.hosts[0]);
+        let dial = || -> Vec<TcpStream> {
+            (0..SILENT).map(|_| TcpStream::connect(to).expect("it listens")).collect()
+        };
+        let namespace = &testbed.hosts[outsider].namespace;
+        let silent =
+            tokio::task::block_in_place(|| run_in(namespace, dial)).expect("the namespace");
+        let joiner = testbed.add_host().await;
+        testbed.hosts[joiner].start(&[]);
+        testbed.hosts[joiner].answers().await;
+        testbed.join(joiner).await;
+        drop(silent);
+        let members = testbed.hosts[0].client.members().await.expect("members");
+        assert_eq!(members.len(), 2);
     }
-    // Whether the agent reaches its rate limit depends on its speed, so a unit test covers that.
-    for name in ["gossip_other_version", "gossip_bad_auth"] {
-        assert!(counter(victim, name).await > 0, "{name}");
-    }
-    // A node that was suspected during the flood recovers.
-    eventually("all are alive", async || {
-        let mut all = Vec::new();
-        for host in &testbed.hosts[..2] {
-            all.extend(host.client.members().await.ok()?);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_flood_changes_no_state_and_blocks_no_api_call() {
+        const FLOOD: Duration = Duration::from_secs(2);
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+        let (here, one) = testbed.attach(0, "blue", "one").await;
+        let (there, two) = testbed.attach(1, "blue", "two").await;
+        here.reaches(&addresses(&two)).await;
+        let outsider = testbed.add_host().await;
+        let victim = &testbed.hosts[0];
+        let before = state(victim).await;
+        let cluster = victim.client.status().await.expect("status").cluster.expect("a cluster");
+        for kind in [Kind::Noise, Kind::Forged(cluster)] {
+            let (socket, to) = (socket(&testbed.hosts[outsider]), gossip(victim));
+            let flood = tokio::task::spawn_blocking(move || {
+                let (mut junk, mut sent) = (Junk::new(kind), 0);
+                // A slow host needs several rounds.
+                (0..5).any(|_| {
+                    sent += junk.flood(&socket, to, FLOOD).expect("a working socket");
+                    sent > 1000
+                })
+            });
+            while !flood.is_finished() {
+                victim.client.status().await.expect("it answers");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            assert!(flood.await.expect("the flood"), "too few datagrams were sent");
         }
-        all.iter().all(|member| member.state == MemberState::Alive).then_some(())
-    })
-    .await;
-    assert_eq!(state(victim).await, before);
-    here.reaches(&addresses(&two)).await;
-    there.reaches(&addresses(&one)).await;
+        // Whether the agent reaches its rate limit depends on its speed, so a unit test covers
+        // that.
+        for name in ["gossip_other_version", "gossip_bad_auth"] {
+            assert!(counter(victim, name).await > 0, "{name}");
+        }
+        // A node that was suspected during the flood recovers.
+        eventually("all are alive", async || {
+            let mut all = Vec::new();
+            for host in &testbed.hosts[..2] {
+                all.extend(host.client.members().await.ok()?);
+            }
+            all.iter().all(|member| member.state == MemberState::Alive).then_some(())
+        })
+        .await;
+        assert_eq!(state(victim).await, before);
+        here.reaches(&addresses(&two)).await;
+        there.reaches(&addresses(&one)).await;
+    }
 }

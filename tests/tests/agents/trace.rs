@@ -166,57 +166,6 @@ async fn healthy_local_and_remote_pairs_have_no_fault_in_any_network_type() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bandwidth_limits_and_multiple_subnets_are_not_faults() {
-    let testbed = Testbed::cluster(2).await;
-    let wide = with_subnets("wide", &["10.61.0.0/24", "10.62.0.0/24"]);
-    testbed.hosts[0].client.create_network(&wide).await.expect("wide");
-    knows(&testbed.hosts[1].client, "wide").await;
-    let ends = [(0, "10.61.0.10"), (0, "10.62.0.10"), (1, "10.62.0.11")];
-    let sandboxes = ends.map(|(host, ip)| {
-        let sandbox = testbed.sandbox(ip);
-        let attach = ["attach", "wide", "--netns", sandbox.text(), "--ip", ip, "--name", ip];
-        testbed.hosts[host].weft(&attach).done();
-        sandbox
-    });
-    let slow = testbed.sandbox("slow");
-    let rates = Bandwidth { ingress_rate: 2_000_000, egress_rate: 2_000_000, ..Default::default() };
-    let add = AttachmentAdd {
-        network: wide,
-        key: AttachmentKey { container_id: "slow".to_owned(), ifname: "eth0".to_owned() },
-        configuration: "test".to_owned(),
-        netns: slow.text().to_owned(),
-        addresses: AttachmentAddresses::default(),
-        mac: None,
-        bandwidth: Some(rates),
-    };
-    let slow = testbed.hosts[1].client.add_attachment(&add).await.expect("a limited one");
-    let slow = addresses(&slow.endpoint)[0];
-    sandboxes[0].reaches(&[slow, "10.62.0.11".parse().expect("an address")]).await;
-    let slow = slow.to_string();
-    for (from, to) in [(ends[0].1, ends[1].1), (ends[0].1, ends[2].1), (ends[1].1, &*slow)] {
-        for (from, to) in [(from, to), (to, from)] {
-            let (code, report) = trace(&testbed.hosts[0], from, to);
-            assert_eq!((code, &report.fault), (0, &None), "{report:#?}");
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_fault_is_named_from_both_ends() {
-    for config in ["", "shortcut = false\n"] {
-        let fixture = Fixture::new(Testbed::configured(2, config).await).await;
-        faults_of_the_host(&fixture).await;
-        faults_of_containers(&fixture).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_host_fault_is_reported_on_an_ipv6_underlay() {
-    let fixture = Fixture::new(Testbed::cluster_on(Underlay::V6, 2).await).await;
-    faults_of_the_host(&fixture).await;
-}
-
 /// Injects faults into kernel objects that the agent repairs.
 async fn faults_of_the_host(fixture: &Fixture) {
     let Fixture { testbed, networks, bridge, tunnel, port, near_mac, .. } = fixture;
@@ -261,111 +210,6 @@ async fn faults_of_containers(fixture: &Fixture) {
     fixture.reports(&["h2"], "firewall", || inside_words(far, &["nft", "add", wall])).await;
     inside(far, "nft delete table inet wall");
     fixture.reports(&["h2"], "interface", || inside(far, "ip link set eth0 down")).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn underlay_faults_are_reported_from_both_ends() {
-    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
-    let either = ["h1", "h2"];
-    let nft = |rules: &str| fixture.testbed.hosts[1].run("nft", &[rules]);
-    let wall = "add table inet wall { chain in { type filter hook input priority 0; udp dport 4789 \
-                drop; }; }";
-    fixture.reports(&either, "underlay", || nft(wall)).await;
-    nft("delete table inet wall");
-    fixture.reports(&either, "underlay", || fixture.testbed.cut(&[Cut::Longer(1, 1400)])).await;
-    fixture.testbed.cut(&[]);
-    fixture.wait_until_healthy().await;
-
-    fixture.testbed.hosts[1].kill();
-    let (code, report) = trace(&fixture.testbed.hosts[0], "near", "far");
-    let fault = report.fault.as_ref().expect("an unreachable agent");
-    assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
-    assert_eq!(report.passes, Some(true), "{report:#?}");
-    // If a host's agent is down, the trace cannot identify a fault on that host, but names the
-    // host.
-    inside(fixture.far.namespace(), "ip link set eth0 down");
-    let (_, report) = trace(&fixture.testbed.hosts[0], "near", "far");
-    let fault = report.fault.as_ref().expect("an unreachable agent");
-    assert_eq!((&*fault.host, report.passes), ("h2", Some(false)), "{report:#?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn packet_loss_partitions_and_stalled_agents_are_reported() {
-    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
-    for (cut, hop, words) in [
-        (Cut::Loss(30), "underlay", "and so are pings between the hosts"),
-        (Cut::Mute(1), "agent", "gossip port is blocked"),
-        (Cut::From(1), "underlay", "neither its agent nor its kernel"),
-        (Cut::Both(1), "underlay", "neither its agent nor its kernel"),
-    ] {
-        fixture.reports(&["h1", "h2"], hop, || fixture.testbed.cut(&[cut])).await;
-        let says = async || trace(&fixture.testbed.hosts[0], "near", "far").1.verdict.find(words);
-        eventually(words, says).await;
-        fixture.testbed.cut(&[]);
-    }
-    fixture.wait_until_healthy().await;
-    fixture.testbed.hosts[1].freeze();
-    for host in &fixture.testbed.hosts {
-        let (_, report) = trace(host, "far", "near");
-        let fault = report.fault.as_ref().expect("a stalled agent");
-        assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h2", "agent", Some(true)));
-    }
-    fixture.testbed.hosts[1].thaw();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_host_without_an_agent_traces_its_local_hops() {
-    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
-    let _next = fixture.testbed.attach(1, "blue", "next").await;
-    assert_no_faults(&fixture.testbed, &[("far", "near")]).await;
-    fixture.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
-    eventually("the service is known", async || {
-        let all = fixture.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
-        all.iter().any(|one| !one.serves.is_empty()).then_some(())
-    })
-    .await;
-    fixture.wait_until_healthy().await;
-    fixture.testbed.hosts[1].kill();
-    let Fixture { testbed, networks, bridge, tunnel, port, near_mac, far, .. } = &fixture;
-    let (host, other) = (&testbed.hosts[1], testbed.hosts[0].address().to_string());
-    let state = || std::fs::read(host.data_dir().join("weft.redb")).expect("its state");
-    let before = state();
-    for (from, to) in [("far", "near"), ("near", "far"), ("far", "next"), ("far", &other)] {
-        let (code, report) = trace(host, from, to);
-        let faulty = report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
-        assert!(faulty.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
-        assert_eq!((code, report.passes), (1, Some(true)), "{report:#?}");
-    }
-    for name in ["near", "beside"] {
-        assert_eq!(trace(host, "far", name).1.to.host.as_deref(), Some("h1"), "{name}");
-    }
-    host.weft(&["trace", "far", "near"]).fails(1, "different network namespace");
-    host.weft_there(&["trace", "far", "nobody"]).fails(1, "cannot resolve `nobody`");
-    host.weft_there(&["trace", "near", "beside"]).fails(1, "neither");
-    let reports = |hop: &str| {
-        let (_, report) = trace(host, "far", "near");
-        let fault = report.fault.as_ref().expect("a fault");
-        assert_eq!((&*fault.host, &*fault.hop), ("h2", hop), "{report:#?}");
-    };
-    testbed.cut(&[Cut::Port(4789)]);
-    reports("packets");
-    testbed.cut(&[Cut::Both(0)]);
-    reports("underlay");
-    // No agent repairs these faults, so they accumulate. Each fault is therefore closer to the
-    // container than the one before, which would otherwise hide it from the trace.
-    for (hop, namespace, line) in [
-        ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
-        ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),
-        ("tunnel", &networks[1], format!("ip link set {tunnel} down")),
-        ("bridge", &networks[1], format!("ip link set {bridge} down")),
-        ("port", &networks[1], format!("ip link set {port} nomaster")),
-        ("address", far.namespace(), "ip -4 addr flush dev eth0".to_owned()),
-        ("interface", far.namespace(), "ip link set eth0 down".to_owned()),
-    ] {
-        inside(namespace, &line);
-        reports(hop);
-    }
-    assert!(state() == before, "the state file is only read");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -441,22 +285,6 @@ async fn an_internal_network_is_reported_as_blocking_egress() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stateful_firewall_blocks_only_one_direction() {
-    let fixture = Fixture::new(Testbed::cluster(2).await).await;
-    fixture.wait_until_healthy().await;
-    let wall = "table ip wall { chain in { type filter hook input priority 0; policy drop; \
-                iif lo accept; ct state established accept; }; }";
-    inside_words(fixture.far.namespace(), &["nft", "add", wall]);
-    for host in &fixture.testbed.hosts {
-        let (_, report) = trace(host, "near", "far");
-        let fault = report.fault.as_ref().expect("a firewall");
-        let found = (&*fault.host, &*fault.hop, report.passes);
-        assert_eq!(found, ("h2", "firewall", Some(false)), "{report:#?}");
-        assert_eq!(trace(host, "far", "near").1.fault, None);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn dns_failures_and_deleted_containers_are_reported() {
     let fixture = Fixture::new(Testbed::cluster(2).await).await;
     fixture.wait_until_healthy().await;
@@ -470,4 +298,191 @@ async fn dns_failures_and_deleted_containers_are_reported() {
     fixture.far.vanish();
     let (_, report) = trace(&fixture.testbed.hosts[1], "far", "near");
     assert_eq!(report.fault.expect("no namespace").hop, "container");
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_fault_is_named_from_both_ends() {
+        for config in ["", "shortcut = false\n"] {
+            let fixture = Fixture::new(Testbed::configured(2, config).await).await;
+            faults_of_the_host(&fixture).await;
+            faults_of_containers(&fixture).await;
+        }
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn bandwidth_limits_and_multiple_subnets_are_not_faults() {
+        let testbed = Testbed::cluster(2).await;
+        let wide = with_subnets("wide", &["10.61.0.0/24", "10.62.0.0/24"]);
+        testbed.hosts[0].client.create_network(&wide).await.expect("wide");
+        knows(&testbed.hosts[1].client, "wide").await;
+        let ends = [(0, "10.61.0.10"), (0, "10.62.0.10"), (1, "10.62.0.11")];
+        let sandboxes = ends.map(|(host, ip)| {
+            let sandbox = testbed.sandbox(ip);
+            let attach = ["attach", "wide", "--netns", sandbox.text(), "--ip", ip, "--name", ip];
+            testbed.hosts[host].weft(&attach).done();
+            sandbox
+        });
+        let slow = testbed.sandbox("slow");
+        let rates =
+            Bandwidth { ingress_rate: 2_000_000, egress_rate: 2_000_000, ..Default::default() };
+        let add = AttachmentAdd {
+            network: wide,
+            key: AttachmentKey { container_id: "slow".to_owned(), ifname: "eth0".to_owned() },
+            configuration: "test".to_owned(),
+            netns: slow.text().to_owned(),
+            addresses: AttachmentAddresses::default(),
+            mac: None,
+            bandwidth: Some(rates),
+        };
+        let slow = testbed.hosts[1].client.add_attachment(&add).await.expect("a limited one");
+        let slow = addresses(&slow.endpoint)[0];
+        sandboxes[0].reaches(&[slow, "10.62.0.11".parse().expect("an address")]).await;
+        let slow = slow.to_string();
+        for (from, to) in [(ends[0].1, ends[1].1), (ends[0].1, ends[2].1), (ends[1].1, &*slow)] {
+            for (from, to) in [(from, to), (to, from)] {
+                let (code, report) = trace(&testbed.hosts[0], from, to);
+                assert_eq!((code, &report.fault), (0, &None), "{report:#?}");
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_host_fault_is_reported_on_an_ipv6_underlay() {
+        let fixture = Fixture::new(Testbed::cluster_on(Underlay::V6, 2).await).await;
+        faults_of_the_host(&fixture).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn underlay_faults_are_reported_from_both_ends() {
+        let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
+        let either = ["h1", "h2"];
+        let nft = |rules: &str| fixture.testbed.hosts[1].run("nft", &[rules]);
+        let wall = "add table inet wall { chain in { type filter hook input priority 0; udp dport 4789 \
+                    drop; }; }";
+        fixture.reports(&either, "underlay", || nft(wall)).await;
+        nft("delete table inet wall");
+        fixture.reports(&either, "underlay", || fixture.testbed.cut(&[Cut::Longer(1, 1400)])).await;
+        fixture.testbed.cut(&[]);
+        fixture.wait_until_healthy().await;
+
+        fixture.testbed.hosts[1].kill();
+        let (code, report) = trace(&fixture.testbed.hosts[0], "near", "far");
+        let fault = report.fault.as_ref().expect("an unreachable agent");
+        assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
+        assert_eq!(report.passes, Some(true), "{report:#?}");
+        // If a host's agent is down, the trace cannot identify a fault on that host, but names the
+        // host.
+        inside(fixture.far.namespace(), "ip link set eth0 down");
+        let (_, report) = trace(&fixture.testbed.hosts[0], "near", "far");
+        let fault = report.fault.as_ref().expect("an unreachable agent");
+        assert_eq!((&*fault.host, report.passes), ("h2", Some(false)), "{report:#?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn packet_loss_partitions_and_stalled_agents_are_reported() {
+        let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
+        for (cut, hop, words) in [
+            (Cut::Loss(30), "underlay", "and so are pings between the hosts"),
+            (Cut::Mute(1), "agent", "gossip port is blocked"),
+            (Cut::From(1), "underlay", "neither its agent nor its kernel"),
+            (Cut::Both(1), "underlay", "neither its agent nor its kernel"),
+        ] {
+            fixture.reports(&["h1", "h2"], hop, || fixture.testbed.cut(&[cut])).await;
+            let says =
+                async || trace(&fixture.testbed.hosts[0], "near", "far").1.verdict.find(words);
+            eventually(words, says).await;
+            fixture.testbed.cut(&[]);
+        }
+        fixture.wait_until_healthy().await;
+        fixture.testbed.hosts[1].freeze();
+        for host in &fixture.testbed.hosts {
+            let (_, report) = trace(host, "far", "near");
+            let fault = report.fault.as_ref().expect("a stalled agent");
+            assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h2", "agent", Some(true)));
+        }
+        fixture.testbed.hosts[1].thaw();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_without_an_agent_traces_its_local_hops() {
+        let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
+        let _next = fixture.testbed.attach(1, "blue", "next").await;
+        assert_no_faults(&fixture.testbed, &[("far", "near")]).await;
+        fixture.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
+        eventually("the service is known", async || {
+            let all = fixture.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
+            all.iter().any(|one| !one.serves.is_empty()).then_some(())
+        })
+        .await;
+        fixture.wait_until_healthy().await;
+        fixture.testbed.hosts[1].kill();
+        let Fixture { testbed, networks, bridge, tunnel, port, near_mac, far, .. } = &fixture;
+        let (host, other) = (&testbed.hosts[1], testbed.hosts[0].address().to_string());
+        let state = || std::fs::read(host.data_dir().join("weft.redb")).expect("its state");
+        let before = state();
+        for (from, to) in [("far", "near"), ("near", "far"), ("far", "next"), ("far", &other)] {
+            let (code, report) = trace(host, from, to);
+            let faulty =
+                report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
+            assert!(faulty.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
+            assert_eq!((code, report.passes), (1, Some(true)), "{report:#?}");
+        }
+        for name in ["near", "beside"] {
+            assert_eq!(trace(host, "far", name).1.to.host.as_deref(), Some("h1"), "{name}");
+        }
+        host.weft(&["trace", "far", "near"]).fails(1, "different network namespace");
+        host.weft_there(&["trace", "far", "nobody"]).fails(1, "cannot resolve `nobody`");
+        host.weft_there(&["trace", "near", "beside"]).fails(1, "neither");
+        let reports = |hop: &str| {
+            let (_, report) = trace(host, "far", "near");
+            let fault = report.fault.as_ref().expect("a fault");
+            assert_eq!((&*fault.host, &*fault.hop), ("h2", hop), "{report:#?}");
+        };
+        testbed.cut(&[Cut::Port(4789)]);
+        reports("packets");
+        testbed.cut(&[Cut::Both(0)]);
+        reports("underlay");
+        // No agent repairs these faults, so they accumulate. Each fault is therefore closer to the
+        // container than the one before, which would otherwise hide it from the trace.
+        for (hop, namespace, line) in [
+            ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
+            (
+                "tunnel neighbour",
+                &networks[1],
+                format!("ip neigh flush dev {tunnel} nud permanent"),
+            ),
+            ("tunnel", &networks[1], format!("ip link set {tunnel} down")),
+            ("bridge", &networks[1], format!("ip link set {bridge} down")),
+            ("port", &networks[1], format!("ip link set {port} nomaster")),
+            ("address", far.namespace(), "ip -4 addr flush dev eth0".to_owned()),
+            ("interface", far.namespace(), "ip link set eth0 down".to_owned()),
+        ] {
+            inside(namespace, &line);
+            reports(hop);
+        }
+        assert!(state() == before, "the state file is only read");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stateful_firewall_blocks_only_one_direction() {
+        let fixture = Fixture::new(Testbed::cluster(2).await).await;
+        fixture.wait_until_healthy().await;
+        let wall = "table ip wall { chain in { type filter hook input priority 0; policy drop; \
+                    iif lo accept; ct state established accept; }; }";
+        inside_words(fixture.far.namespace(), &["nft", "add", wall]);
+        for host in &fixture.testbed.hosts {
+            let (_, report) = trace(host, "near", "far");
+            let fault = report.fault.as_ref().expect("a firewall");
+            let found = (&*fault.host, &*fault.hop, report.passes);
+            assert_eq!(found, ("h2", "firewall", Some(false)), "{report:#?}");
+            assert_eq!(trace(host, "far", "near").1.fault, None);
+        }
+    }
 }

@@ -54,37 +54,6 @@ async fn exposed_hosts_reach_all_containers_and_services_and_their_lan_reaches_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exposure_survives_restarts_and_is_reversible() {
-    let mut fixture = Fixture::new().await;
-    let rules = |fixture: &Fixture| {
-        sh(&fixture.nodes()[0].namespace, "nft list tables; ip rule; ip -br link | cut -d' ' -f1")
-    };
-    let before = rules(&fixture);
-    weft(&fixture.nodes()[0], "expose blue").done();
-    assert_reaches(&fixture.nodes()[0], &fixture.web.addresses).await;
-    let listed: Value = weft(&fixture.nodes()[1], "expose --json").json();
-    assert_eq!(listed, json!([{"network": "blue", "node": "h1", "kubernetes": false}]));
-    weft(&fixture.nodes()[0], "network rm blue")
-        .refuses(&["exposed on `h1`", "weft unexpose blue"]);
-
-    let web = (fixture.web.addresses[0], PORT).into();
-    let open = reporter::open(&fixture.nodes()[0].namespace, 0, web, PATIENCE).unwrap();
-    reporter::report_of(&open).unwrap();
-    fixture.testbed.hosts[..2].iter_mut().for_each(Host::kill);
-    assert_reaches(&fixture.nodes()[0], &fixture.web.addresses).await;
-    fixture.testbed.hosts[..2].iter_mut().for_each(|host| host.start(&[]));
-    fixture.testbed.settled().await;
-    reporter::assert_echoes(&open, 100);
-    let (later, endpoint) = fixture.testbed.attach(2, "blue", "later").await;
-    let _server = Reporter::start(later.namespace(), "later", PORT);
-    assert_reaches(&fixture.nodes()[0], &addresses(&endpoint)).await;
-
-    weft(&fixture.nodes()[0], "unexpose blue").done();
-    stops_reaching(&fixture.nodes()[0].namespace, web).await;
-    eventually("the host is as before", async || (rules(&fixture) == before).then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_container_replies_through_the_network_that_the_request_came_from() {
     let fixture = Fixture::new().await;
     weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24 --subnet fd92::/64")
@@ -108,17 +77,60 @@ async fn a_container_replies_through_the_network_that_the_request_came_from() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn exposing_a_second_network_keeps_udp_working_in_the_first() {
-    let fixture = Fixture::new().await;
-    weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24").done();
-    let second = fixture.nodes()[1].attach("green", "web", &fixture.web.sandbox).await;
-    let host = &fixture.nodes()[0];
-    for network in ["blue", "green"] {
-        weft(host, &format!("expose {network}")).done();
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn exposure_survives_restarts_and_is_reversible() {
+        let mut fixture = Fixture::new().await;
+        let rules = |fixture: &Fixture| {
+            sh(
+                &fixture.nodes()[0].namespace,
+                "nft list tables; ip rule; ip -br link | cut -d' ' -f1",
+            )
+        };
+        let before = rules(&fixture);
+        weft(&fixture.nodes()[0], "expose blue").done();
+        assert_reaches(&fixture.nodes()[0], &fixture.web.addresses).await;
+        let listed: Value = weft(&fixture.nodes()[1], "expose --json").json();
+        assert_eq!(listed, json!([{"network": "blue", "node": "h1", "kubernetes": false}]));
+        weft(&fixture.nodes()[0], "network rm blue")
+            .refuses(&["exposed on `h1`", "weft unexpose blue"]);
+
+        let web = (fixture.web.addresses[0], PORT).into();
+        let open = reporter::open(&fixture.nodes()[0].namespace, 0, web, PATIENCE).unwrap();
+        reporter::report_of(&open).unwrap();
+        fixture.testbed.hosts[..2].iter_mut().for_each(Host::kill);
+        assert_reaches(&fixture.nodes()[0], &fixture.web.addresses).await;
+        fixture.testbed.hosts[..2].iter_mut().for_each(|host| host.start(&[]));
+        fixture.testbed.settled().await;
+        reporter::assert_echoes(&open, 100);
+        let (later, endpoint) = fixture.testbed.attach(2, "blue", "later").await;
+        let _server = Reporter::start(later.namespace(), "later", PORT);
+        assert_reaches(&fixture.nodes()[0], &addresses(&endpoint)).await;
+
+        weft(&fixture.nodes()[0], "unexpose blue").done();
+        stops_reaching(&fixture.nodes()[0].namespace, web).await;
+        eventually("the host is as before", async || (rules(&fixture) == before).then_some(()))
+            .await;
     }
-    // Connect to the container's address on its second network, `green`. The reply works only with
-    // the routing rules that Weft added in the container for that network.
-    reporter::reaches(&host.namespace, (addresses(&second)[0], PORT).into()).await;
-    assert_reaches(host, &fixture.web.addresses).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn exposing_a_second_network_keeps_udp_working_in_the_first() {
+        let fixture = Fixture::new().await;
+        weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24").done();
+        let second = fixture.nodes()[1].attach("green", "web", &fixture.web.sandbox).await;
+        let host = &fixture.nodes()[0];
+        for network in ["blue", "green"] {
+            weft(host, &format!("expose {network}")).done();
+        }
+        // Connect to the container's address on its second network, `green`. The reply works only
+        // with the routing rules that Weft added in the container for that network.
+        reporter::reaches(&host.namespace, (addresses(&second)[0], PORT).into()).await;
+        assert_reaches(host, &fixture.web.addresses).await;
+    }
 }

@@ -58,74 +58,82 @@ fn assert_reset(streams: &[TcpStream]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_continue_while_a_backend_drains_and_are_reset_once_it_is_detached() {
-    let mut fixture = Fixture::new().await;
-    let clients = Clients::of(&fixture).await;
-    let (first, second) = (clients.connect("web").await, clients.connect("web").await);
-    fixture.web.server = None;
-    eventually("the backend has left the service", async || {
-        let error = reporter::tcp(&clients.routes[0].0, clients.routes[0].1, ATTEMPT).err()?;
-        (error.kind() != ErrorKind::ConnectionRefused).then_some(())
-    })
-    .await;
-    // The next agent learns of the draining backend only from its connections.
-    fixture.testbed.hosts[0].kill();
-    fixture.testbed.hosts[0].start(&[]);
-    fixture.testbed.settled().await;
-    assert_open(&first);
-    fixture.nodes()[1].detach("web").await;
-    assert_reset(&first);
-    // This time the service has another backend, and the container verifies checksums.
-    let _other = fixture.add_backend(2, "other");
-    let kept = clients.connect("other").await;
-    sh(clients.container.namespace(), "ethtool -K eth0 tx off rx off");
-    assert_reset(&second);
-    assert_open(&kept);
-}
+mod tier_ci {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lost_host_resets_its_connections_and_a_stopped_agent_does_not() {
-    let mut fixture = Fixture::new().await;
-    let _other = fixture.add_backend(2, "other");
-    let clients = Clients::of(&fixture).await;
-    let (kept, lost) = (clients.connect("web").await, clients.connect("other").await);
-    let idle = clients.connect("other").await;
-    fixture.testbed.hosts[1].stop();
-    fixture.testbed.cut(&[Cut::Both(2)]);
-    // The first node must tell the two peers apart even without their records.
-    fixture.testbed.hosts[0].kill();
-    fixture.testbed.hosts[0].start(&[]);
-    let event = format!("host of {} ", fixture.nodes()[2].name);
-    eventually_within(PATIENCE * 2, "the host is lost", async || {
-        tokio::time::sleep(ATTEMPT).await;
-        weft(&fixture.nodes()[0], "events").stdout.contains(&event).then_some(())
-    })
-    .await;
-    assert_reset(&lost);
-    assert_open(&kept);
-    fixture.testbed.cut(&[]);
-    clients.connect("other").await;
-    assert_open(&idle[..2]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_published_port_avoids_the_backends_behind_a_tunnel_that_is_down() {
-    let fixture = Fixture::new().await;
-    let _other = fixture.add_backend(2, "other");
-    fixture.publish("").await;
-    let (outside, entrance) = (&fixture.outside().namespace, fixture.entrances()[0]);
-    let reaches = async |servers: &[&str]| {
-        eventually(&format!("{entrance} leads to {servers:?}"), async || {
-            let ask = |_| Some(reporter::tcp(outside, entrance, ATTEMPT).ok()?.server);
-            let reached: BTreeSet<_> = (0..30).map(ask).collect::<Option<_>>()?;
-            reached.iter().eq(servers).then_some(())
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_continue_while_a_backend_drains_and_are_reset_once_it_is_detached() {
+        let mut fixture = Fixture::new().await;
+        let clients = Clients::of(&fixture).await;
+        let (first, second) = (clients.connect("web").await, clients.connect("web").await);
+        fixture.web.server = None;
+        eventually("the backend has left the service", async || {
+            let error = reporter::tcp(&clients.routes[0].0, clients.routes[0].1, ATTEMPT).err()?;
+            (error.kind() != ErrorKind::ConnectionRefused).then_some(())
         })
         .await;
-    };
-    reaches(&["other", "web"]).await;
-    fixture.testbed.cut(&[Cut::Tunnel(2)]);
-    reaches(&["web"]).await;
-    fixture.testbed.cut(&[]);
-    reaches(&["other", "web"]).await;
+        // The next agent learns of the draining backend only from its connections.
+        fixture.testbed.hosts[0].kill();
+        fixture.testbed.hosts[0].start(&[]);
+        fixture.testbed.settled().await;
+        assert_open(&first);
+        fixture.nodes()[1].detach("web").await;
+        assert_reset(&first);
+        // This time the service has another backend, and the container verifies checksums.
+        let _other = fixture.add_backend(2, "other");
+        let kept = clients.connect("other").await;
+        sh(clients.container.namespace(), "ethtool -K eth0 tx off rx off");
+        assert_reset(&second);
+        assert_open(&kept);
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lost_host_resets_its_connections_and_a_stopped_agent_does_not() {
+        let mut fixture = Fixture::new().await;
+        let _other = fixture.add_backend(2, "other");
+        let clients = Clients::of(&fixture).await;
+        let (kept, lost) = (clients.connect("web").await, clients.connect("other").await);
+        let idle = clients.connect("other").await;
+        fixture.testbed.hosts[1].stop();
+        fixture.testbed.cut(&[Cut::Both(2)]);
+        // The first node must tell the two peers apart even without their records.
+        fixture.testbed.hosts[0].kill();
+        fixture.testbed.hosts[0].start(&[]);
+        let event = format!("host of {} ", fixture.nodes()[2].name);
+        eventually_within(PATIENCE * 2, "the host is lost", async || {
+            tokio::time::sleep(ATTEMPT).await;
+            weft(&fixture.nodes()[0], "events").stdout.contains(&event).then_some(())
+        })
+        .await;
+        assert_reset(&lost);
+        assert_open(&kept);
+        fixture.testbed.cut(&[]);
+        clients.connect("other").await;
+        assert_open(&idle[..2]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_published_port_avoids_the_backends_behind_a_tunnel_that_is_down() {
+        let fixture = Fixture::new().await;
+        let _other = fixture.add_backend(2, "other");
+        fixture.publish("").await;
+        let (outside, entrance) = (&fixture.outside().namespace, fixture.entrances()[0]);
+        let reaches = async |servers: &[&str]| {
+            eventually(&format!("{entrance} leads to {servers:?}"), async || {
+                let ask = |_| Some(reporter::tcp(outside, entrance, ATTEMPT).ok()?.server);
+                let reached: BTreeSet<_> = (0..30).map(ask).collect::<Option<_>>()?;
+                reached.iter().eq(servers).then_some(())
+            })
+            .await;
+        };
+        reaches(&["other", "web"]).await;
+        fixture.testbed.cut(&[Cut::Tunnel(2)]);
+        reaches(&["web"]).await;
+        fixture.testbed.cut(&[]);
+        reaches(&["other", "web"]).await;
+    }
 }

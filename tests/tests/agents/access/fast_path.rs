@@ -141,24 +141,6 @@ async fn servers_and_firewalls_see_the_same_packets_on_both_paths() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_paths_agree_on_an_ipv6_underlay() {
-    compare(Underlay::V6).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn replies_return_while_the_transit_veth_lacks_the_return_path() {
-    let (mut fixture, _server) = start(Underlay::V4).await;
-    is_accelerated(&fixture).await;
-    for host in &mut fixture.testbed.hosts[..NODES] {
-        host.kill();
-        in_network(host, "tc filter del dev $(grep -o wt[0-9]* /proc/net/dev) ingress prio 7910");
-    }
-    for path in paths(&fixture) {
-        reporter::assert_echoes(&connect(path), 60_000);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn policies_apply_on_the_fast_path() {
     let (fixture, _server) = start(Underlay::V4).await;
     fixture.nodes()[1].enforce(POLICY);
@@ -210,5 +192,26 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_survive_a_rollback_to_0_3_0_and_an_upgrade() {
         roll_back_and_upgrade(Release::V0_3_0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn both_paths_agree_on_an_ipv6_underlay() {
+        compare(Underlay::V6).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replies_return_while_the_transit_veth_lacks_the_return_path() {
+        let (mut fixture, _server) = start(Underlay::V4).await;
+        is_accelerated(&fixture).await;
+        for host in &mut fixture.testbed.hosts[..NODES] {
+            host.kill();
+            in_network(
+                host,
+                "tc filter del dev $(grep -o wt[0-9]* /proc/net/dev) ingress prio 7910",
+            );
+        }
+        for path in paths(&fixture) {
+            reporter::assert_echoes(&connect(path), 60_000);
+        }
     }
 }

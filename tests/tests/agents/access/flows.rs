@@ -31,92 +31,36 @@ fn assert_server_can_speak_first((client, server): &mut (TcpStream, TcpStream)) 
     client.read_exact(&mut [0; 4]).expect("the data arrives");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_connection_is_lost_in_a_rolling_restart_of_the_agents() {
-    let mut fixture = Fixture::new().await;
-    let mut idle = idle_connection(&fixture).await;
-    let (entrances, is_done) = (fixture.entrances(), AtomicBool::new(false));
-    let outside = fixture.outside().namespace.try_clone().unwrap();
-    let runtime = tokio::runtime::Handle::current();
-    let requests = tokio::task::block_in_place(|| {
-        std::thread::scope(|scope| {
-            let load = scope.spawn(|| {
-                let all = entrances.iter().cycle().take(20_000);
-                let all = all.take_while(|_| !is_done.load(Ordering::Relaxed));
-                all.inspect(|to| drop(reporter::tcp(&outside, **to, PATIENCE).unwrap())).count()
-            });
-            for node in 0..NODES {
-                fixture.testbed.hosts[node].stop();
-                fixture.testbed.hosts[node].install(&weft_binary());
-                fixture.testbed.hosts[node].start(&[]);
-                runtime.block_on(fixture.testbed.settled());
-            }
-            is_done.store(true, Ordering::Relaxed);
-            load.join().unwrap()
-        })
-    });
-    assert!(requests > entrances.len());
-    assert_server_can_speak_first(&mut idle);
-}
+mod tier_ci {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
-    const CLIENT_PORT: u16 = 15_001;
-    let fixture = Fixture::new().await;
-    fixture.publish("").await;
-    let outside = &fixture.outside().namespace;
-    let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), PUBLISHED);
-    // Connect from one client port through two different nodes. The second connection must fail
-    // while the first is open. The backend runs on node 1.
-    for (port, (first, second)) in (CLIENT_PORT..).zip([(0, 2), (0, 1), (1, 0)]) {
-        let open = reporter::open(outside, port, through(first), PATIENCE).unwrap();
-        reporter::report_of(&open).unwrap();
-        assert!(reporter::open(outside, port, through(second), ATTEMPT).is_err());
-        reporter::assert_echoes(&open, 100);
-        drop(open);
-        let reuse = async || reporter::open(outside, port, through(second), ATTEMPT).ok();
-        reporter::report_of(&eventually("the port is free again", reuse).await).unwrap();
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_connection_is_lost_in_a_rolling_restart_of_the_agents() {
+        let mut fixture = Fixture::new().await;
+        let mut idle = idle_connection(&fixture).await;
+        let (entrances, is_done) = (fixture.entrances(), AtomicBool::new(false));
+        let outside = fixture.outside().namespace.try_clone().unwrap();
+        let runtime = tokio::runtime::Handle::current();
+        let requests = tokio::task::block_in_place(|| {
+            std::thread::scope(|scope| {
+                let load = scope.spawn(|| {
+                    let all = entrances.iter().cycle().take(20_000);
+                    let all = all.take_while(|_| !is_done.load(Ordering::Relaxed));
+                    all.inspect(|to| drop(reporter::tcp(&outside, **to, PATIENCE).unwrap())).count()
+                });
+                for node in 0..NODES {
+                    fixture.testbed.hosts[node].stop();
+                    fixture.testbed.hosts[node].install(&weft_binary());
+                    fixture.testbed.hosts[node].start(&[]);
+                    runtime.block_on(fixture.testbed.settled());
+                }
+                is_done.store(true, Ordering::Relaxed);
+                load.join().unwrap()
+            })
+        });
+        assert!(requests > entrances.len());
+        assert_server_can_speak_first(&mut idle);
     }
-    let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
-    assert!(doctor.contains("connection attempts were dropped"), "{doctor}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
-    const CLIENT_PORT: u16 = 15_001;
-    let fixture = Fixture::new().await;
-    fixture.publish("").await;
-    let (outside, server) = (&fixture.outside().namespace, fixture.web.sandbox.namespace());
-    let [first, second] = [0, 2].map(|node| fixture.nodes()[node].address());
-    let open =
-        |node, timeout| reporter::open(outside, CLIENT_PORT, (node, PUBLISHED).into(), timeout);
-    let mut closed = open(first, PATIENCE).unwrap();
-    closed.shutdown(Shutdown::Write).unwrap();
-    closed.read_to_end(&mut Vec::new()).unwrap();
-
-    // Like a server that still waits for the last ACK, this one does not accept the next SYN.
-    // The health checks of the service must still pass.
-    let from = format!("tcp sport {CLIENT_PORT}");
-    let rules = format!("{from} tcp window 7 counter drop; {from} tcp flags syn drop");
-    let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");
-    sh(server, &format!("nft 'table ip wall {{ {chain}; }}'"));
-    // The second attempt stands for a retransmission of that SYN.
-    for _ in 0..2 {
-        assert!(open(second, ATTEMPT).is_err());
-    }
-    // The ACK has arbitrary sequence numbers and no checksum.
-    for setting in ["tcp_be_liberal=1", "checksum=0"] {
-        let command = format!("sysctl -qw net.netfilter.nf_conntrack_{setting}");
-        sh(&fixture.nodes()[0].namespace, &command);
-    }
-    let ack = TcpHeader { ack: true, ..TcpHeader::new(CLIENT_PORT, PUBLISHED, 1, 7) };
-    let raw = run_in(outside, || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
-    raw.unwrap().unwrap().send_to(&ack.to_bytes(), &SocketAddr::new(first, 0).into()).unwrap();
-    eventually("the ACK arrives", async || sh(server, "nft list table ip wall").find("packets 1 "))
-        .await;
-    sh(server, "nft delete table ip wall");
-
-    reporter::report_of(&open(second, PATIENCE).expect("the port is free")).unwrap();
 }
 
 mod tier_long {
@@ -184,5 +128,67 @@ mod tier_long {
         // A segment from the client restores an evicted connection.
         evicted.0.write_all(b"ping").unwrap();
         assert_server_can_speak_first(&mut evicted);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
+        const CLIENT_PORT: u16 = 15_001;
+        let fixture = Fixture::new().await;
+        fixture.publish("").await;
+        let outside = &fixture.outside().namespace;
+        let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), PUBLISHED);
+        // Connect from one client port through two different nodes. The second connection must fail
+        // while the first is open. The backend runs on node 1.
+        for (port, (first, second)) in (CLIENT_PORT..).zip([(0, 2), (0, 1), (1, 0)]) {
+            let open = reporter::open(outside, port, through(first), PATIENCE).unwrap();
+            reporter::report_of(&open).unwrap();
+            assert!(reporter::open(outside, port, through(second), ATTEMPT).is_err());
+            reporter::assert_echoes(&open, 100);
+            drop(open);
+            let reuse = async || reporter::open(outside, port, through(second), ATTEMPT).ok();
+            reporter::report_of(&eventually("the port is free again", reuse).await).unwrap();
+        }
+        let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
+        assert!(doctor.contains("connection attempts were dropped"), "{doctor}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_late_ack_of_a_closed_connection_does_not_block_its_client_port() {
+        const CLIENT_PORT: u16 = 15_001;
+        let fixture = Fixture::new().await;
+        fixture.publish("").await;
+        let (outside, server) = (&fixture.outside().namespace, fixture.web.sandbox.namespace());
+        let [first, second] = [0, 2].map(|node| fixture.nodes()[node].address());
+        let open =
+            |node, timeout| reporter::open(outside, CLIENT_PORT, (node, PUBLISHED).into(), timeout);
+        let mut closed = open(first, PATIENCE).unwrap();
+        closed.shutdown(Shutdown::Write).unwrap();
+        closed.read_to_end(&mut Vec::new()).unwrap();
+
+        // Like a server that still waits for the last ACK, this one does not accept the next SYN.
+        // The health checks of the service must still pass.
+        let from = format!("tcp sport {CLIENT_PORT}");
+        let rules = format!("{from} tcp window 7 counter drop; {from} tcp flags syn drop");
+        let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");
+        sh(server, &format!("nft 'table ip wall {{ {chain}; }}'"));
+        // The second attempt stands for a retransmission of that SYN.
+        for _ in 0..2 {
+            assert!(open(second, ATTEMPT).is_err());
+        }
+        // The ACK has arbitrary sequence numbers and no checksum.
+        for setting in ["tcp_be_liberal=1", "checksum=0"] {
+            let command = format!("sysctl -qw net.netfilter.nf_conntrack_{setting}");
+            sh(&fixture.nodes()[0].namespace, &command);
+        }
+        let ack = TcpHeader { ack: true, ..TcpHeader::new(CLIENT_PORT, PUBLISHED, 1, 7) };
+        let raw = run_in(outside, || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
+        raw.unwrap().unwrap().send_to(&ack.to_bytes(), &SocketAddr::new(first, 0).into()).unwrap();
+        eventually("the ACK arrives", async || {
+            sh(server, "nft list table ip wall").find("packets 1 ")
+        })
+        .await;
+        sh(server, "nft delete table ip wall");
+
+        reporter::report_of(&open(second, PATIENCE).expect("the port is free")).unwrap();
     }
 }

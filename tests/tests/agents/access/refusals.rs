@@ -63,25 +63,6 @@ async fn invalid_requests_are_refused() {
     assert_nothing_exists(host);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_ebpf_is_named_and_services_keep_working() {
-    let mut fixture = Fixture::new().await;
-    let launcher = launcher_without_bpf(&fixture.testbed);
-    let third = &mut fixture.testbed.hosts[2];
-    third.stop();
-    third.install(&launcher);
-    third.start(&[]);
-    fixture.testbed.settled().await;
-    for command in [PUBLISH, "expose blue"] {
-        let cause = "refuses eBPF: Function not implemented (os error 38)";
-        weft(&fixture.nodes()[0], command).refuses(&["node `h3`", "eBPF", cause]);
-    }
-    assert_nothing_exists(&fixture.nodes()[0]);
-    let (client, _) = fixture.testbed.attach(2, "blue", "client").await;
-    let service = fixture.create_service("");
-    reporter::reaches(client.namespace(), (service.addresses[0], PORT).into()).await;
-}
-
 mod tier_long {
     use super::*;
 
@@ -93,5 +74,24 @@ mod tier_long {
         weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
         testbed.upgrade_to(&weft_binary()).await;
         testbed.hosts[0].finds("host-access", "has no IPv6 subnet").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_without_ebpf_is_named_and_services_keep_working() {
+        let mut fixture = Fixture::new().await;
+        let launcher = launcher_without_bpf(&fixture.testbed);
+        let third = &mut fixture.testbed.hosts[2];
+        third.stop();
+        third.install(&launcher);
+        third.start(&[]);
+        fixture.testbed.settled().await;
+        for command in [PUBLISH, "expose blue"] {
+            let cause = "refuses eBPF: Function not implemented (os error 38)";
+            weft(&fixture.nodes()[0], command).refuses(&["node `h3`", "eBPF", cause]);
+        }
+        assert_nothing_exists(&fixture.nodes()[0]);
+        let (client, _) = fixture.testbed.attach(2, "blue", "client").await;
+        let service = fixture.create_service("");
+        reporter::reaches(client.namespace(), (service.addresses[0], PORT).into()).await;
     }
 }

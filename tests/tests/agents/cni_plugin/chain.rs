@@ -96,57 +96,6 @@ async fn a_mapped_port_reaches_the_container_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tuning_firewall_and_sbr_work_in_a_chain_and_pass_check() {
-    let mut testbed = Testbed::cluster(2).await;
-    let runtime = Runtime::on(&testbed, 0);
-    let more = [
-        json!({
-            "type": "tuning", "mtu": 1200, "dataDir": testbed.path("tuning"),
-            "sysctl": {"net.ipv4.conf.eth0.log_martians": "1"},
-        }),
-        json!({"type": "firewall"}),
-    ];
-    let list = runtime.list("pods", VERSION, json!({}), &more);
-    let web = testbed.sandbox("web");
-    let web_pod = pod("web", &web);
-    let address = ips(&runtime.added(&list, &web_pod))[0];
-    assert_eq!(web.link("eth0").await.mtu, 1200);
-    let rules = print(&testbed.hosts[0].namespace, "iptables-save");
-    assert!(rules.contains("CNI-FORWARD") && rules.contains(&format!("{address}/32")), "{rules}");
-    runtime.check(&list, &web_pod).expect("every plugin finds its own");
-
-    let routed = runtime.list("pods", VERSION, json!({}), &[json!({"type": "sbr"})]);
-    let db = testbed.sandbox("db");
-    let db_pod = pod("db", &db);
-    let of_db = ips(&runtime.added(&routed, &db_pod))[0];
-    let rules = print(db.namespace(), "ip rule list");
-    assert!(rules.contains(&format!("from {of_db}")), "{rules}");
-    // The `sbr` (source-based routing) plugin routes only packets that already have the pod's
-    // address as their source. So the pod can reply, but cannot connect without binding to its
-    // address.
-    let there = Runtime::on(&testbed, 1);
-    let far = testbed.sandbox("far");
-    let plain = there.list("pods", VERSION, json!({}), &[]);
-    let of_far = ips(&there.added(&plain, &pod("far", &far)))[0];
-    web.reaches(&[of_db, of_far]).await;
-    far.reaches(&[address, of_db]).await;
-
-    // Other plugins' interface settings survive an agent restart.
-    testbed.hosts[0].kill();
-    testbed.hosts[0].start(&[]);
-    testbed.settled().await;
-    assert_eq!(web.link("eth0").await.mtu, 1200);
-    let routes = print(db.namespace(), "ip route");
-    assert!(!routes.contains("default"), "what was moved to another table stays there: {routes}");
-    runtime.check(&list, &web_pod).expect("every plugin finds its own");
-    far.reaches(&[address, of_db]).await;
-    runtime.del(&list, &web_pod);
-    runtime.del(&routed, &db_pod);
-    let rules = print(&testbed.hosts[0].namespace, "iptables-save");
-    assert!(!rules.contains(&format!("{address}/32")), "{rules}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_reference_bandwidth_refuses_and_nothing_is_limited_or_left() {
     let testbed = Testbed::cluster(1).await;
     let runtime = Runtime::on(&testbed, 0);
@@ -188,34 +137,6 @@ fn transfer(from: &Sandbox, to: &Sandbox, address: IpAddr) -> Duration {
     run_in(from.namespace(), send).expect("the namespace").expect("it is sent");
     assert_eq!(reader.join().expect("a reader"), TRANSFER as u64);
     begin.elapsed()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn runtime_bandwidth_limits_apply_both_ways_and_only_where_requested() {
-    let testbed = Testbed::cluster(1).await;
-    let runtime = Runtime::on(&testbed, 0);
-    let own = json!({"capabilities": {"bandwidth": true}});
-    let list = runtime.list("pods", VERSION, own, &[]);
-    let limits = json!({
-        "ingressRate": 8_000_000, "ingressBurst": 400_000,
-        "egressRate": 8_000_000, "egressBurst": 400_000,
-    });
-    let [slow, quick, other] = ["slow", "quick", "other"].map(|name| testbed.sandbox(name));
-    let of_slow = ips(&runtime.added(&list, &asking(pod("slow", &slow), "bandwidth", limits)))[0];
-    let of_quick = ips(&runtime.added(&list, &pod("quick", &quick)))[0];
-    runtime.added(&list, &pod("other", &other));
-    quick.reaches(&[of_slow]).await;
-    slow.reaches(&[of_quick]).await;
-    other.reaches(&[of_quick]).await;
-    let free = transfer(&other, &quick, of_quick);
-    for limited in [transfer(&quick, &slow, of_slow), transfer(&slow, &quick, of_quick)] {
-        // The transfer is 8.4 Mbit at a limit of 8 Mbit/s. It may take less than a second, because
-        // the initial burst is not limited.
-        assert!(limited > Duration::from_millis(700), "{limited:?}");
-        assert!(free * 2 < limited, "{free:?} and {limited:?}");
-    }
-    runtime.check(&list, &pod("slow", &slow)).expect("it is as it was made");
-    runtime.del(&list, &pod("slow", &slow));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -300,4 +221,94 @@ async fn a_container_that_another_plugin_has_attached_gets_a_second_interface() 
     assert!(links.iter().any(|link| link.name == "eth0"), "the other's stays");
     assert!(links.iter().all(|link| link.name != "eth1"));
     runtime.del(&first, &eth0);
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tuning_firewall_and_sbr_work_in_a_chain_and_pass_check() {
+        let mut testbed = Testbed::cluster(2).await;
+        let runtime = Runtime::on(&testbed, 0);
+        let more = [
+            json!({
+                "type": "tuning", "mtu": 1200, "dataDir": testbed.path("tuning"),
+                "sysctl": {"net.ipv4.conf.eth0.log_martians": "1"},
+            }),
+            json!({"type": "firewall"}),
+        ];
+        let list = runtime.list("pods", VERSION, json!({}), &more);
+        let web = testbed.sandbox("web");
+        let web_pod = pod("web", &web);
+        let address = ips(&runtime.added(&list, &web_pod))[0];
+        assert_eq!(web.link("eth0").await.mtu, 1200);
+        let rules = print(&testbed.hosts[0].namespace, "iptables-save");
+        assert!(
+            rules.contains("CNI-FORWARD") && rules.contains(&format!("{address}/32")),
+            "{rules}"
+        );
+        runtime.check(&list, &web_pod).expect("every plugin finds its own");
+
+        let routed = runtime.list("pods", VERSION, json!({}), &[json!({"type": "sbr"})]);
+        let db = testbed.sandbox("db");
+        let db_pod = pod("db", &db);
+        let of_db = ips(&runtime.added(&routed, &db_pod))[0];
+        let rules = print(db.namespace(), "ip rule list");
+        assert!(rules.contains(&format!("from {of_db}")), "{rules}");
+        // The `sbr` (source-based routing) plugin routes only packets that already have the pod's
+        // address as their source. So the pod can reply, but cannot connect without binding to its
+        // address.
+        let there = Runtime::on(&testbed, 1);
+        let far = testbed.sandbox("far");
+        let plain = there.list("pods", VERSION, json!({}), &[]);
+        let of_far = ips(&there.added(&plain, &pod("far", &far)))[0];
+        web.reaches(&[of_db, of_far]).await;
+        far.reaches(&[address, of_db]).await;
+
+        // Other plugins' interface settings survive an agent restart.
+        testbed.hosts[0].kill();
+        testbed.hosts[0].start(&[]);
+        testbed.settled().await;
+        assert_eq!(web.link("eth0").await.mtu, 1200);
+        let routes = print(db.namespace(), "ip route");
+        assert!(
+            !routes.contains("default"),
+            "what was moved to another table stays there: {routes}"
+        );
+        runtime.check(&list, &web_pod).expect("every plugin finds its own");
+        far.reaches(&[address, of_db]).await;
+        runtime.del(&list, &web_pod);
+        runtime.del(&routed, &db_pod);
+        let rules = print(&testbed.hosts[0].namespace, "iptables-save");
+        assert!(!rules.contains(&format!("{address}/32")), "{rules}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn runtime_bandwidth_limits_apply_both_ways_and_only_where_requested() {
+        let testbed = Testbed::cluster(1).await;
+        let runtime = Runtime::on(&testbed, 0);
+        let own = json!({"capabilities": {"bandwidth": true}});
+        let list = runtime.list("pods", VERSION, own, &[]);
+        let limits = json!({
+            "ingressRate": 8_000_000, "ingressBurst": 400_000,
+            "egressRate": 8_000_000, "egressBurst": 400_000,
+        });
+        let [slow, quick, other] = ["slow", "quick", "other"].map(|name| testbed.sandbox(name));
+        let of_slow =
+            ips(&runtime.added(&list, &asking(pod("slow", &slow), "bandwidth", limits)))[0];
+        let of_quick = ips(&runtime.added(&list, &pod("quick", &quick)))[0];
+        runtime.added(&list, &pod("other", &other));
+        quick.reaches(&[of_slow]).await;
+        slow.reaches(&[of_quick]).await;
+        other.reaches(&[of_quick]).await;
+        let free = transfer(&other, &quick, of_quick);
+        for limited in [transfer(&quick, &slow, of_slow), transfer(&slow, &quick, of_quick)] {
+            // The transfer is 8.4 Mbit at a limit of 8 Mbit/s. It may take less than a second,
+            // because the initial burst is not limited.
+            assert!(limited > Duration::from_millis(700), "{limited:?}");
+            assert!(free * 2 < limited, "{free:?} and {limited:?}");
+        }
+        runtime.check(&list, &pod("slow", &slow)).expect("it is as it was made");
+        runtime.del(&list, &pod("slow", &slow));
+    }
 }

@@ -129,111 +129,6 @@ async fn an_add_waits_a_little_for_an_agent_that_starts() {
     assert_eq!(attached(&testbed.hosts[0]).await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let runtime = Runtime::on(&testbed, 0);
-    let list = runtime.list("pods", NEWEST, json!({}), &[]);
-    let stays = testbed.sandbox("stays");
-    let stays_pod = pod("stays", &stays);
-    let begin = Instant::now();
-    runtime.added(&list, &stays_pod);
-    // Scale the delay before each kill to the measured duration of an ADD, so that the kills range
-    // from the ADD's start to well past its end, even on a busy host.
-    let apart = begin.elapsed() / 20;
-    let mut attached_by_then = 0;
-    for step in 0..40_u32 {
-        let sandbox = testbed.sandbox(&format!("killed-{step}"));
-        let killed = pod(&format!("killed-{step}"), &sandbox);
-        let mut plugin = start_add(&runtime, &list, &killed);
-        std::thread::sleep(apart * step);
-        plugin.kill().expect("our own child");
-        plugin.wait().expect("our own child");
-        attached_by_then += attached(host).await - 1;
-        runtime.del(&list, &killed);
-        eventually(&format!("nothing is left of step {step}"), async || {
-            // Run GC too. If the agent had not read the ADD when the plugin was killed, the agent
-            // may carry out that ADD after the DEL.
-            runtime.gc(&list, &[&stays_pod]).expect("collected");
-            (is_detached(&sandbox).await && attached(host).await == 1).then_some(())
-        })
-        .await;
-    }
-    assert!(attached_by_then > 0, "no kill came late enough to matter");
-    runtime.check(&list, &stays_pod).expect("it is as it was made");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_agent_killed_during_an_add_leaves_nothing_after_del_and_gc() {
-    let mut testbed = Testbed::cluster(1).await;
-    let runtime = Runtime::on(&testbed, 0);
-    let list = runtime.list("pods", NEWEST, json!({}), &[]);
-    let stays = testbed.sandbox("stays");
-    let stays_pod = pod("stays", &stays);
-    runtime.added(&list, &stays_pod);
-    for step in 0..8_u64 {
-        let sandbox = testbed.sandbox(&format!("killed-{step}"));
-        let killed = pod(&format!("killed-{step}"), &sandbox);
-        let plugin = start_add(&runtime, &list, &killed);
-        std::thread::sleep(Duration::from_millis(3 * step));
-        testbed.hosts[0].kill();
-        let output = plugin.wait_with_output().expect("our own child");
-        if !output.status.success() {
-            let error: Value = serde_json::from_slice(&output.stdout).expect("an error object");
-            assert_eq!(error["code"], 11, "{error}");
-        }
-        // In half of the steps, DEL arrives before the agent restarts.
-        if step % 2 == 0 {
-            runtime.del(&list, &killed);
-        }
-        restart_agent(&mut testbed).await;
-        runtime.del(&list, &killed);
-        eventually(&format!("nothing is left of step {step}"), async || {
-            // Run GC too. If the agent had not read the ADD when its caller was killed, the agent
-            // may carry out that ADD after the DEL.
-            runtime.gc(&list, &[&stays_pod]).expect("collected");
-            let left = attached(&testbed.hosts[0]).await == 1 && spooled_dels(&testbed) == 0;
-            (is_detached(&sandbox).await && left).then_some(())
-        })
-        .await;
-    }
-    runtime.check(&list, &stays_pod).expect("it is as it was made");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_runtime_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
-    let testbed = Testbed::cluster(1).await;
-    let host = &testbed.hosts[0];
-    let runtime = Runtime::on(&testbed, 0);
-    let list = runtime.list("pods", NEWEST, json!({}), &[]);
-    std::fs::create_dir(testbed.path("net.d")).expect("a directory");
-    std::fs::write(testbed.path("net.d/pods.conflist"), &list.bytes).expect("a configuration");
-    let text = |name: &str| testbed.path(name).to_str().expect("a path of ours").to_owned();
-    let (conf, cache) = (text("net.d"), runtime.cache.to_str().expect("a path").to_owned());
-    let bin = runtime.bin_dirs[0].to_str().expect("a path").to_owned();
-    for step in 0..24_u64 {
-        let sandbox = testbed.sandbox(&format!("killed-{step}"));
-        let more = ["--conf-dir", &conf, "--cache-dir", &cache, "--bin-dir", &bin];
-        let words = [&["pod", "add", "pods", "--netns", sandbox.text()][..], &more].concat();
-        let mut command = host.command(&words);
-        command.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut weft = run_in(&host.namespace, || command.spawn()).expect("it").expect("starts");
-        std::thread::sleep(Duration::from_millis(2 * step));
-        weft.kill().expect("our own child");
-        weft.wait().expect("our own child");
-        // Send DEL at once, although the CNI plugin that the killed runtime started may still be
-        // running its ADD.
-        let words = [&["pod", "del", "pods", "--netns", sandbox.text()][..], &more].concat();
-        run_in(&host.namespace, || host.weft(&words)).expect("the namespace").done();
-        eventually(&format!("nothing is left of step {step}"), async || {
-            runtime.gc(&list, &[]).expect("collected");
-            (is_detached(&sandbox).await && attached(host).await == 0).then_some(())
-        })
-        .await;
-    }
-}
-
 /// Attaches and detaches containers up to `CONTAINERS`; panics on a duplicate address.
 fn churn(
     testbed: &Testbed,
@@ -266,6 +161,47 @@ fn churn(
 const CONTAINERS: usize = 1000;
 /// The number of concurrent containers.
 const CONCURRENCY: usize = 50;
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_agent_killed_during_an_add_leaves_nothing_after_del_and_gc() {
+        let mut testbed = Testbed::cluster(1).await;
+        let runtime = Runtime::on(&testbed, 0);
+        let list = runtime.list("pods", NEWEST, json!({}), &[]);
+        let stays = testbed.sandbox("stays");
+        let stays_pod = pod("stays", &stays);
+        runtime.added(&list, &stays_pod);
+        for step in 0..8_u64 {
+            let sandbox = testbed.sandbox(&format!("killed-{step}"));
+            let killed = pod(&format!("killed-{step}"), &sandbox);
+            let plugin = start_add(&runtime, &list, &killed);
+            std::thread::sleep(Duration::from_millis(3 * step));
+            testbed.hosts[0].kill();
+            let output = plugin.wait_with_output().expect("our own child");
+            if !output.status.success() {
+                let error: Value = serde_json::from_slice(&output.stdout).expect("an error object");
+                assert_eq!(error["code"], 11, "{error}");
+            }
+            // In half of the steps, DEL arrives before the agent restarts.
+            if step % 2 == 0 {
+                runtime.del(&list, &killed);
+            }
+            restart_agent(&mut testbed).await;
+            runtime.del(&list, &killed);
+            eventually(&format!("nothing is left of step {step}"), async || {
+                // Run GC too. If the agent had not read the ADD when its caller was killed, the
+                // agent may carry out that ADD after the DEL.
+                runtime.gc(&list, &[&stays_pod]).expect("collected");
+                let left = attached(&testbed.hosts[0]).await == 1 && spooled_dels(&testbed) == 0;
+                (is_detached(&sandbox).await && left).then_some(())
+            })
+            .await;
+        }
+        runtime.check(&list, &stays_pod).expect("it is as it was made");
+    }
+}
 
 mod tier_long {
     use super::*;
@@ -304,6 +240,75 @@ mod tier_long {
         for (runtime, _) in &runtimes {
             let results = std::fs::read_dir(runtime.cache.join("results")).expect("the cache");
             assert_eq!(results.count(), 0);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let runtime = Runtime::on(&testbed, 0);
+        let list = runtime.list("pods", NEWEST, json!({}), &[]);
+        let stays = testbed.sandbox("stays");
+        let stays_pod = pod("stays", &stays);
+        let begin = Instant::now();
+        runtime.added(&list, &stays_pod);
+        // Scale the delay before each kill to the measured duration of an ADD, so that the kills
+        // range from the ADD's start to well past its end, even on a busy host.
+        let apart = begin.elapsed() / 20;
+        let mut attached_by_then = 0;
+        for step in 0..40_u32 {
+            let sandbox = testbed.sandbox(&format!("killed-{step}"));
+            let killed = pod(&format!("killed-{step}"), &sandbox);
+            let mut plugin = start_add(&runtime, &list, &killed);
+            std::thread::sleep(apart * step);
+            plugin.kill().expect("our own child");
+            plugin.wait().expect("our own child");
+            attached_by_then += attached(host).await - 1;
+            runtime.del(&list, &killed);
+            eventually(&format!("nothing is left of step {step}"), async || {
+                // Run GC too. If the agent had not read the ADD when the plugin was killed, the
+                // agent may carry out that ADD after the DEL.
+                runtime.gc(&list, &[&stays_pod]).expect("collected");
+                (is_detached(&sandbox).await && attached(host).await == 1).then_some(())
+            })
+            .await;
+        }
+        assert!(attached_by_then > 0, "no kill came late enough to matter");
+        runtime.check(&list, &stays_pod).expect("it is as it was made");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_runtime_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
+        let testbed = Testbed::cluster(1).await;
+        let host = &testbed.hosts[0];
+        let runtime = Runtime::on(&testbed, 0);
+        let list = runtime.list("pods", NEWEST, json!({}), &[]);
+        std::fs::create_dir(testbed.path("net.d")).expect("a directory");
+        std::fs::write(testbed.path("net.d/pods.conflist"), &list.bytes).expect("a configuration");
+        let text = |name: &str| testbed.path(name).to_str().expect("a path of ours").to_owned();
+        let (conf, cache) = (text("net.d"), runtime.cache.to_str().expect("a path").to_owned());
+        let bin = runtime.bin_dirs[0].to_str().expect("a path").to_owned();
+        for step in 0..24_u64 {
+            let sandbox = testbed.sandbox(&format!("killed-{step}"));
+            let more = ["--conf-dir", &conf, "--cache-dir", &cache, "--bin-dir", &bin];
+            let words = [&["pod", "add", "pods", "--netns", sandbox.text()][..], &more].concat();
+            let mut command = host.command(&words);
+            command.stdout(Stdio::null()).stderr(Stdio::null());
+            let mut weft =
+                run_in(&host.namespace, || command.spawn()).expect("it").expect("starts");
+            std::thread::sleep(Duration::from_millis(2 * step));
+            weft.kill().expect("our own child");
+            weft.wait().expect("our own child");
+            // Send DEL at once, although the CNI plugin that the killed runtime started may still
+            // be running its ADD.
+            let words = [&["pod", "del", "pods", "--netns", sandbox.text()][..], &more].concat();
+            run_in(&host.namespace, || host.weft(&words)).expect("the namespace").done();
+            eventually(&format!("nothing is left of step {step}"), async || {
+                runtime.gc(&list, &[]).expect("collected");
+                (is_detached(&sandbox).await && attached(host).await == 0).then_some(())
+            })
+            .await;
         }
     }
 }

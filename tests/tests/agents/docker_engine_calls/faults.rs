@@ -13,27 +13,6 @@ const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_with_ten_thousand_ports_starts() {
-    let (_testbed, callers) = plugins(1, LOCAL, "").await;
-    let caller = &callers[0];
-    let pool = caller.whole_network(&engine_id(1), "blue", "10.81.0.0/24");
-    let mac = "02:42:00:00:00:01";
-    let address = caller.address(&pool, "", mac);
-    caller.endpoint(&engine_id(1), &engine_id(2), &address, mac);
-    let port = |number: u32| {
-        json!({"Proto": 17, "IP": "", "Port": number, "HostIP": "", "HostPort": number,
-               "HostPortEnd": number})
-    };
-    let ports: Vec<Value> = (10_000..=20_000).map(port).collect();
-    let body = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2),
-        "SandboxKey": "/var/run/docker/netns/0123456789ab",
-        "Options": {"com.docker.network.portmap": ports,
-                    "com.docker.network.endpoint.exposedports": ports}});
-    assert!(body.to_string().len() > 1 << 20);
-    caller.call("NetworkDriver.Join", body);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
     let (_testbed, callers) = plugins(1, LOCAL, "").await;
     let named = json!({"AddressSpace": "weft-local", "Options": {"network": "blue"}});
@@ -138,4 +117,29 @@ async fn a_failed_creation_does_not_block_the_next_one_of_a_network_in_use() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     callers[1].whole_network(&engine_id(2), "blue", subnet);
     testbed.hosts[0].thaw();
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_with_ten_thousand_ports_starts() {
+        let (_testbed, callers) = plugins(1, LOCAL, "").await;
+        let caller = &callers[0];
+        let pool = caller.whole_network(&engine_id(1), "blue", "10.81.0.0/24");
+        let mac = "02:42:00:00:00:01";
+        let address = caller.address(&pool, "", mac);
+        caller.endpoint(&engine_id(1), &engine_id(2), &address, mac);
+        let port = |number: u32| {
+            json!({"Proto": 17, "IP": "", "Port": number, "HostIP": "", "HostPort": number,
+                   "HostPortEnd": number})
+        };
+        let ports: Vec<Value> = (10_000..=20_000).map(port).collect();
+        let body = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2),
+            "SandboxKey": "/var/run/docker/netns/0123456789ab",
+            "Options": {"com.docker.network.portmap": ports,
+                        "com.docker.network.endpoint.exposedports": ports}});
+        assert!(body.to_string().len() > 1 << 20);
+        caller.call("NetworkDriver.Join", body);
+    }
 }

@@ -70,57 +70,62 @@ async fn a_network_of_version_28_may_be_ipv6_only() {
     nothing_is_left(&testbed).await;
 }
 
-/// One of a container's endpoints provides its egress and published ports. Before version 28, the
-/// engine moves that role only after the old endpoint has left the container. Since version 28,
-/// both endpoints are attached at once, and only one has the role.
-#[tokio::test(flavor = "multi_thread")]
-async fn egress_and_published_ports_move_between_endpoints_in_each_version() {
-    let (testbed, callers) = plugins(3, LOCAL, "").await;
-    for engine in &engines!(callers) {
-        let wanted = NetworkSpec { options: json!({"gateway": "weft"}), ..NetworkSpec::default() };
-        let [first, second] = ["g1", "g2"].map(|name| engine.create(name, &wanted));
-        let old = engine.run(&first, "", &Value::Null);
-        assert!(!address_of(&old.joined["Gateway"]).is_empty());
-        engine.program_external(&old);
-        let new = engine.run(&second, "", &Value::Null);
-        engine.revoke_external(&old);
-        if engine.version == Version::V28 {
-            engine.program_external(&new);
-            assert_eq!(engine.info(&old), Value::Null);
-            engine.remove(&old);
-        } else {
-            engine.remove(&old);
-            engine.program_external(&new);
-        }
-        engine.revoke_external(&new);
-        engine.remove(&new);
-        engine.remove_network(&first);
-        engine.remove_network(&second);
-    }
-    nothing_is_left(&testbed).await;
-}
+mod tier_ci {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_engine_finds_its_containers() {
-    let (mut testbed, callers) = plugins(3, LOCAL, "").await;
-    let engines = engines!(callers);
-    let mut live = Vec::new();
-    for engine in &engines {
-        let network = engine.create("live", &NetworkSpec::default());
-        engine.restart();
-        let one = engine.run(&network, "", &Value::Null);
-        engine.restart();
-        live.push((network, one));
-    }
-    // Restart the agent too, while the containers still exist.
-    testbed.hosts[0].kill();
-    start_again(&mut testbed, 0, LOCAL).await;
-    for (engine, (network, one)) in engines.iter().zip(&live) {
-        if engine.version == Version::V28 {
-            engine.info(one);
+    /// One of a container's endpoints provides its egress and published ports. Before version 28,
+    /// the engine moves that role only after the old endpoint has left the container. Since version
+    /// 28, both endpoints are attached at once, and only one has the role.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn egress_and_published_ports_move_between_endpoints_in_each_version() {
+        let (testbed, callers) = plugins(3, LOCAL, "").await;
+        for engine in &engines!(callers) {
+            let wanted =
+                NetworkSpec { options: json!({"gateway": "weft"}), ..NetworkSpec::default() };
+            let [first, second] = ["g1", "g2"].map(|name| engine.create(name, &wanted));
+            let old = engine.run(&first, "", &Value::Null);
+            assert!(!address_of(&old.joined["Gateway"]).is_empty());
+            engine.program_external(&old);
+            let new = engine.run(&second, "", &Value::Null);
+            engine.revoke_external(&old);
+            if engine.version == Version::V28 {
+                engine.program_external(&new);
+                assert_eq!(engine.info(&old), Value::Null);
+                engine.remove(&old);
+            } else {
+                engine.remove(&old);
+                engine.program_external(&new);
+            }
+            engine.revoke_external(&new);
+            engine.remove(&new);
+            engine.remove_network(&first);
+            engine.remove_network(&second);
         }
-        engine.remove(one);
-        engine.remove_network(network);
+        nothing_is_left(&testbed).await;
     }
-    nothing_is_left(&testbed).await;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_restarted_engine_finds_its_containers() {
+        let (mut testbed, callers) = plugins(3, LOCAL, "").await;
+        let engines = engines!(callers);
+        let mut live = Vec::new();
+        for engine in &engines {
+            let network = engine.create("live", &NetworkSpec::default());
+            engine.restart();
+            let one = engine.run(&network, "", &Value::Null);
+            engine.restart();
+            live.push((network, one));
+        }
+        // Restart the agent too, while the containers still exist.
+        testbed.hosts[0].kill();
+        start_again(&mut testbed, 0, LOCAL).await;
+        for (engine, (network, one)) in engines.iter().zip(&live) {
+            if engine.version == Version::V28 {
+                engine.info(one);
+            }
+            engine.remove(one);
+            engine.remove_network(network);
+        }
+        nothing_is_left(&testbed).await;
+    }
 }

@@ -137,35 +137,6 @@ async fn nodes_of_all_versions_serve_one_network_and_a_new_leader_restores_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_that_is_upgraded_across_28_keeps_its_swarms_network() {
-    let (mut testbed, callers) = plugins(1, GLOBAL, "").await;
-    let node = &callers[0];
-    let network = allocated(node, None);
-    let pool = create_on_node(node, Version::V26, &network);
-    let address = task(node, &network, "");
-    started(node, &pool, &address, 1);
-    // After an upgrade to version 28, the engine creates each network again, with an additional
-    // label.
-    let create = "NetworkDriver.CreateNetwork";
-    node.call(create, creation(Version::V28, &network));
-    // The new options survive an agent restart, and a downgrade works too.
-    testbed.hosts[0].kill();
-    start_again(&mut testbed, 0, GLOBAL).await;
-    for version in [Version::V28, Version::V26] {
-        node.call(create, creation(version, &network));
-    }
-    let next = task(node, &network, "");
-    started(node, &pool, &next, 2);
-    // Changes to settings that Weft uses are still refused.
-    let mut other = creation(Version::V28, &network);
-    other["IPv4Data"][0]["Pool"] = json!("10.9.0.0/24");
-    node.refused(create, other, &["different settings", "10.9.0.0/24"]);
-    let mut other = creation(Version::V28, &network);
-    other["Options"]["com.docker.network.generic"]["gateway"] = json!("weft");
-    node.refused(create, other, &["different settings", "gateway"]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn ipv6_without_a_subnet_is_refused_in_a_swarm() {
     let (_testbed, callers) = plugins(1, GLOBAL, "").await;
     let network = allocated(&callers[0], None);
@@ -174,4 +145,37 @@ async fn ipv6_without_a_subnet_is_refused_in_a_swarm() {
     let body = json!({"AddressSpace": "weft-local", "Pool": "", "Options": options, "V6": true});
     let words = ["--ipv6", "an IPv4 and an IPv6 --subnet"];
     callers[0].refused("IpamDriver.RequestPool", body, &words);
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_engine_that_is_upgraded_across_28_keeps_its_swarms_network() {
+        let (mut testbed, callers) = plugins(1, GLOBAL, "").await;
+        let node = &callers[0];
+        let network = allocated(node, None);
+        let pool = create_on_node(node, Version::V26, &network);
+        let address = task(node, &network, "");
+        started(node, &pool, &address, 1);
+        // After an upgrade to version 28, the engine creates each network again, with an additional
+        // label.
+        let create = "NetworkDriver.CreateNetwork";
+        node.call(create, creation(Version::V28, &network));
+        // The new options survive an agent restart, and a downgrade works too.
+        testbed.hosts[0].kill();
+        start_again(&mut testbed, 0, GLOBAL).await;
+        for version in [Version::V28, Version::V26] {
+            node.call(create, creation(version, &network));
+        }
+        let next = task(node, &network, "");
+        started(node, &pool, &next, 2);
+        // Changes to settings that Weft uses are still refused.
+        let mut other = creation(Version::V28, &network);
+        other["IPv4Data"][0]["Pool"] = json!("10.9.0.0/24");
+        node.refused(create, other, &["different settings", "10.9.0.0/24"]);
+        let mut other = creation(Version::V28, &network);
+        other["Options"]["com.docker.network.generic"]["gateway"] = json!("weft");
+        node.refused(create, other, &["different settings", "gateway"]);
+    }
 }

@@ -81,44 +81,6 @@ impl Stack {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_and_exposures_outlive_an_engines_network_and_restarts() {
-    let (mut testbed, mut callers) = plugins(3, "local", "").await;
-    let engine = Engine::start(Version::V28, callers.remove(0));
-    let mut network = engine.create("blue", &NetworkSpec::default());
-    testbed.hosts[0].enforce(POLICY);
-    testbed.hosts.iter().for_each(|host| weft(host, "expose blue").done());
-    // New settings need a new network, which the exposures must not prevent.
-    for (name, subnet, v6) in [("second", "10.97.0.0/24", true), ("third", "10.98.0.0/24", false)] {
-        engine.remove_network(&network);
-        if v6 {
-            nothing_is_left(&testbed).await;
-            testbed.hosts.iter_mut().for_each(Host::kill);
-            for host in 0..3 {
-                start(&mut testbed, host, "local");
-                testbed.hosts[host].answers().await;
-            }
-            testbed.settled().await;
-            lists(&testbed.hosts[1], "policy ls --network blue", &["waiting"]).await;
-            lists(&testbed.hosts[1], "expose", &["waiting"; 3]).await;
-            testbed.hosts[1].finds_well("policy").await;
-        }
-        network = engine.create("blue", &NetworkSpec { subnet, v6, ..NetworkSpec::default() });
-        let stack = Stack::start(&testbed, name, (0, 1));
-        stack.is_reached_from(&testbed.hosts[2]).await;
-        lists(&testbed.hosts[1], "policy ls", &["active"]).await;
-        stack.remove(&testbed).await;
-    }
-    weft(&testbed.hosts[0], "unexpose blue").done();
-    engine.remove_network(&network);
-    nothing_is_left(&testbed).await;
-    weft(&testbed.hosts[1], "unexpose blue").done();
-    weft(&testbed.hosts[1], "policy rm test").done();
-    weft(&testbed.hosts[0], "network create blue --internal").done();
-    assert!(Stack::start(&testbed, "open", (0, 1)).leaks().await > 0);
-    lists(&testbed.hosts[0], "expose", &["waiting"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_policy_before_its_network_reaches_a_node_that_was_down() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[1].stop();
@@ -161,36 +123,48 @@ fn deploy(leader: &Caller, number: u8) -> impl FnOnce() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_policy_protects_the_old_and_the_new_tasks_of_a_redeployed_stack() {
-    let (mut testbed, callers) = plugins(3, "global", "").await;
-    let remove = deploy(&callers[0], 1);
-    testbed.hosts[0].enforce(POLICY);
-    weft(&testbed.hosts[2], "expose blue").done();
-    remove();
-    nothing_is_left(&testbed).await;
-    let remove = deploy(&callers[0], 2);
-    let mut old = Stack::start(&testbed, "old", (1, 1));
-    old.is_reached_from(&testbed.hosts[2]).await;
-    remove();
-    lists(&testbed.hosts[0], "expose", &["waiting"]).await;
-    // While the engine does not respond, a new network's name is unknown, and may be `blue`.
-    let socket = testbed.path("h1/docker/docker.sock");
-    std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
-    drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-    let data = json!([{"AddressSpace": "", "Gateway": "10.0.2.1/24", "Pool": "10.0.2.0/24"}]);
-    let body = json!({"NetworkID": "l90db1umq2kdmpkbhk7z0gkz9", "Options": {}, "IPv4Data": data});
-    let reply = callers[0].post("NetworkDriver.AllocateNetwork", &body);
-    assert!(reply.error().is_some_and(|error| error.contains("is waiting")), "{reply:?}");
-    std::fs::remove_file(socket).unwrap();
-    let _remove = deploy(&callers[0], 3);
-    let mut new = Stack::start(&testbed, "new", (0, 1));
-    new.is_reached_from(&testbed.hosts[2]).await;
-    assert_eq!((old.leaks().await, new.leaks().await), (0, 0));
-    testbed.hosts[1].kill();
-    start_again(&mut testbed, 1, "global").await;
-    testbed.hosts[1].finds_well("policy").await;
-    assert_eq!((new.leaks().await, old.sink.count("other")), (0, 0));
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_and_exposures_outlive_an_engines_network_and_restarts() {
+        let (mut testbed, mut callers) = plugins(3, "local", "").await;
+        let engine = Engine::start(Version::V28, callers.remove(0));
+        let mut network = engine.create("blue", &NetworkSpec::default());
+        testbed.hosts[0].enforce(POLICY);
+        testbed.hosts.iter().for_each(|host| weft(host, "expose blue").done());
+        // New settings need a new network, which the exposures must not prevent.
+        for (name, subnet, v6) in
+            [("second", "10.97.0.0/24", true), ("third", "10.98.0.0/24", false)]
+        {
+            engine.remove_network(&network);
+            if v6 {
+                nothing_is_left(&testbed).await;
+                testbed.hosts.iter_mut().for_each(Host::kill);
+                for host in 0..3 {
+                    start(&mut testbed, host, "local");
+                    testbed.hosts[host].answers().await;
+                }
+                testbed.settled().await;
+                lists(&testbed.hosts[1], "policy ls --network blue", &["waiting"]).await;
+                lists(&testbed.hosts[1], "expose", &["waiting"; 3]).await;
+                testbed.hosts[1].finds_well("policy").await;
+            }
+            network = engine.create("blue", &NetworkSpec { subnet, v6, ..NetworkSpec::default() });
+            let stack = Stack::start(&testbed, name, (0, 1));
+            stack.is_reached_from(&testbed.hosts[2]).await;
+            lists(&testbed.hosts[1], "policy ls", &["active"]).await;
+            stack.remove(&testbed).await;
+        }
+        weft(&testbed.hosts[0], "unexpose blue").done();
+        engine.remove_network(&network);
+        nothing_is_left(&testbed).await;
+        weft(&testbed.hosts[1], "unexpose blue").done();
+        weft(&testbed.hosts[1], "policy rm test").done();
+        weft(&testbed.hosts[0], "network create blue --internal").done();
+        assert!(Stack::start(&testbed, "open", (0, 1)).leaks().await > 0);
+        lists(&testbed.hosts[0], "expose", &["waiting"]).await;
+    }
 }
 
 mod tier_long {
@@ -259,5 +233,38 @@ mod tier_long {
         testbed.upgrade_to(&weft_binary()).await;
         assert!(Stack::start(&testbed, "open", (0, 0)).leaks().await > 0);
         lists(&testbed.hosts[0], "expose", &[]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_protects_the_old_and_the_new_tasks_of_a_redeployed_stack() {
+        let (mut testbed, callers) = plugins(3, "global", "").await;
+        let remove = deploy(&callers[0], 1);
+        testbed.hosts[0].enforce(POLICY);
+        weft(&testbed.hosts[2], "expose blue").done();
+        remove();
+        nothing_is_left(&testbed).await;
+        let remove = deploy(&callers[0], 2);
+        let mut old = Stack::start(&testbed, "old", (1, 1));
+        old.is_reached_from(&testbed.hosts[2]).await;
+        remove();
+        lists(&testbed.hosts[0], "expose", &["waiting"]).await;
+        // While the engine does not respond, a new network's name is unknown, and may be `blue`.
+        let socket = testbed.path("h1/docker/docker.sock");
+        std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
+        drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
+        let data = json!([{"AddressSpace": "", "Gateway": "10.0.2.1/24", "Pool": "10.0.2.0/24"}]);
+        let body =
+            json!({"NetworkID": "l90db1umq2kdmpkbhk7z0gkz9", "Options": {}, "IPv4Data": data});
+        let reply = callers[0].post("NetworkDriver.AllocateNetwork", &body);
+        assert!(reply.error().is_some_and(|error| error.contains("is waiting")), "{reply:?}");
+        std::fs::remove_file(socket).unwrap();
+        let _remove = deploy(&callers[0], 3);
+        let mut new = Stack::start(&testbed, "new", (0, 1));
+        new.is_reached_from(&testbed.hosts[2]).await;
+        assert_eq!((old.leaks().await, new.leaks().await), (0, 0));
+        testbed.hosts[1].kill();
+        start_again(&mut testbed, 1, "global").await;
+        testbed.hosts[1].finds_well("policy").await;
+        assert_eq!((new.leaks().await, old.sink.count("other")), (0, 0));
     }
 }

@@ -117,65 +117,49 @@ impl Fixture {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_small_host_has_small_maps_and_resizes_them_without_losing_a_connection() {
-    let (mut fixture, crash) = Fixture::small().await;
-    let (mut idle, flood, small) = (fixture.idle_flows().await, fixture.flood(), fixture.maps());
-    eprintln!("{}", weft(fixture.host(), "status").stdout);
-    assert!(small.max_connections == 24_576 && small.bytes <= SMALL_HOST_BYTES_MAX, "{small:?}");
+mod tier_ci {
+    use super::*;
 
-    let ((running, stopped), connector) = (mpsc::channel::<()>(), fixture.to_service());
-    let new_connections = thread::spawn(move || {
-        let mut recent = VecDeque::new();
-        while stopped.recv_timeout(Duration::from_millis(3)) == Err(RecvTimeoutError::Timeout) {
-            recent.truncate(8);
-            recent.push_front(connector.open());
-            recent.iter_mut().for_each(assert_open);
-        }
-    });
-    assert!(fixture.resize(LARGE).await.bytes > 2 * small.bytes);
-    idle.assert_open();
-    assert!(fixture.resize(SMALLEST).await.bytes < small.bytes);
-    idle.assert_open();
-    drop(running);
-    new_connections.join().unwrap();
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_small_host_has_small_maps_and_resizes_them_without_losing_a_connection() {
+        let (mut fixture, crash) = Fixture::small().await;
+        let (mut idle, flood, small) =
+            (fixture.idle_flows().await, fixture.flood(), fixture.maps());
+        eprintln!("{}", weft(fixture.host(), "status").stdout);
+        assert!(
+            small.max_connections == 24_576 && small.bytes <= SMALL_HOST_BYTES_MAX,
+            "{small:?}"
+        );
 
-    fixture.host().stop();
-    fs::write(&crash, "").unwrap();
-    fixture.start_with(LARGE);
-    assert_eq!(fixture.host().ends().await, None);
-    idle.assert_open();
-    fixture.assert_protected().await;
-    fs::remove_file(crash).unwrap();
-    assert!(fixture.resize("").await.bytes <= SMALL_HOST_BYTES_MAX);
-    idle.assert_open();
-    assert!(flood.end() > 0);
-    fixture.assert_working(&fixture.connect().await).await;
-    fixture.host().finds_well("ebpf").await;
-}
+        let ((running, stopped), connector) = (mpsc::channel::<()>(), fixture.to_service());
+        let new_connections = thread::spawn(move || {
+            let mut recent = VecDeque::new();
+            while stopped.recv_timeout(Duration::from_millis(3)) == Err(RecvTimeoutError::Timeout) {
+                recent.truncate(8);
+                recent.push_front(connector.open());
+                recent.iter_mut().for_each(assert_open);
+            }
+        });
+        assert!(fixture.resize(LARGE).await.bytes > 2 * small.bytes);
+        idle.assert_open();
+        assert!(fixture.resize(SMALLEST).await.bytes < small.bytes);
+        idle.assert_open();
+        drop(running);
+        new_connections.join().unwrap();
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_limit_below_the_current_use_is_refused_and_the_previous_one_applies() {
-    let (mut fixture, _) = Fixture::small().await;
-    let (mut idle, service) = (fixture.idle_flows().await, fixture.api.ip());
-    connections::hold(fixture.intruder.namespace(), 2000..5200, service, fixture.backend());
-    let socket = reporter::udp_socket(fixture.intruder.namespace(), fixture.api);
-    (1000..3200).for_each(|port| drop(socket.send_to(&[1], (service, port))));
-
-    let refused = fixture.resize(SMALLEST).await.refused_resizes;
-    assert_eq!(refused.len(), 4, "two limits of two programs: {refused:?}");
-    fixture.host().finds("ebpf", "`max_connections` was not reduced to 12288").await;
-    idle.assert_open();
-
-    connections::hold(fixture.intruder.namespace(), 5200..8400, service, fixture.backend());
-    for check in ["services", "policy"] {
-        fixture.host().finds(check, "`intruder`").await;
+        fixture.host().stop();
+        fs::write(&crash, "").unwrap();
+        fixture.start_with(LARGE);
+        assert_eq!(fixture.host().ends().await, None);
+        idle.assert_open();
+        fixture.assert_protected().await;
+        fs::remove_file(crash).unwrap();
+        assert!(fixture.resize("").await.bytes <= SMALL_HOST_BYTES_MAX);
+        idle.assert_open();
+        assert!(flood.end() > 0);
+        fixture.assert_working(&fixture.connect().await).await;
+        fixture.host().finds_well("ebpf").await;
     }
-    idle.assert_open();
-
-    let mut check = fixture.host().agent_command(&["--check"]);
-    let ran = fixture.host().run_agent(check.env("WEFT_MAX_FLOWS", "0"));
-    ran.fails(2, "a number from 2048 to 524288");
 }
 
 mod tier_long {
@@ -201,5 +185,29 @@ mod tier_long {
             idle.assert_open();
         }
         assert!(flood.end() > 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_limit_below_the_current_use_is_refused_and_the_previous_one_applies() {
+        let (mut fixture, _) = Fixture::small().await;
+        let (mut idle, service) = (fixture.idle_flows().await, fixture.api.ip());
+        connections::hold(fixture.intruder.namespace(), 2000..5200, service, fixture.backend());
+        let socket = reporter::udp_socket(fixture.intruder.namespace(), fixture.api);
+        (1000..3200).for_each(|port| drop(socket.send_to(&[1], (service, port))));
+
+        let refused = fixture.resize(SMALLEST).await.refused_resizes;
+        assert_eq!(refused.len(), 4, "two limits of two programs: {refused:?}");
+        fixture.host().finds("ebpf", "`max_connections` was not reduced to 12288").await;
+        idle.assert_open();
+
+        connections::hold(fixture.intruder.namespace(), 5200..8400, service, fixture.backend());
+        for check in ["services", "policy"] {
+            fixture.host().finds(check, "`intruder`").await;
+        }
+        idle.assert_open();
+
+        let mut check = fixture.host().agent_command(&["--check"]);
+        let ran = fixture.host().run_agent(check.env("WEFT_MAX_FLOWS", "0"));
+        ran.fails(2, "a number from 2048 to 524288");
     }
 }

@@ -41,61 +41,6 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_final_reject_counts_as_the_policy_only_if_docker_bypasses_it() {
-    let fixture = Fixture::new().await;
-    let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
-    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
-    let receiver = udp(&fixture.lan().namespace, "::", PORT);
-    sh(host, "iptables-nft -A FORWARD -o tun -j ACCEPT; iptables-nft -A FORWARD -j REJECT");
-    fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
-    never_arrives(&sender, &lan, &receiver).await;
-    for change in [DOCKER, "iptables-nft -A FORWARD -i br0 -j ACCEPT"] {
-        sh(host, change);
-        arrives(&sender, &lan, &receiver).await;
-    }
-    sh(host, "iptables-nft -I FORWARD -j DROP");
-    fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
-    never_arrives(&sender, &lan, &receiver).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_names_a_chain_only_if_it_blocks_a_probe_and_no_probe_leaves() {
-    let fixture = Fixture::new().await;
-    let (host, lan) = (fixture.host(), fixture.lan());
-    route_by_default(host, lan);
-    let count = "nft 'table inet seen { chain in { type filter hook prerouting priority 0; \
-        ip daddr 198.51.100.0/24 counter; ip6 daddr 2001:db8::/32 counter; }; }'";
-    sh(&lan.namespace, count);
-    let nft = |command: &str| sh(&host.namespace, &format!("nft '{command}'"));
-    let check = "firewall inet mine forward";
-    nft("table inet mine { chain forward { type filter hook forward priority 5; policy drop; }; }");
-    host.finds(check, "the policy of chain").await;
-    host.finds(check, "egress from `green` to [2001:db8:").await;
-    nft("add rule inet mine forward iifname \"weft-*\" accept");
-    host.finds(check, "probes: UDP replies to `blue`, UDP replies to `green`").await;
-    nft("add rule inet mine forward ct state established accept");
-    fixture.blue.sandbox.reaches(&lan.addresses()).await;
-    assert_eq!(fixture.problems(), [""; 0]);
-
-    let (backend, _) = fixture.testbed.attach(0, "blue", "web").await;
-    host.weft(&["service", "create", "web", "--network", "blue", "-p", "5000:5000/udp"]).done();
-    let (client, server) = (udp(&lan.namespace, "::", 0), udp(backend.namespace(), "::", PORT));
-    nft("add rule inet mine forward reject");
-    host.finds(check, "published port 5000/udp").await;
-    never_arrives(&client, &host.addresses(), &server).await;
-    nft("insert rule inet mine forward oifname \"weft-*\" accept");
-    arrives(&client, &host.addresses(), &server).await;
-    assert_eq!(fixture.problems(), [""; 0]);
-
-    sh(&host.namespace, "iptables-legacy -P FORWARD DROP");
-    host.finds("firewall iptables-legacy", "egress from `blue`").await;
-    let seen = sh(&lan.namespace, "nft list table inet seen");
-    assert_eq!(seen.matches("packets 0 ").count(), 2, "{seen}");
-    let left = sh(&host.namespace, "nft list tables; ip link");
-    assert!(!left.contains("probe"), "{left}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_saved_ruleset_with_a_published_service_loads_again() {
     let fixture = Fixture::new().await;
     let host = fixture.host();
@@ -109,4 +54,65 @@ async fn a_saved_ruleset_with_a_published_service_loads_again() {
     sh(&host.namespace, r#"saved=$(nft list ruleset); echo "flush ruleset; $saved" | nft -f -"#);
     arrives(&client(), &host.addresses(), &server).await;
     backend.reaches(&fixture.lan().addresses()).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_final_reject_counts_as_the_policy_only_if_docker_bypasses_it() {
+        let fixture = Fixture::new().await;
+        let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
+        let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+        let receiver = udp(&fixture.lan().namespace, "::", PORT);
+        sh(host, "iptables-nft -A FORWARD -o tun -j ACCEPT; iptables-nft -A FORWARD -j REJECT");
+        fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
+        never_arrives(&sender, &lan, &receiver).await;
+        for change in [DOCKER, "iptables-nft -A FORWARD -i br0 -j ACCEPT"] {
+            sh(host, change);
+            arrives(&sender, &lan, &receiver).await;
+        }
+        sh(host, "iptables-nft -I FORWARD -j DROP");
+        fixture.host().finds("firewall ip filter FORWARD", "egress from `blue`").await;
+        never_arrives(&sender, &lan, &receiver).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_names_a_chain_only_if_it_blocks_a_probe_and_no_probe_leaves() {
+        let fixture = Fixture::new().await;
+        let (host, lan) = (fixture.host(), fixture.lan());
+        route_by_default(host, lan);
+        let count = "nft 'table inet seen { chain in { type filter hook prerouting priority 0; \
+            ip daddr 198.51.100.0/24 counter; ip6 daddr 2001:db8::/32 counter; }; }'";
+        sh(&lan.namespace, count);
+        let nft = |command: &str| sh(&host.namespace, &format!("nft '{command}'"));
+        let check = "firewall inet mine forward";
+        nft(
+            "table inet mine { chain forward { type filter hook forward priority 5; policy drop; }; }",
+        );
+        host.finds(check, "the policy of chain").await;
+        host.finds(check, "egress from `green` to [2001:db8:").await;
+        nft("add rule inet mine forward iifname \"weft-*\" accept");
+        host.finds(check, "probes: UDP replies to `blue`, UDP replies to `green`").await;
+        nft("add rule inet mine forward ct state established accept");
+        fixture.blue.sandbox.reaches(&lan.addresses()).await;
+        assert_eq!(fixture.problems(), [""; 0]);
+
+        let (backend, _) = fixture.testbed.attach(0, "blue", "web").await;
+        host.weft(&["service", "create", "web", "--network", "blue", "-p", "5000:5000/udp"]).done();
+        let (client, server) = (udp(&lan.namespace, "::", 0), udp(backend.namespace(), "::", PORT));
+        nft("add rule inet mine forward reject");
+        host.finds(check, "published port 5000/udp").await;
+        never_arrives(&client, &host.addresses(), &server).await;
+        nft("insert rule inet mine forward oifname \"weft-*\" accept");
+        arrives(&client, &host.addresses(), &server).await;
+        assert_eq!(fixture.problems(), [""; 0]);
+
+        sh(&host.namespace, "iptables-legacy -P FORWARD DROP");
+        host.finds("firewall iptables-legacy", "egress from `blue`").await;
+        let seen = sh(&lan.namespace, "nft list table inet seen");
+        assert_eq!(seen.matches("packets 0 ").count(), 2, "{seen}");
+        let left = sh(&host.namespace, "nft list tables; ip link");
+        assert!(!left.contains("probe"), "{left}");
+    }
 }

@@ -60,23 +60,6 @@ fn cost(fixture: &mut Fixture, (backend, port): &(Labelled, u16)) -> (Vec<u64>, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn packets_traverse_no_more_rules_with_more_ports_networks_and_policies() {
-    let mut fixture = Fixture::new().await;
-    sh(&fixture.host().namespace, DROP_POLICY);
-    // In one family, Weft also needs rules ahead of a VPN's.
-    sh(&fixture.host().namespace, "ip rule add priority 5000 table main suppress_prefixlength 0");
-    let mut networks = vec![add_network(&fixture, 0).await];
-    let small = cost(&mut fixture, &networks[0]);
-    for number in 1..5 {
-        let isolated = number - 1;
-        let policy = format!("name: p{isolated}\nnetwork: n{isolated}\nisolate: {{ingress: all}}");
-        fixture.host().enforce(&policy);
-        networks.push(add_network(&fixture, number).await);
-    }
-    assert_eq!(cost(&mut fixture, &networks[4]), small);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_later_routing_rule_applies_to_addresses_between_two_pools() {
     let mut fixture = Fixture::new().await;
     let between: IpAddr = [10, 61, 9, 1].into();
@@ -142,5 +125,26 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn networks_change_under_traffic_between_a_rollback_to_0_3_0_and_an_upgrade() {
         roll_back_and_upgrade(Release::V0_3_0).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn packets_traverse_no_more_rules_with_more_ports_networks_and_policies() {
+        let mut fixture = Fixture::new().await;
+        sh(&fixture.host().namespace, DROP_POLICY);
+        // In one family, Weft also needs rules ahead of a VPN's.
+        sh(
+            &fixture.host().namespace,
+            "ip rule add priority 5000 table main suppress_prefixlength 0",
+        );
+        let mut networks = vec![add_network(&fixture, 0).await];
+        let small = cost(&mut fixture, &networks[0]);
+        for number in 1..5 {
+            let isolated = number - 1;
+            let policy =
+                format!("name: p{isolated}\nnetwork: n{isolated}\nisolate: {{ingress: all}}");
+            fixture.host().enforce(&policy);
+            networks.push(add_network(&fixture, number).await);
+        }
+        assert_eq!(cost(&mut fixture, &networks[4]), small);
     }
 }

@@ -140,41 +140,6 @@ async fn a_node_without_endpoints_closes_the_vxlan_port_to_its_bridges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
-    let mut fixture = Fixture::new().await;
-    route_by_default(fixture.host(), fixture.lan());
-    let secret: [IpAddr; 2] = ["10.63.0.9", "fd00:63::9"].map(|ip| {
-        sh(&fixture.lan().namespace, &format!("ip address add {ip} dev lo nodad"));
-        ip.parse().expect("an address")
-    });
-    let router = udp(&fixture.lan().namespace, "::", PORT);
-    let on_host = udp(&fixture.host().namespace, "::", 0);
-    let in_blue = udp(fixture.blue.sandbox.namespace(), "::", 0);
-    arrives(&in_blue, &secret, &router).await;
-    let create =
-        "network create secret --encrypted --ipv6 --subnet 10.63.0.0/24 --subnet fd00:63::/64";
-    fixture.host().weft(&create.split(' ').collect::<Vec<_>>()).done();
-    let is_closed = async || exchange(&on_host, &secret, &router).await.is_empty().then_some(());
-    eventually("the subnet is unreachable", is_closed).await;
-    for change in ["ip route flush table 7952", "ip rule del priority 7953"] {
-        sh(&fixture.host().namespace, change);
-        eventually(&format!("`{change}` is repaired"), is_closed).await;
-    }
-    fixture.testbed.hosts[0].stop();
-    for sender in [&on_host, &in_blue] {
-        never_arrives(sender, &secret, &router).await;
-    }
-    let route = format!("ip route add 10.63.0.0/16 via {}", fixture.lan().address());
-    sh(&fixture.host().namespace, &route);
-    arrives(&on_host, &secret[..1], &router).await;
-
-    fixture.testbed.hosts[0].start(&[]);
-    fixture.testbed.settled().await;
-    fixture.host().weft(&["network", "rm", "secret"]).done();
-    arrives(&in_blue, &secret, &router).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn egress_reaches_the_operators_bridges_but_not_dockers() {
     let fixture = Fixture::new().await;
     let container = on_bridge(&fixture, "br-0123456789ab", 1);
@@ -207,4 +172,44 @@ async fn a_container_on_two_networks_may_use_both_addresses_until_it_is_detached
     fixture.host().detach("second").await;
     sh(fixture.blue.sandbox.namespace(), "ip address add 10.62.0.77 dev lo");
     never_arrives(&sender, &host, &receiver).await;
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
+        let mut fixture = Fixture::new().await;
+        route_by_default(fixture.host(), fixture.lan());
+        let secret: [IpAddr; 2] = ["10.63.0.9", "fd00:63::9"].map(|ip| {
+            sh(&fixture.lan().namespace, &format!("ip address add {ip} dev lo nodad"));
+            ip.parse().expect("an address")
+        });
+        let router = udp(&fixture.lan().namespace, "::", PORT);
+        let on_host = udp(&fixture.host().namespace, "::", 0);
+        let in_blue = udp(fixture.blue.sandbox.namespace(), "::", 0);
+        arrives(&in_blue, &secret, &router).await;
+        let create =
+            "network create secret --encrypted --ipv6 --subnet 10.63.0.0/24 --subnet fd00:63::/64";
+        fixture.host().weft(&create.split(' ').collect::<Vec<_>>()).done();
+        let is_closed =
+            async || exchange(&on_host, &secret, &router).await.is_empty().then_some(());
+        eventually("the subnet is unreachable", is_closed).await;
+        for change in ["ip route flush table 7952", "ip rule del priority 7953"] {
+            sh(&fixture.host().namespace, change);
+            eventually(&format!("`{change}` is repaired"), is_closed).await;
+        }
+        fixture.testbed.hosts[0].stop();
+        for sender in [&on_host, &in_blue] {
+            never_arrives(sender, &secret, &router).await;
+        }
+        let route = format!("ip route add 10.63.0.0/16 via {}", fixture.lan().address());
+        sh(&fixture.host().namespace, &route);
+        arrives(&on_host, &secret[..1], &router).await;
+
+        fixture.testbed.hosts[0].start(&[]);
+        fixture.testbed.settled().await;
+        fixture.host().weft(&["network", "rm", "secret"]).done();
+        arrives(&in_blue, &secret, &router).await;
+    }
 }

@@ -55,7 +55,11 @@ async fn a_forgotten_host_is_blocked_until_it_joins_again() {
     is_blocked_until_it_joins_again(Underlay::V4).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_forgotten_host_is_blocked_on_an_ipv6_underlay() {
-    is_blocked_until_it_joins_again(Underlay::V6).await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_forgotten_host_is_blocked_on_an_ipv6_underlay() {
+        is_blocked_until_it_joins_again(Underlay::V6).await;
+    }
 }

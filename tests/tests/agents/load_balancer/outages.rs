@@ -19,63 +19,6 @@ async fn resolves(from: &Container, name: &str, address: IpAddr) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restart_keeps_a_stopped_peers_names_and_backends_and_the_selection() {
-    let mut fixture = Fixture::new().await;
-    let (mut near, _far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
-    let db = fixture.testbed.container(1, "db", "blue");
-    let service = fixture.service()[0];
-    fixture.client.reaches(service, &["near", "far"]).await;
-    fixture.testbed.hosts[1].stop();
-    let restart = async |fixture: &mut Fixture| {
-        let host = &mut fixture.testbed.hosts[0];
-        host.kill();
-        host.start(&[]);
-        host.answers().await;
-    };
-    restart(&mut fixture).await;
-    fixture.client.reaches(service, &["near"]).await;
-
-    restart(&mut fixture).await;
-    // The attachment returns once the new agent has updated the load balancer and the resolver.
-    let new = fixture.testbed.container(0, "new", "blue");
-    for _ in 0..30 {
-        assert_eq!(reporter::tcp(new.namespace(), service, PATIENCE).unwrap().server, "near");
-    }
-    resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
-    resolves(&fixture.client, "db", db.addresses[0]).await;
-    assert!(weft(&fixture.testbed, "ps --json").contains("\"db\""));
-    near.server = None;
-    fixture.client.reaches(service, &["far"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_returns_without_its_containers_does_not_revive_them() {
-    let mut fixture = Fixture::new().await;
-    let (near, far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
-    let service = fixture.service()[0];
-    fixture.client.reaches(service, &["near", "far"]).await;
-    fixture.testbed.hosts[1].kill();
-    drop(far.server);
-    far.sandbox.vanish();
-    fixture.client.reaches(service, &["near"]).await;
-
-    resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
-    let dns = Client::inside(fixture.client.sandbox.namespace(), SERVER, None).unwrap();
-    let lost = format!("\"{}\"", far.addresses[0]);
-    assert!(weft(&fixture.testbed, "ps --json").contains(&lost));
-    fixture.testbed.hosts[1].start(&[]);
-    eventually("the lost backend is withdrawn", async || {
-        for _ in 0..30 {
-            let answer = dns.ask("tasks.web", PATIENCE).unwrap().expect("an answer");
-            assert_eq!(answer.addresses, [near.addresses[0]]);
-        }
-        (!weft(&fixture.testbed, "ps --json").contains(&lost)).then_some(())
-    })
-    .await;
-    fixture.client.reaches(service, &["near"]).await;
-}
-
 /// Resumes a stopped process when the test ends, so that the process can exit.
 struct Stopped(Pid);
 
@@ -85,76 +28,142 @@ impl Drop for Stopped {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stuck_resolver_is_replaced_and_reported_while_backends_change() {
-    let fixture = Fixture::new().await;
-    let mut old = fixture.backend(1, "old");
-    let (service, host) = (fixture.service()[0], &fixture.testbed.hosts[0]);
-    fixture.client.reaches(service, &["old"]).await;
-    let socket = UnixStream::connect(host.run_dir().join("dns.sock")).await.unwrap();
-    let resolver = Stopped(Pid::from_raw(socket.peer_cred().unwrap().pid().unwrap()));
-    kill(resolver.0, Signal::SIGSTOP).unwrap();
+mod tier_ci {
+    use super::*;
 
-    // These records exceed the 64 KiB that the resolver's pipe holds.
-    let (runtime, sandbox) = (Runtime::on(&fixture.testbed, 1), fixture.testbed.sandbox("large"));
-    let own = serde_json::json!({"capabilities": {"aliases": true}});
-    let (list, mut pod) = (runtime.list("blue", "1.0.0", own, &[]), pod("large", &sandbox));
-    let aliases: Vec<_> =
-        (0..60).map(|number| vec![format!("{number:a>60}"); 4].join(".")).collect();
-    pod.capability_args.insert("aliases".to_owned(), serde_json::json!(aliases));
-    for _ in 0..6 {
-        runtime.added(&list, &pod);
-        let is_listed =
-            async || weft(&fixture.testbed, "ps --json").contains(&aliases[0]).then_some(());
-        eventually("the record has arrived", is_listed).await;
-        runtime.del(&list, &pod);
-    }
-    let _new = fixture.backend(1, "new");
-    old.server = None;
-    fixture.client.reaches(service, &["new"]).await;
-
-    host.finds("lookups", "stopped responding, and was replaced").await;
-    resolves(&fixture.client, "web", service.ip()).await;
-    assert!(weft(&fixture.testbed, "events").contains("did not respond for 10 s"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stuck_resolver_of_the_previous_agent_is_replaced_and_reported() {
-    let mut fixture = Fixture::new().await;
-    let db = fixture.testbed.container(0, "db", "blue");
-    resolves(&fixture.client, "db", db.addresses[0]).await;
-    let host = &mut fixture.testbed.hosts[0];
-    let path = host.run_dir().join("dns.sock");
-    let process = UnixStream::connect(&path).await.unwrap().peer_cred().unwrap().pid().unwrap();
-    host.kill();
-    let resolver = Stopped(Pid::from_raw(process));
-    kill(resolver.0, Signal::SIGSTOP).unwrap();
-    host.start(&[]);
-    host.answers().await;
-    let has_exited = async || std::fs::read_link(format!("/proc/{process}/exe")).err();
-    eventually("the stuck resolver has exited", has_exited).await;
-    host.finds("lookups", "stopped responding, and was replaced").await;
-    resolves(&fixture.client, "db", db.addresses[0]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_resolver_that_is_stuck_during_its_handover_is_replaced_and_reported() {
-    let mut fixture = Fixture::new().await;
-    let host = &mut fixture.testbed.hosts[0];
-    let run_dir = host.run_dir();
-    // The second resolver holds the handover's lock while it waits for the first.
-    let mut stopped = Vec::new();
-    for socket in ["dns.sock", "dns.new"] {
-        let connect = async || UnixStream::connect(run_dir.join(socket)).await.ok();
-        let peer = eventually("a resolver listens", connect).await.peer_cred().unwrap();
-        host.kill();
-        let resolver = Stopped(Pid::from_raw(peer.pid().unwrap()));
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stuck_resolver_is_replaced_and_reported_while_backends_change() {
+        let fixture = Fixture::new().await;
+        let mut old = fixture.backend(1, "old");
+        let (service, host) = (fixture.service()[0], &fixture.testbed.hosts[0]);
+        fixture.client.reaches(service, &["old"]).await;
+        let socket = UnixStream::connect(host.run_dir().join("dns.sock")).await.unwrap();
+        let resolver = Stopped(Pid::from_raw(socket.peer_cred().unwrap().pid().unwrap()));
         kill(resolver.0, Signal::SIGSTOP).unwrap();
-        stopped.push(resolver);
-        host.start(&[]);
+
+        // These records exceed the 64 KiB that the resolver's pipe holds.
+        let (runtime, sandbox) =
+            (Runtime::on(&fixture.testbed, 1), fixture.testbed.sandbox("large"));
+        let own = serde_json::json!({"capabilities": {"aliases": true}});
+        let (list, mut pod) = (runtime.list("blue", "1.0.0", own, &[]), pod("large", &sandbox));
+        let aliases: Vec<_> =
+            (0..60).map(|number| vec![format!("{number:a>60}"); 4].join(".")).collect();
+        pod.capability_args.insert("aliases".to_owned(), serde_json::json!(aliases));
+        for _ in 0..6 {
+            runtime.added(&list, &pod);
+            let is_listed =
+                async || weft(&fixture.testbed, "ps --json").contains(&aliases[0]).then_some(());
+            eventually("the record has arrived", is_listed).await;
+            runtime.del(&list, &pod);
+        }
+        let _new = fixture.backend(1, "new");
+        old.server = None;
+        fixture.client.reaches(service, &["new"]).await;
+
+        host.finds("lookups", "stopped responding, and was replaced").await;
+        resolves(&fixture.client, "web", service.ip()).await;
+        assert!(weft(&fixture.testbed, "events").contains("did not respond for 10 s"));
     }
-    host.answers().await;
-    host.finds("lookups", "stopped responding, and was replaced").await;
-    let db = fixture.testbed.container(0, "db", "blue");
-    resolves(&fixture.client, "db", db.addresses[0]).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_restart_keeps_a_stopped_peers_names_and_backends_and_the_selection() {
+        let mut fixture = Fixture::new().await;
+        let (mut near, _far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
+        let db = fixture.testbed.container(1, "db", "blue");
+        let service = fixture.service()[0];
+        fixture.client.reaches(service, &["near", "far"]).await;
+        fixture.testbed.hosts[1].stop();
+        let restart = async |fixture: &mut Fixture| {
+            let host = &mut fixture.testbed.hosts[0];
+            host.kill();
+            host.start(&[]);
+            host.answers().await;
+        };
+        restart(&mut fixture).await;
+        fixture.client.reaches(service, &["near"]).await;
+
+        restart(&mut fixture).await;
+        // The attachment returns once the new agent has updated the load balancer and the resolver.
+        let new = fixture.testbed.container(0, "new", "blue");
+        for _ in 0..30 {
+            assert_eq!(reporter::tcp(new.namespace(), service, PATIENCE).unwrap().server, "near");
+        }
+        resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
+        resolves(&fixture.client, "db", db.addresses[0]).await;
+        assert!(weft(&fixture.testbed, "ps --json").contains("\"db\""));
+        near.server = None;
+        fixture.client.reaches(service, &["far"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_that_returns_without_its_containers_does_not_revive_them() {
+        let mut fixture = Fixture::new().await;
+        let (near, far) = (fixture.backend(0, "near"), fixture.backend(1, "far"));
+        let service = fixture.service()[0];
+        fixture.client.reaches(service, &["near", "far"]).await;
+        fixture.testbed.hosts[1].kill();
+        drop(far.server);
+        far.sandbox.vanish();
+        fixture.client.reaches(service, &["near"]).await;
+
+        resolves(&fixture.client, "tasks.web", near.addresses[0]).await;
+        let dns = Client::inside(fixture.client.sandbox.namespace(), SERVER, None).unwrap();
+        let lost = format!("\"{}\"", far.addresses[0]);
+        assert!(weft(&fixture.testbed, "ps --json").contains(&lost));
+        fixture.testbed.hosts[1].start(&[]);
+        eventually("the lost backend is withdrawn", async || {
+            for _ in 0..30 {
+                let answer = dns.ask("tasks.web", PATIENCE).unwrap().expect("an answer");
+                assert_eq!(answer.addresses, [near.addresses[0]]);
+            }
+            (!weft(&fixture.testbed, "ps --json").contains(&lost)).then_some(())
+        })
+        .await;
+        fixture.client.reaches(service, &["near"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stuck_resolver_of_the_previous_agent_is_replaced_and_reported() {
+        let mut fixture = Fixture::new().await;
+        let db = fixture.testbed.container(0, "db", "blue");
+        resolves(&fixture.client, "db", db.addresses[0]).await;
+        let host = &mut fixture.testbed.hosts[0];
+        let path = host.run_dir().join("dns.sock");
+        let process = UnixStream::connect(&path).await.unwrap().peer_cred().unwrap().pid().unwrap();
+        host.kill();
+        let resolver = Stopped(Pid::from_raw(process));
+        kill(resolver.0, Signal::SIGSTOP).unwrap();
+        host.start(&[]);
+        host.answers().await;
+        let has_exited = async || std::fs::read_link(format!("/proc/{process}/exe")).err();
+        eventually("the stuck resolver has exited", has_exited).await;
+        host.finds("lookups", "stopped responding, and was replaced").await;
+        resolves(&fixture.client, "db", db.addresses[0]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resolver_that_is_stuck_during_its_handover_is_replaced_and_reported() {
+        let mut fixture = Fixture::new().await;
+        let host = &mut fixture.testbed.hosts[0];
+        let run_dir = host.run_dir();
+        // The second resolver holds the handover's lock while it waits for the first.
+        let mut stopped = Vec::new();
+        for socket in ["dns.sock", "dns.new"] {
+            let connect = async || UnixStream::connect(run_dir.join(socket)).await.ok();
+            let peer = eventually("a resolver listens", connect).await.peer_cred().unwrap();
+            host.kill();
+            let resolver = Stopped(Pid::from_raw(peer.pid().unwrap()));
+            kill(resolver.0, Signal::SIGSTOP).unwrap();
+            stopped.push(resolver);
+            host.start(&[]);
+        }
+        host.answers().await;
+        host.finds("lookups", "stopped responding, and was replaced").await;
+        let db = fixture.testbed.container(0, "db", "blue");
+        resolves(&fixture.client, "db", db.addresses[0]).await;
+    }
 }

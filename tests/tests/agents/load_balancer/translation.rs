@@ -61,45 +61,12 @@ async fn services_work_on_the_bridge_path_of_a_multicast_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_work_in_an_internal_network_over_ipv6() {
-    let testbed = Testbed::cluster_on(Underlay::V6, 2).await;
-    balances_local_and_remote_backends(testbed, &format!("{DUAL_STACK} --internal")).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_backend_reaches_itself_through_its_service() {
     let fixture = Fixture::new().await;
     let backend = without_icmp_limit(fixture.backend(0, "own"));
     for service in fixture.service() {
         backend.reaches(service, &["own"]).await;
         carries_everything(&backend, service, service.ip()).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn clients_and_backends_can_be_in_different_subnets() {
-    let subnets = "--subnet 10.83.0.0/24 --subnet 10.83.1.0/24";
-    let fixture = Fixture::on(Testbed::cluster(2).await, subnets).await;
-    let attach = |host: usize, name: &str, address: &str| {
-        let sandbox = fixture.testbed.sandbox(name);
-        let attach = ["attach", "blue", "--netns", sandbox.text(), "--name", name, "--ip", address];
-        fixture.testbed.hosts[host].weft(&attach).done();
-        let server = Some(Reporter::start(sandbox.namespace(), name, PORT));
-        without_icmp_limit(Container { server, addresses: vec![address.parse().unwrap()], sandbox })
-    };
-    let all = [attach(0, "a", "10.83.0.50"), attach(0, "b", "10.83.1.50")];
-    let _remote = [attach(1, "c", "10.83.0.60"), attach(1, "d", "10.83.1.60")];
-    for (number, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-        let service = SocketAddr::from(([10, 83, 0, 100 + number as u8], PORT));
-        weft(
-            &fixture.testbed,
-            &format!("service create {name} --network blue --ip {}", service.ip()),
-        );
-        for (client, own) in all.iter().zip(["a", "b"]) {
-            client.reaches(service, &[name]).await;
-            let seen = if own == name { service.ip() } else { client.addresses[0] };
-            carries_everything(client, service, seen).await;
-        }
     }
 }
 
@@ -144,5 +111,47 @@ async fn a_container_that_gets_a_removed_services_address_is_reached() {
     for script in [pin, format!("ip neigh del {address} dev eth0")] {
         sh(&fixture.client.sandbox, &script);
         fixture.client.reaches(service, &["next"]).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn services_work_in_an_internal_network_over_ipv6() {
+        let testbed = Testbed::cluster_on(Underlay::V6, 2).await;
+        balances_local_and_remote_backends(testbed, &format!("{DUAL_STACK} --internal")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn clients_and_backends_can_be_in_different_subnets() {
+        let subnets = "--subnet 10.83.0.0/24 --subnet 10.83.1.0/24";
+        let fixture = Fixture::on(Testbed::cluster(2).await, subnets).await;
+        let attach = |host: usize, name: &str, address: &str| {
+            let sandbox = fixture.testbed.sandbox(name);
+            let attach =
+                ["attach", "blue", "--netns", sandbox.text(), "--name", name, "--ip", address];
+            fixture.testbed.hosts[host].weft(&attach).done();
+            let server = Some(Reporter::start(sandbox.namespace(), name, PORT));
+            without_icmp_limit(Container {
+                server,
+                addresses: vec![address.parse().unwrap()],
+                sandbox,
+            })
+        };
+        let all = [attach(0, "a", "10.83.0.50"), attach(0, "b", "10.83.1.50")];
+        let _remote = [attach(1, "c", "10.83.0.60"), attach(1, "d", "10.83.1.60")];
+        for (number, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
+            let service = SocketAddr::from(([10, 83, 0, 100 + number as u8], PORT));
+            weft(
+                &fixture.testbed,
+                &format!("service create {name} --network blue --ip {}", service.ip()),
+            );
+            for (client, own) in all.iter().zip(["a", "b"]) {
+                client.reaches(service, &[name]).await;
+                let seen = if own == name { service.ip() } else { client.addresses[0] };
+                carries_everything(client, service, seen).await;
+            }
+        }
     }
 }

@@ -58,81 +58,6 @@ async fn a_piped_invitation_is_all_that_a_host_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn racing_hosts_and_restarts_do_not_exceed_an_invitations_uses() {
-    let mut testbed = with_newcomers(Testbed::cluster(1).await, 3).await;
-    let file = invite(&testbed, "two", &["--uses", "2"]);
-    testbed.hosts[0].kill();
-    accept(&testbed.hosts[1], &file).fails(1, "the issuer of invitation");
-    start(&mut testbed.hosts[0], &[]).await;
-    accept(&testbed.hosts[0], &file).fails(1, "already in cluster");
-
-    let join = |host: &Host| host.command(&["join", "--token-file", &file]).spawn().unwrap();
-    let joins: Vec<_> = testbed.hosts[1..].iter().map(join).collect();
-    let won: Vec<bool> = joins.into_iter().map(|mut join| join.wait().unwrap().success()).collect();
-    assert_eq!(won.iter().filter(|won| **won).count(), 2);
-
-    restart(&mut testbed.hosts[0]).await;
-    testbed.hosts[0].is_one_of(3).await;
-    let host = |result| &testbed.hosts[1 + won.iter().position(|won| *won == result).unwrap()];
-    accept(host(false), &file).fails(1, "already used");
-    host(true).weft(&["leave"]).done();
-    accept(host(true), &file).fails(1, "already used");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_same_host_can_repeat_an_interrupted_join() {
-    let mut testbed = with_newcomers(Testbed::cluster(1).await, 2).await;
-    let file = invite(&testbed, "one", &[]);
-    // The host gets the key, but the issuer cannot connect back to admit the host.
-    let filter = |host: &Host, verdict: &str| {
-        let chain = format!("type filter hook input priority 0; tcp dport 7950 {verdict};");
-        let reset = "table inet test {}\ndelete table inet test";
-        host.nft(&format!("{reset}\ntable inet test {{ chain input {{ {chain} }}; }}")).done();
-    };
-    filter(&testbed.hosts[1], "drop");
-    let mut join = testbed.hosts[1].command(&["join", "--token-file", &file]).spawn().unwrap();
-    eventually("the use counts", async || active(&testbed.hosts[0]).is_empty().then_some(())).await;
-    restart(&mut testbed.hosts[1]).await;
-    restart(&mut testbed.hosts[0]).await;
-    assert!(!join.wait().unwrap().success());
-
-    accept(&testbed.hosts[2], &file).fails(1, "already used");
-    accept(&testbed.hosts[1], &file).fails(1, "cannot connect to this node");
-    filter(&testbed.hosts[1], "accept");
-    accept(&testbed.hosts[1], &file).done();
-    assert_eq!(listed(&testbed.hosts[0])[0].used, 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_ended_invitation_is_refused_with_the_reason() {
-    let mut testbed = with_newcomers(Testbed::cluster(2).await, 1).await;
-    let revoked = invite(&testbed, "revoked", &[]);
-    let id = active(&testbed.hosts[0]).remove(0).id;
-    testbed.hosts[1].weft(&["invite", "rm", &id]).fails(1, "has no invitation");
-    testbed.hosts[0].weft(&["invite", "rm", &id[..6]]).done();
-    let expired = invite(&testbed, "expired", &["--ttl", "1s"]);
-    eventually("it expires", async || active(&testbed.hosts[0]).is_empty().then_some(())).await;
-
-    // The issuer misses the rotation, and its old key is still accepted.
-    let (rotated, issuer) = (invite(&testbed, "rotated", &[]), node_id(&testbed.hosts[0]).await);
-    testbed.hosts[0].kill();
-    sees_failed(&testbed.hosts[1], issuer).await;
-    testbed.hosts[1].weft(&["key", "rotate", "--force"]).done();
-    start(&mut testbed.hosts[0], &[]).await;
-    let host = &testbed.hosts[2];
-    accept(host, &rotated).fails(1, "the cluster key was rotated");
-    accept(host, &revoked).fails(1, "was revoked");
-    accept(host, &expired).fails(1, "has expired");
-
-    let orphaned = invite(&testbed, "orphaned", &[]);
-    testbed.hosts[0].weft(&["leave"]).done();
-    accept(host, &orphaned).fails(1, "does not know invitation");
-    testbed.hosts[0].weft(&["init"]).done();
-    restart(&mut testbed.hosts[0]).await;
-    accept(&testbed.hosts[2], &orphaned).fails(1, "does not know invitation");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_invitation_ages_while_its_issuer_is_down_and_is_never_revived() {
     let mut testbed = with_newcomers(Testbed::cluster(1).await, 1).await;
     let clock = Clock::make(&testbed.path("clock"));
@@ -191,37 +116,61 @@ async fn an_address_finds_an_issuer_that_has_moved() {
     testbed.hosts[1].weft(&["join", "--token-file", &file, "198.18.7.101"]).done();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_and_excess_invitations_are_refused() {
-    let testbed = with_newcomers(Testbed::cluster(1).await, 1).await;
-    let [issuer, host] = &testbed.hosts[..] else { panic!("two hosts") };
-    host.weft(&["invite"]).fails(1, "not in a cluster");
-    for flag in ["--ttl=0s", "--ttl=-1h", "--ttl=91d", "--ttl=60", "--uses=0", "--uses=4097"] {
-        assert_eq!(issuer.weft(&["invite", flag]).code, 2, "{flag}");
-    }
-    issuer.weft(&["invite", "-o", "/nonexistent/invitation"]).fails(1, "cannot write");
-    assert_eq!(listed(issuer)[0].state, InvitationState::Revoked);
-    accept(host, &token_file(&testbed, "token")).fails(2, "ADDR");
+mod tier_ci {
+    use super::*;
 
-    let file = invite(&testbed, "one", &["--ttl", "90d"]);
-    let text = std::fs::read_to_string(&file).unwrap();
-    let refused = |ran: Ran, words: &str| {
-        ran.refuses(&[words]);
-        assert!(!ran.stderr.contains(&text[50..70]), "{ran:?}");
-    };
-    refused(host.weft(&["join", text.trim()]), "is a secret");
-    refused(issuer.weft(&["invite", "rm", text.trim()]), "is a secret");
-    std::fs::write(&file, &text[..100]).unwrap();
-    refused(accept(host, &file), "incomplete or damaged");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn racing_hosts_and_restarts_do_not_exceed_an_invitations_uses() {
+        let mut testbed = with_newcomers(Testbed::cluster(1).await, 3).await;
+        let file = invite(&testbed, "two", &["--uses", "2"]);
+        testbed.hosts[0].kill();
+        accept(&testbed.hosts[1], &file).fails(1, "the issuer of invitation");
+        start(&mut testbed.hosts[0], &[]).await;
+        accept(&testbed.hosts[0], &file).fails(1, "already in cluster");
 
-    let create =
-        |ttl_seconds| Invitations(&issuer.client).create(InviteRequest { ttl_seconds, uses: 1 });
-    create(u64::MAX).await.unwrap_err();
-    for _ in 1..256 {
-        create(3600).await.unwrap();
+        let join = |host: &Host| host.command(&["join", "--token-file", &file]).spawn().unwrap();
+        let joins: Vec<_> = testbed.hosts[1..].iter().map(join).collect();
+        let won: Vec<bool> =
+            joins.into_iter().map(|mut join| join.wait().unwrap().success()).collect();
+        assert_eq!(won.iter().filter(|won| **won).count(), 2);
+
+        restart(&mut testbed.hosts[0]).await;
+        testbed.hosts[0].is_one_of(3).await;
+        let host = |result| &testbed.hosts[1 + won.iter().position(|won| *won == result).unwrap()];
+        accept(host(false), &file).fails(1, "already used");
+        host(true).weft(&["leave"]).done();
+        accept(host(true), &file).fails(1, "already used");
     }
-    issuer.weft(&["invite"]).fails(1, "256 active invitations");
-    assert_eq!(listed(issuer).len(), 256);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_ended_invitation_is_refused_with_the_reason() {
+        let mut testbed = with_newcomers(Testbed::cluster(2).await, 1).await;
+        let revoked = invite(&testbed, "revoked", &[]);
+        let id = active(&testbed.hosts[0]).remove(0).id;
+        testbed.hosts[1].weft(&["invite", "rm", &id]).fails(1, "has no invitation");
+        testbed.hosts[0].weft(&["invite", "rm", &id[..6]]).done();
+        let expired = invite(&testbed, "expired", &["--ttl", "1s"]);
+        eventually("it expires", async || active(&testbed.hosts[0]).is_empty().then_some(())).await;
+
+        // The issuer misses the rotation, and its old key is still accepted.
+        let (rotated, issuer) =
+            (invite(&testbed, "rotated", &[]), node_id(&testbed.hosts[0]).await);
+        testbed.hosts[0].kill();
+        sees_failed(&testbed.hosts[1], issuer).await;
+        testbed.hosts[1].weft(&["key", "rotate", "--force"]).done();
+        start(&mut testbed.hosts[0], &[]).await;
+        let host = &testbed.hosts[2];
+        accept(host, &rotated).fails(1, "the cluster key was rotated");
+        accept(host, &revoked).fails(1, "was revoked");
+        accept(host, &expired).fails(1, "has expired");
+
+        let orphaned = invite(&testbed, "orphaned", &[]);
+        testbed.hosts[0].weft(&["leave"]).done();
+        accept(host, &orphaned).fails(1, "does not know invitation");
+        testbed.hosts[0].weft(&["init"]).done();
+        restart(&mut testbed.hosts[0]).await;
+        accept(&testbed.hosts[2], &orphaned).fails(1, "does not know invitation");
+    }
 }
 
 mod tier_long {
@@ -255,5 +204,64 @@ mod tier_long {
         accept(&testbed.hosts[3], &used).fails(1, "already used");
         accept(&testbed.hosts[3], &unused).done();
         testbed.hosts[1].is_one_of(4).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_same_host_can_repeat_an_interrupted_join() {
+        let mut testbed = with_newcomers(Testbed::cluster(1).await, 2).await;
+        let file = invite(&testbed, "one", &[]);
+        // The host gets the key, but the issuer cannot connect back to admit the host.
+        let filter = |host: &Host, verdict: &str| {
+            let chain = format!("type filter hook input priority 0; tcp dport 7950 {verdict};");
+            let reset = "table inet test {}\ndelete table inet test";
+            host.nft(&format!("{reset}\ntable inet test {{ chain input {{ {chain} }}; }}")).done();
+        };
+        filter(&testbed.hosts[1], "drop");
+        let mut join = testbed.hosts[1].command(&["join", "--token-file", &file]).spawn().unwrap();
+        eventually("the use counts", async || active(&testbed.hosts[0]).is_empty().then_some(()))
+            .await;
+        restart(&mut testbed.hosts[1]).await;
+        restart(&mut testbed.hosts[0]).await;
+        assert!(!join.wait().unwrap().success());
+
+        accept(&testbed.hosts[2], &file).fails(1, "already used");
+        accept(&testbed.hosts[1], &file).fails(1, "cannot connect to this node");
+        filter(&testbed.hosts[1], "accept");
+        accept(&testbed.hosts[1], &file).done();
+        assert_eq!(listed(&testbed.hosts[0])[0].used, 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn invalid_and_excess_invitations_are_refused() {
+        let testbed = with_newcomers(Testbed::cluster(1).await, 1).await;
+        let [issuer, host] = &testbed.hosts[..] else { panic!("two hosts") };
+        host.weft(&["invite"]).fails(1, "not in a cluster");
+        for flag in ["--ttl=0s", "--ttl=-1h", "--ttl=91d", "--ttl=60", "--uses=0", "--uses=4097"] {
+            assert_eq!(issuer.weft(&["invite", flag]).code, 2, "{flag}");
+        }
+        issuer.weft(&["invite", "-o", "/nonexistent/invitation"]).fails(1, "cannot write");
+        assert_eq!(listed(issuer)[0].state, InvitationState::Revoked);
+        accept(host, &token_file(&testbed, "token")).fails(2, "ADDR");
+
+        let file = invite(&testbed, "one", &["--ttl", "90d"]);
+        let text = std::fs::read_to_string(&file).unwrap();
+        let refused = |ran: Ran, words: &str| {
+            ran.refuses(&[words]);
+            assert!(!ran.stderr.contains(&text[50..70]), "{ran:?}");
+        };
+        refused(host.weft(&["join", text.trim()]), "is a secret");
+        refused(issuer.weft(&["invite", "rm", text.trim()]), "is a secret");
+        std::fs::write(&file, &text[..100]).unwrap();
+        refused(accept(host, &file), "incomplete or damaged");
+
+        let create = |ttl_seconds| {
+            Invitations(&issuer.client).create(InviteRequest { ttl_seconds, uses: 1 })
+        };
+        create(u64::MAX).await.unwrap_err();
+        for _ in 1..256 {
+            create(3600).await.unwrap();
+        }
+        issuer.weft(&["invite"]).fails(1, "256 active invitations");
+        assert_eq!(listed(issuer).len(), 256);
     }
 }

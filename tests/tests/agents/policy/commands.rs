@@ -118,49 +118,6 @@ async fn a_bad_file_changes_nothing_and_gaps_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_misspelled_name_is_reported_with_the_closest_one() {
-    let fixture = Fixture::new().await;
-    let (host, hint) = (fixture.host(), "did you mean `service:db`?");
-    let test = "tests: [{from: name:intruder, to: service:dbb, port: 5432, is: denied}]";
-    let applied =
-        host.apply_policy(&format!("network: blue\nisolate: {{ingress: all}}\n{test}"), &[]);
-    assert!(applied.code == 0 && applied.stderr.contains(hint), "{applied:?}");
-    host.finds("policy", hint).await;
-    assert!(weft(host, "policy check web dbb 5432 --json").stdout.contains(hint));
-
-    host.enforce("network: blue\ndeny: [{from: service:nightly-backup, to: service:db}]");
-    host.finds_well("policy").await;
-    assert!(host.doctor().checks.iter().any(|it| it.detail.contains("the closest name is")));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn host_follows_the_addresses_of_this_node_and_of_its_peers() {
-    let fixture = Fixture::new().await;
-    let [own, peer, ..] = &fixture.testbed.hosts[..] else { panic!("two hosts") };
-    let client = fixture.testbed.container(0, "client", "blue");
-    let _servers = [own, peer].map(|host| Reporter::start(&host.namespace, "host", 7000));
-    own.enforce(
-        "network: blue\ninterfaces: all\nisolate: {egress: all}\nallow: [{from: all, to: host}]",
-    );
-    sh(&own.namespace, &format!("ip route add 203.0.113.0/24 via {}", peer.address()));
-    let add_bridge = "ip link add local0 up type bridge; ip addr add dev local0";
-    sh(&own.namespace, &format!("{add_bridge} 203.0.113.1/32"));
-    sh(&peer.namespace, &format!("{add_bridge} 203.0.113.2/32; ip addr add dev lo 203.0.113.3/32"));
-    let at = |last| ([203, 0, 113, last], 7000).into();
-    let is_closed = |last| reporter::tcp(client.namespace(), at(last), ATTEMPT).is_err();
-    for last in [1, 3] {
-        reporter::reaches(client.namespace(), at(last)).await;
-    }
-    assert!(is_closed(2), "a peer's bridge is not `host`");
-
-    // Release 0.3.0 counted all three addresses as `outside`.
-    for server in ["to: outside", "to: all, except_to: host"] {
-        own.enforce(&format!("network: blue\ndeny: [{{from: containers, {server}}}]"));
-        assert!([1, 2, 3].into_iter().all(is_closed), "{server}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_audit_needs_no_file_and_does_not_replace_the_learned_policy() {
     let fixture = Fixture::new().await;
     let (host, Fixture { web, intruder, db, .. }) = (fixture.host(), &fixture);
@@ -174,4 +131,54 @@ async fn an_audit_needs_no_file_and_does_not_replace_the_learned_policy() {
     assert!(repeated.stderr.contains("policy `blue` stays in enforce mode"), "{repeated:?}");
     reporter::tcp(web.namespace(), db.at(PORT), PATIENCE).expect("the learned connection");
     assert!(reporter::tcp(intruder.namespace(), db.at(PORT), ATTEMPT).is_err());
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_misspelled_name_is_reported_with_the_closest_one() {
+        let fixture = Fixture::new().await;
+        let (host, hint) = (fixture.host(), "did you mean `service:db`?");
+        let test = "tests: [{from: name:intruder, to: service:dbb, port: 5432, is: denied}]";
+        let applied =
+            host.apply_policy(&format!("network: blue\nisolate: {{ingress: all}}\n{test}"), &[]);
+        assert!(applied.code == 0 && applied.stderr.contains(hint), "{applied:?}");
+        host.finds("policy", hint).await;
+        assert!(weft(host, "policy check web dbb 5432 --json").stdout.contains(hint));
+
+        host.enforce("network: blue\ndeny: [{from: service:nightly-backup, to: service:db}]");
+        host.finds_well("policy").await;
+        assert!(host.doctor().checks.iter().any(|it| it.detail.contains("the closest name is")));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn host_follows_the_addresses_of_this_node_and_of_its_peers() {
+        let fixture = Fixture::new().await;
+        let [own, peer, ..] = &fixture.testbed.hosts[..] else { panic!("two hosts") };
+        let client = fixture.testbed.container(0, "client", "blue");
+        let _servers = [own, peer].map(|host| Reporter::start(&host.namespace, "host", 7000));
+        own.enforce(
+            "network: blue\ninterfaces: all\nisolate: {egress: all}\nallow: [{from: all, to: host}]",
+        );
+        sh(&own.namespace, &format!("ip route add 203.0.113.0/24 via {}", peer.address()));
+        let add_bridge = "ip link add local0 up type bridge; ip addr add dev local0";
+        sh(&own.namespace, &format!("{add_bridge} 203.0.113.1/32"));
+        sh(
+            &peer.namespace,
+            &format!("{add_bridge} 203.0.113.2/32; ip addr add dev lo 203.0.113.3/32"),
+        );
+        let at = |last| ([203, 0, 113, last], 7000).into();
+        let is_closed = |last| reporter::tcp(client.namespace(), at(last), ATTEMPT).is_err();
+        for last in [1, 3] {
+            reporter::reaches(client.namespace(), at(last)).await;
+        }
+        assert!(is_closed(2), "a peer's bridge is not `host`");
+
+        // Release 0.3.0 counted all three addresses as `outside`.
+        for server in ["to: outside", "to: all, except_to: host"] {
+            own.enforce(&format!("network: blue\ndeny: [{{from: containers, {server}}}]"));
+            assert!([1, 2, 3].into_iter().all(is_closed), "{server}");
+        }
+    }
 }

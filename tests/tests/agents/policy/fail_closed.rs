@@ -61,34 +61,6 @@ async fn a_reused_address_inherits_nothing_while_the_receivers_agent_is_dead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_without_ebpf_is_reported_and_gains_no_access() {
-    let mut fixture = Fixture::on(Testbed::cluster(3).await, 1).await;
-    let launcher = launcher_without_bpf(&fixture.testbed);
-    let third = &mut fixture.testbed.hosts[2];
-    third.stop();
-    third.install(&launcher);
-    third.start(&[]);
-    fixture.testbed.settled().await;
-    let outsider = fixture.testbed.container(2, "outsider", "blue -o weft.label.role=web");
-    outsider.sandbox.reaches(&fixture.db.addresses).await;
-    let applied = fixture.host().apply_policy(POLICY, &[]);
-    assert!(applied.code == 0 && applied.stderr.contains("`h3` cannot enforce"), "{applied:?}");
-    fixture.testbed.hosts[2].finds("policy", "are unprotected: `outsider`").await;
-    fixture.testbed.hosts[1].finds("policy", "`outsider` on `h3`").await;
-
-    // Only the receiver's host can filter these, also across its restart.
-    let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
-    let sender = Sender::start(outsider.namespace(), to, ("outsider", Duration::from_micros(100)));
-    for _ in 0..2 {
-        fixture.testbed.hosts[1].kill();
-        fixture.testbed.hosts[1].start(&[]);
-        fixture.testbed.settled().await;
-    }
-    assert!(sender.end() > 100);
-    assert_eq!(fixture.leaks(&mut sink).await, NONE);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn removed_filters_are_restored_and_a_removed_policy_leaves_none() {
     let fixture = Fixture::new().await;
     fixture.host().enforce(POLICY);
@@ -161,6 +133,39 @@ mod tier_ci {
         sink.receives("web", before + 100).await;
         assert!(denied.map(Sender::end).iter().all(|sent| *sent > 1000));
         sink.receives("web", allowed.end()).await;
+        assert_eq!(fixture.leaks(&mut sink).await, NONE);
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_without_ebpf_is_reported_and_gains_no_access() {
+        let mut fixture = Fixture::on(Testbed::cluster(3).await, 1).await;
+        let launcher = launcher_without_bpf(&fixture.testbed);
+        let third = &mut fixture.testbed.hosts[2];
+        third.stop();
+        third.install(&launcher);
+        third.start(&[]);
+        fixture.testbed.settled().await;
+        let outsider = fixture.testbed.container(2, "outsider", "blue -o weft.label.role=web");
+        outsider.sandbox.reaches(&fixture.db.addresses).await;
+        let applied = fixture.host().apply_policy(POLICY, &[]);
+        assert!(applied.code == 0 && applied.stderr.contains("`h3` cannot enforce"), "{applied:?}");
+        fixture.testbed.hosts[2].finds("policy", "are unprotected: `outsider`").await;
+        fixture.testbed.hosts[1].finds("policy", "`outsider` on `h3`").await;
+
+        // Only the receiver's host can filter these, also across its restart.
+        let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
+        let sender =
+            Sender::start(outsider.namespace(), to, ("outsider", Duration::from_micros(100)));
+        for _ in 0..2 {
+            fixture.testbed.hosts[1].kill();
+            fixture.testbed.hosts[1].start(&[]);
+            fixture.testbed.settled().await;
+        }
+        assert!(sender.end() > 100);
         assert_eq!(fixture.leaks(&mut sink).await, NONE);
     }
 }
