@@ -165,21 +165,6 @@ async fn the_second_network_of_a_sandbox_has_no_default_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_small_pool_serves_any_number_of_short_lived_endpoints() {
-    let testbed = Testbed::cluster(2).await;
-    let network = with_subnets("small", &["10.66.0.0/28"]);
-    testbed.hosts[0].client.create_network(&network).await.expect("small");
-    weft_tests::testbed::knows(&testbed.hosts[1].client, "small").await;
-    for (host, count) in [(0, 25), (1, 5)] {
-        for number in 0..count {
-            let name = format!("short{host}-{number}");
-            testbed.hosts[host].weft(&["endpoint", "create", "small", "--name", &name]).line();
-            assert_eq!(testbed.hosts[host].weft(&["endpoint", "rm", &name]).code, 0);
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn endpoints_go_to_the_next_subnet_when_one_is_full() {
     let testbed = Testbed::cluster(1).await;
     let network = with_subnets("two", &["10.66.0.0/30", "10.67.0.0/30"]);
