@@ -1,27 +1,24 @@
-//! A hundred real agents on one machine.
+//! Many real agents on one machine.
 
 use futures_util::future::join_all;
 use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Testbed, Underlay, addresses, knows};
 
-const HOSTS: usize = 100;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_agents_form_one_cluster_and_a_write_reaches_all() {
+async fn form_cluster_and_write(hosts: usize) {
     let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..HOSTS {
+    for _ in 0..hosts {
         testbed.add_host().await;
     }
     testbed.acquaint().await;
     testbed.found(&[]).await;
-    let network = testbed.hosts[57].client.create_network(&NetworkCreate::named("blue")).await;
-    let network = network.expect("blue");
+    let writer = &testbed.hosts[hosts / 2];
+    let network = writer.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let known = testbed.hosts.iter().map(|host| knows(&host.client, "blue"));
     for there in join_all(known).await {
         assert_eq!(there.id, network.id);
     }
     let mut places = Vec::new();
-    for host in [0, 33, 66, HOSTS - 1] {
+    for host in [0, hosts / 3, hosts * 2 / 3, hosts - 1] {
         let (sandbox, endpoint) = testbed.attach(host, "blue", &format!("e{host}")).await;
         places.push((sandbox, addresses(&endpoint)));
     }
@@ -31,4 +28,21 @@ async fn a_hundred_agents_form_one_cluster_and_a_write_reaches_all() {
         }
     }
     testbed.ends_clean().await;
+}
+
+/// Twelve nodes are more than the seven that can be voters.
+#[tokio::test(flavor = "multi_thread")]
+async fn twelve_agents_form_one_cluster_and_a_write_reaches_all() {
+    form_cluster_and_write(12).await;
+}
+
+mod tier_long {
+    use super::*;
+
+    /// Needs an otherwise idle machine. All agents share its cores, and each must store and accept
+    /// the new network within the 5 s timeout of a proposal.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_hundred_agents_form_one_cluster_and_a_write_reaches_all() {
+        form_cluster_and_write(100).await;
+    }
 }
