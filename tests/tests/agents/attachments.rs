@@ -1,8 +1,9 @@
 //! CNI attachments, tested through the agent's control socket.
 
+mod bandwidth;
+
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::IpAddr;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 use std::time::Duration;
@@ -12,16 +13,14 @@ use tokio::time::Instant;
 use weft_agent::client::{Called, Client, ClientError};
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
-    AttachmentResource, Bandwidth, ControlError, ErrorKind, IpamPool, ListFilter, NetworkCreate,
+    AttachmentResource, ControlError, ErrorKind, IpamPool, ListFilter, NetworkCreate,
 };
 use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Connection, Namespace, link};
-use weft_overlay::op::Rates;
-use weft_tests::testbed::{Host, Kernel, Sandbox, Testbed, addresses, eventually, with_subnets};
+use weft_overlay::netlink::{Connection, link};
+use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually, with_subnets};
 
 const POOL: &str = "10.64.0.0/24";
 const LIST: &str = "pods";
-const PORT: u16 = 5001;
 
 fn blue() -> NetworkCreate {
     with_subnets("blue", &[POOL])
@@ -397,31 +396,6 @@ async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_delet
         .await;
 }
 
-/// Sends from one sandbox to another for one second; returns the received bits per second.
-async fn throughput(from: &Sandbox, to: &Sandbox, address: IpAddr) -> f64 {
-    let (listener, stream) = (
-        run_in(to.namespace(), || TcpListener::bind((address, PORT))).expect("the namespace"),
-        SocketAddr::new(address, PORT),
-    );
-    let listener = listener.expect("a port");
-    let stream = run_in(from.namespace(), || TcpStream::connect(stream)).expect("the namespace");
-    let mut stream = stream.expect("a connection");
-    let (mut accepted, _) = listener.accept().expect("the connection");
-    let sending = tokio::task::spawn_blocking(move || {
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(1) && stream.write_all(&[0; 8192]).is_ok() {}
-    });
-    let received = tokio::task::spawn_blocking(move || {
-        let (begun, mut bytes, mut buffer) = (Instant::now(), 0_usize, vec![0; 1 << 16]);
-        while let Ok(count @ 1..) = accepted.read(&mut buffer) {
-            bytes += count;
-        }
-        8.0 * bytes as f64 / begun.elapsed().as_secs_f64()
-    });
-    sending.await.expect("it was sent");
-    received.await.expect("it was received")
-}
-
 /// Adds containers concurrently; returns the duration of each ADD in microseconds.
 async fn add_all(host: &Host, boxes: &[Sandbox]) -> Vec<u128> {
     let mut tasks = JoinSet::new();
@@ -468,73 +442,6 @@ mod tier_ci {
             host.client.status().await.expect("status").counters["kernel_operations_failed"],
             0
         );
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn bandwidth_limits_apply_only_to_the_limited_container() {
-        const RATE: u64 = 20_000_000;
-        let testbed = Testbed::cluster(2).await;
-        let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
-        let boxes = ["slow", "free", "far"].map(|name| testbed.sandbox(name));
-        let [slow, free, far] = &boxes;
-        let rates = Bandwidth { ingress_rate: RATE, egress_rate: RATE, ..Bandwidth::default() };
-        let limited = AttachmentAdd { bandwidth: Some(rates), ..add("slow", slow) };
-        let limited = added(host, &limited).await;
-        let unlimited = added(host, &add("free", free)).await;
-        let far_end = added(other, &add("far", far)).await;
-        let of = |one: &AttachmentResource| addresses(&one.endpoint)[0];
-        slow.reaches(&[of(&unlimited), of(&far_end)]).await;
-        let wanted = RATE as f64;
-        let near_it = |what: &str, seen: f64| {
-            eprintln!("{what}: {:.1} Mbit/s", seen / 1e6);
-            assert!((0.3 * wanted..1.7 * wanted).contains(&seen), "{what}: {seen}");
-        };
-        near_it("to the limited one", throughput(free, slow, of(&limited)).await);
-        near_it("from the limited one", throughput(slow, free, of(&unlimited)).await);
-        near_it("from the limited one, over the tunnel", throughput(slow, far, of(&far_end)).await);
-        let between = throughput(free, far, of(&far_end)).await;
-        assert!(between > 5.0 * wanted, "the others: {between}");
-
-        // The agent restores the device that limits bandwidth after the device is deleted manually.
-        let kernel = host.kernel().await;
-        let shapers = |kernel: &Kernel| -> Vec<String> {
-            kernel.observed.namespaces.values().flat_map(|there| there.shapers.clone()).collect()
-        };
-        let [shaper] = &shapers(&kernel)[..] else { panic!("one shaper: {kernel:?}") };
-        let mut rates = kernel.observed.namespaces.values().flat_map(|there| there.rates.values());
-        let both = Some(RATE / 8);
-        assert_eq!(
-            rates.next(),
-            Some(&Rates { ingress: both, egress: both }),
-            "as it is read back"
-        );
-        let network = host.run_dir().join("netns").join(&kernel.pins[0]);
-        let network = Namespace::open(network).expect("the network's namespace");
-        let mut connection = Connection::open(&network).await.expect("netlink");
-        link::remove(&mut connection, shaper).await.expect("it goes");
-        drop(connection);
-        eventually("the limits are repaired", async || {
-            let status = host.client.status().await.ok()?;
-            status.counters.get("repaired_limits_missing").filter(|count| **count == 1).map(drop)
-        })
-        .await;
-        near_it("from the limited one, repaired", throughput(slow, free, of(&unlimited)).await);
-        let namespaces = host.kernel().await.observed.namespaces;
-        let port = namespaces.values().flat_map(|there| there.rates.keys()).next().expect("a port");
-        let filter = ["filter", "del", "dev", port, "ingress"];
-        let removed = run_in(&network, || Command::new("tc").args(filter).status());
-        assert!(removed.expect("the namespace").expect("tc runs").success());
-        eventually("the redirect filter is repaired", async || {
-            let status = host.client.status().await.ok()?;
-            status.counters.get("repaired_limits_missing").filter(|count| **count == 2).map(drop)
-        })
-        .await;
-        near_it(
-            "from the limited one, redirect repaired",
-            throughput(slow, free, of(&unlimited)).await,
-        );
-        gone(host, "slow").await;
-        assert!(shapers(&host.kernel().await).is_empty());
     }
 }
 
