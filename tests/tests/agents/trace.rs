@@ -364,8 +364,8 @@ mod tier_long {
         let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
         let either = ["h1", "h2"];
         let nft = |rules: &str| fixture.testbed.hosts[1].run("nft", &[rules]);
-        let wall = "add table inet wall { chain in { type filter hook input priority 0; udp dport 4789 \
-                    drop; }; }";
+        let wall = "add table inet wall { chain in { type filter hook input priority 0; \
+                    udp dport 4789 drop; }; }";
         fixture.reports(&either, "underlay", || nft(wall)).await;
         nft("delete table inet wall");
         fixture.reports(&either, "underlay", || fixture.testbed.cut(&[Cut::Longer(1, 1400)])).await;

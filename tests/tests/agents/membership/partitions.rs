@@ -150,7 +150,8 @@ mod tier_long {
         // Gives the second node a share of the VNIs.
         weft(&hosts[1], "network create spare").done();
         split(&testbed).await;
-        let policy = "network: blue\nisolate: {ingress: name:db}\nallow: [{from: all, to: name:db, ports: 80}]";
+        let policy = "network: blue\nisolate: {ingress: name:db}\n\
+                      allow: [{from: all, to: name:db, ports: 80}]";
         let (mut sides, mut databases) = (Vec::new(), Vec::new());
         for (index, host) in hosts.iter().enumerate() {
             weft(host, &format!("network create blue --subnet 10.7{index}.0.0/24")).done();

@@ -26,7 +26,8 @@ mod tier_long {
                  {more}networks:\n  blue:\n    external: true\n"
             )
         };
-        let serve = "    restart: always\n    command: sh -c 'echo up >/index.html; httpd -p 81; httpd -f'\n";
+        let serve = "    restart: always\n    command: sh -c 'echo up >/index.html; \
+                     httpd -p 81; httpd -f'\n";
         let projects = [
             project(&docker, 0, "shop", &file("db", serve)),
             project(&docker, 1, "shop", &file("web", "")),
