@@ -21,7 +21,7 @@ pub(super) struct Fault {
     pub(super) check: &'static str,
 }
 
-/// The combination that `make ci` runs.
+/// The combination that runs without `WEFT_HOSTS`.
 pub(super) const COMBINED: &str = "ipv6+vpn+firewalld+bans+resolved";
 /// The combinations that `WEFT_HOSTS=all` runs.
 pub(super) const ALL: &str = "ipv6 ipv6+firewalld firewalld+zones ipv6+ufw+bans ufw+reject \
