@@ -15,7 +15,7 @@ setup: ## install the build and test dependencies (Debian or Ubuntu, as root)
 	@scripts/setup
 
 demo: setup ## run three agents on three simulated hosts and send traffic between them
-	@scripts/progress "building weft" $(CARGO) build --profile demo --locked --package weft-agent --bin weft
+	@scripts/progress "building weft" $(CARGO) build --config .cargo/program-only.toml --profile demo --locked --package weft-agent --bin weft
 	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/demo/weft lab run
 
 image: ## build the agent's Docker image, weft:latest
@@ -46,16 +46,16 @@ lint: ## check formatting, clippy, docs, the public API, shell scripts and eBPF 
 
 SEEDS ?= 0..10000
 sim: ## run the cluster simulator over a range of seeds: SEEDS=0..10000, ARGS=--json (docs/contributing/testing.md)
-	@$(CARGO) run --release --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
+	@$(CARGO) run --profile simulator --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
 
 SCHEDULES ?= 100000
 ipam: ## simulate address allocation with random schedules: SCHEDULES=100000 (docs/contributing/testing.md)
-	@WEFT_IPAM_SCHEDULES=$(SCHEDULES) $(CARGO) test --release --locked -p weft-ipam --lib -- --nocapture no_schedule_binds_twice | tail -4
+	@WEFT_IPAM_SCHEDULES=$(SCHEDULES) $(CARGO) test --profile simulator --locked -p weft-ipam --lib -- --nocapture no_schedule_binds_twice | tail -4
 
 MINUTES ?= 60
 soak: setup ## run real agents under churn and faults, and track their resource use: MINUTES=60, ARGS=--json
-	@scripts/progress "building weft and the soak test (release)" $(CARGO) build --release --locked --features weft-tests/tools --bin weft --bin soak
-	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/release/soak --minutes $(MINUTES) $(ARGS)
+	@weft=$$(scripts/progress "building weft (release)" scripts/static)
+	WEFT_BIN=$$weft $(CARGO) run --profile unwinding --locked -p weft-tests --features tools --bin soak -- --minutes $(MINUTES) $(ARGS)
 
 ENGINES ?= 26 28
 engines: setup ## run the Docker tests against other Docker Engine versions: ENGINES="26 28"

@@ -65,3 +65,42 @@ pub(crate) fn catch_expected<T: Send + 'static>(
     // In a program without the hook, the thread unwinds and drops its senders.
     Ok(result.recv().ok().flatten())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    const IS_CHILD: &str = "WEFT_TEST_PANIC_CHILD";
+
+    /// Stands for the abort of a build that cannot unwind.
+    struct AbortOnUnwind;
+
+    impl Drop for AbortOnUnwind {
+        fn drop(&mut self) {
+            std::process::abort();
+        }
+    }
+
+    fn panic_without_unwinding(message: &str) {
+        let _guard = AbortOnUnwind;
+        panic!("{message}");
+    }
+
+    /// The hook applies to the whole process, so the test runs itself as a child process.
+    #[test]
+    fn only_an_unexpected_panic_ends_the_process_and_none_unwinds() {
+        if std::env::var_os(IS_CHILD).is_some() {
+            install_hook();
+            assert_eq!(catch_expected(|| panic_without_unwinding("first")).unwrap(), None);
+            assert_eq!(catch_expected(|| 7).unwrap(), Some(7));
+            panic_without_unwinding("second");
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--nocapture", "only_an_unexpected_panic"]).env(IS_CHILD, "1");
+        let output = child.output().unwrap();
+        assert_eq!(output.status.code(), Some(COMMAND_EXIT_CODE), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("\nsecond\n"), "{output:?}");
+    }
+}

@@ -1,9 +1,9 @@
 //! Measures the replicated store against its performance targets, in virtual time.
 //!
 //! Each scenario runs the production database in a simulated cluster and records samples. The
-//! samples of all seeds are evaluated together. `cargo run --release -p weft-sim --bin targets`
-//! runs the full sweep, and `tests/simulation/targets.rs` a short one with the targets as
-//! assertions.
+//! samples of all seeds are evaluated together. `tests/simulation/targets.rs` runs a short sweep,
+//! with the targets as assertions. For the full sweep, run
+//! `cargo run --profile simulator -p weft-sim --bin targets`.
 
 mod bounds;
 mod burst;

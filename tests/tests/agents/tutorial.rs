@@ -5,7 +5,7 @@ use std::process::Command;
 use weft_tests::testbed::weft_binary;
 
 const GUIDE: &str = include_str!("../../../docs/guides/namespaces.md");
-/// Replaces the guide's build step, and hides the host's directories that the guide writes to.
+/// Replaces the guide's installation step, and hides the host's directories that the guide writes to.
 const PROLOGUE: &str = r#"
 mount -t tmpfs tmpfs /usr/local/bin
 install -m 755 "$0" /usr/local/bin/weft
@@ -20,7 +20,7 @@ fn lines_of_blocks(language: &str) -> impl Iterator<Item = &'static str> {
 #[test]
 fn namespace_tutorial_works_as_pasted() {
     let commands: Vec<_> =
-        lines_of_blocks("sh\n").filter(|line| !line.starts_with("cargo build")).collect();
+        lines_of_blocks("sh\n").filter(|line| !line.contains("target/demo/")).collect();
     let output = Command::new("timeout")
         .args(["--signal=KILL", "300", "unshare", "--mount", "--net", "--pid", "--mount-proc"])
         .args(["--kill-child", "bash", "-ec", &format!("{PROLOGUE}{}", commands.join("\n"))])

@@ -1,5 +1,5 @@
 //! Asserts the replicated store's performance targets over a few seeds, in virtual time. The full
-//! sweep is `cargo run --release -p weft-sim --bin targets`.
+//! sweep is `cargo run --profile simulator -p weft-sim --bin targets`.
 
 use weft_sim::targets::{Finding, SCENARIOS, Tally, Verdict};
 
