@@ -1,4 +1,4 @@
-//! Sorted maps and sets that compile to little code.
+//! Maps, sets and a sort that compile to little code.
 //!
 //! The compiler generates a collection's code again for each element type. [`SortedMap`] and
 //! [`SortedSet`] need a fraction of the code of the standard library's B-trees, and have the same
@@ -9,8 +9,10 @@
 pub mod map;
 mod serialization;
 pub mod set;
+mod sort;
 #[cfg(test)]
 mod tests;
 
 pub use map::SortedMap;
 pub use set::SortedSet;
+pub use sort::SharedSort;

@@ -1,4 +1,4 @@
-//! Compares the collections with the standard library's B-trees.
+//! Compares the collections with the standard library's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::map::CHUNK_MAX;
-use crate::{SortedMap, SortedSet};
+use crate::{SharedSort, SortedMap, SortedSet};
 
 /// Enough keys for many chunks, and few enough for operations to meet existing keys.
 const KEYS: u16 = 8 * CHUNK_MAX as u16;
@@ -143,6 +143,14 @@ proptest! {
         }
         assert_same_encoding(&map, &reference);
         assert_eq!(from_both_ends(map.into_iter()), from_both_ends(reference.into_iter()));
+    }
+
+    #[test]
+    fn the_shared_sort_is_stable(mut ours in vec((0..20_u8, any::<u32>()), 0..100)) {
+        let mut reference = ours.clone();
+        reference.sort_by_key(|(key, _)| *key);
+        ours.shared_sort_by_key(|(key, _)| *key);
+        assert_eq!(ours, reference);
     }
 
     #[test]

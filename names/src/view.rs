@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
+use weft_collections::SharedSort;
 
 use crate::zone::InNetwork;
 
@@ -138,7 +139,7 @@ impl View {
     /// network namespace.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.networks.extend_from_slice(&other.networks);
-        self.networks.sort_by_key(|network| network.rank);
+        self.networks.shared_sort_by_key(|network| network.rank);
         self.is_internal &= other.is_internal;
         self.has_own_servers |= other.has_own_servers;
         if other.inspection == Inspection::Pending {

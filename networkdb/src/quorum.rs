@@ -17,6 +17,7 @@ mod rules;
 use std::collections::{BTreeSet, VecDeque};
 
 use weft_api::NodeId;
+use weft_collections::SharedSort;
 
 pub use decision::{Change, Decision, Epoch, Evidence};
 pub use history::History;
@@ -68,7 +69,7 @@ impl Quorum {
     /// Starts from the stored decisions, in any order, and the stored vote.
     pub fn new(node: NodeId, mut decisions: Vec<Decision>, vote: Option<Vote>) -> Self {
         let mut history = History::default();
-        decisions.sort_by_key(|decision| decision.epoch);
+        decisions.shared_sort_by_key(|decision| decision.epoch);
         for decision in decisions {
             history.push(decision);
         }

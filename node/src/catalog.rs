@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, Mac, NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_names::{ContainerRecord, Update};
 use weft_policy::Labels;
 
@@ -199,7 +199,7 @@ impl Catalog {
             let changed = differences(&old.containers, &new.containers).into_iter();
             changes.extend(changed.map(|endpoint| (id, endpoint, self.container(id, endpoint))));
         }
-        changes.sort_by_key(|(.., container)| container.is_none());
+        changes.shared_sort_by_key(|(.., container)| container.is_none());
         changes
     }
 

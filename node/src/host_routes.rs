@@ -8,6 +8,7 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
+use weft_collections::SharedSort;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 
 use crate::Node;
@@ -90,7 +91,7 @@ fn decode(bytes: &[u8]) -> Result<HostRoutes, JoinError> {
 pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Vec<IpNetwork> {
     let widest = |prefixes: BTreeSet<IpNetwork>, most: usize| {
         let mut prefixes: Vec<_> = prefixes.into_iter().filter(|one| one.prefix() > 0).collect();
-        prefixes.sort_by_key(|prefix| (prefix.prefix(), *prefix));
+        prefixes.shared_sort_by_key(|prefix| (prefix.prefix(), *prefix));
         prefixes.truncate(most);
         prefixes.sort();
         prefixes

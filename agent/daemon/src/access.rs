@@ -16,6 +16,7 @@ use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_api::access::Publication;
 use weft_api::control::{ControlError, ServiceResource};
 use weft_api::{Definition, EndpointId, NetworkId};
+use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
 
 use crate::control::{AccessApi, Answer, NetworkRef};
@@ -260,7 +261,9 @@ impl AccessApi for HostAccess {
             all.collect::<Vec<_>>()
         });
         let mut all = all.await?;
-        all.sort_by(|one, other| (&one.network, &one.node).cmp(&(&other.network, &other.node)));
+        all.shared_sort_by(|one, other| {
+            (&one.network, &one.node).cmp(&(&other.network, &other.node))
+        });
         Ok(all)
     }
 

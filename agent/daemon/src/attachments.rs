@@ -17,7 +17,7 @@ use weft_api::control::{
     NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
-use weft_collections::SortedSet;
+use weft_collections::{SharedSort, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
 
@@ -217,7 +217,9 @@ impl Attachments {
             all.filter_map(|(endpoint, _)| attachment_of(endpoint)).collect::<Vec<_>>()
         });
         let mut found = found.await?;
-        found.sort_by(|a, b| (&a.endpoint.network, &a.key).cmp(&(&b.endpoint.network, &b.key)));
+        found.shared_sort_by(|a, b| {
+            (&a.endpoint.network, &a.key).cmp(&(&b.endpoint.network, &b.key))
+        });
         Ok(found)
     }
 

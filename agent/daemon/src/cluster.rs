@@ -12,7 +12,7 @@ use weft_api::control::{
     LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
 use weft_api::{Definition, EndpointId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_node::endpoints::{End, EndpointCommand};
 
@@ -189,7 +189,7 @@ impl Cluster {
                     encrypted: None,
                 });
                 let mut members: Vec<MemberResource> = known.chain(by_id_alone).collect();
-                members.sort_unstable_by_key(|member| member.id);
+                members.shared_sort_by_key(|member| member.id);
                 members
             })
             .await

@@ -3,6 +3,7 @@
 use weft_agent_client::views::ContainerView;
 use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_collections::SharedSort;
 use weft_names::InNetwork;
 use weft_networkdb::MemberState;
 use weft_node::Node;
@@ -30,7 +31,7 @@ pub(crate) async fn list_containers(
             let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
             found.retain(|one| is_called(one, &name));
         }
-        found.sort_by(|one, other| {
+        found.shared_sort_by(|one, other| {
             (&one.network, &one.name, &one.host).cmp(&(&other.network, &other.name, &other.host))
         });
         found

@@ -11,6 +11,7 @@ use weft_api::control::{
     ListFilter, SandboxId,
 };
 use weft_api::{Definition, EndpointId};
+use weft_collections::SharedSort;
 use weft_node::endpoints::{
     AddressPlan, Container, CreateEndpoint, End, Endpoint, EndpointCommand, FamilyPolicy, Leave,
 };
@@ -89,8 +90,9 @@ impl Endpoints {
             all.all().filter(is_listed).map(Endpoint::resource).collect::<Vec<_>>()
         });
         let mut endpoints = listed.await?;
-        endpoints
-            .sort_by(|one, other| (&one.network, &one.name).cmp(&(&other.network, &other.name)));
+        endpoints.shared_sort_by(|one, other| {
+            (&one.network, &one.name).cmp(&(&other.network, &other.name))
+        });
         Ok(endpoints)
     }
 

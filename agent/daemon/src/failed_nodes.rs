@@ -3,7 +3,7 @@
 use weft_agent_client::failed_nodes::{self, Capacity, FailedNode, FailedNodes};
 use weft_agent_client::quorum::RECONNECT;
 use weft_api::{NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockWant, Error, Holding, Space};
 use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
@@ -92,7 +92,7 @@ fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
     let most = pools.into_iter().filter(|(_, (held, size))| *held > size / 2);
     let most_of = most.filter_map(|(space, counts)| describe(node, space, counts)).collect();
     let mut nodes: Vec<FailedNode> = nodes.into_values().collect();
-    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    nodes.shared_sort_by(|one, other| one.name.cmp(&other.name));
     FailedNodes { nodes, total, most_of, needs_force: needs_force(node) }
 }
 

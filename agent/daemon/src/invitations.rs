@@ -9,7 +9,7 @@ use weft_agent_client::invitations::{
 use weft_agent_client::token::{Invitation, InvitationId};
 use weft_api::control::ControlError;
 use weft_api::{Space, Write};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_networkdb::{Fingerprint, Key};
 
 /// Inactive invitations stay until this limit is reached, so that their errors give the reason.
@@ -159,7 +159,7 @@ impl Ledger {
     pub(crate) fn list(&mut self, conditions: Conditions) -> Vec<InvitationResource> {
         self.expire(conditions);
         let mut records: Vec<&Record> = self.records.values().collect();
-        records.sort_by_key(|record| record.created_s);
+        records.shared_sort_by_key(|record| record.created_s);
         records.into_iter().map(|record| record.resource(conditions.now_s)).collect()
     }
 

@@ -11,6 +11,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_api::control::EventQuery;
+use weft_collections::SharedSort;
 use weft_node::endpoints::Endpoint;
 
 /// The file size, in bytes, at which the journal is rotated: the current file replaces the older
@@ -194,7 +195,7 @@ impl Files {
         let lines = lines.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
         let events = lines.filter_map(|line| serde_json::from_slice(&line).ok());
         let mut events: Vec<Event> = events.filter(|event: &Event| event.matches(query)).collect();
-        events.sort_by_key(|event| event.at_ms);
+        events.shared_sort_by_key(|event| event.at_ms);
         events
     }
 }

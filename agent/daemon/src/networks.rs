@@ -12,6 +12,7 @@ use weft_api::control::{
 };
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
+use weft_collections::SharedSort;
 use weft_networkdb::{ClaimError, Outcome};
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::ICC_OPTION;
@@ -72,7 +73,7 @@ impl Networks {
             matching.map(|definition| resource(node, definition)).collect::<Vec<_>>()
         });
         let mut networks = listed.await?;
-        networks.sort_by(|one, other| one.name.cmp(&other.name));
+        networks.shared_sort_by(|one, other| one.name.cmp(&other.name));
         Ok(networks)
     }
 

@@ -15,6 +15,7 @@ use weft_agent_client::policy::{
 use weft_agent_client::text::nearest;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
+use weft_collections::SharedSort;
 use weft_node::Node;
 use weft_node::policies::{self, Version};
 use weft_policy::{Prediction, ScopedPolicy};
@@ -129,7 +130,9 @@ impl PolicyApi for Policies {
             summaries.chain(waiting).collect::<Vec<_>>()
         });
         let mut all = summaries.await?;
-        all.sort_by(|one, other| (&one.network, &one.name).cmp(&(&other.network, &other.name)));
+        all.shared_sort_by(|one, other| {
+            (&one.network, &one.name).cmp(&(&other.network, &other.name))
+        });
         Ok(all)
     }
 

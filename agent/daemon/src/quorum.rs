@@ -4,6 +4,7 @@ use std::fmt;
 
 use weft_agent_client::quorum::{AutomaticRemoval, QuorumNode, QuorumStatus};
 use weft_api::NodeId;
+use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_networkdb::quorum::VOTERS_MIN;
 use weft_node::Node;
@@ -48,7 +49,7 @@ pub(crate) fn status(node: &Node) -> QuorumStatus {
         swarm_node: SwarmIdentity::of(node, member.id).map(|identity| identity.node),
     });
     let mut nodes: Vec<QuorumNode> = members.collect();
-    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    nodes.shared_sort_by(|one, other| one.name.cmp(&other.name));
     let automatic_removal = if voters.is_empty() {
         AutomaticRemoval::Disabled
     } else if !quorum.has_majority {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 
 use crate::cli::FlowsArgs;
 use crate::commands::output::{self, printable};
@@ -33,7 +33,7 @@ pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
     }
     let mut printed = SortedMap::new();
     loop {
-        flows.items.sort_by_key(|flow| flow.last_ms);
+        flows.items.shared_sort_by_key(|flow| flow.last_ms);
         for flow in flows.items.iter().filter(|it| printed.get(&it.key) < Some(&it.last_ms)) {
             if args.output.json {
                 output::json_line(flow)?;

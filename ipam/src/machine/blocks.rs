@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
+use weft_collections::SharedSort;
 
 use super::inherit::VERSIONS_PER_DECISION;
 use super::range_requests::{Span, Target};
@@ -234,7 +235,7 @@ fn open(pool: &Pool, avoid: &[IpNetwork]) -> Vec<(u128, u128)> {
     }
     let mut ranges = complement(low, high, &closed);
     if ranges.len() > ASK_RANGES_MAX {
-        ranges.sort_by_key(|&(l, h)| std::cmp::Reverse(width(l, h)));
+        ranges.shared_sort_by_key(|&(l, h)| std::cmp::Reverse(width(l, h)));
         ranges.truncate(ASK_RANGES_MAX);
         ranges.sort_unstable();
     }

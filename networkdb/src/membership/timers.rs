@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use foca::Timer;
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 
 use crate::membership::identity::Identity;
 
@@ -37,7 +37,7 @@ impl Timers {
             let ((at, _), timer) = entry.remove_entry();
             due.push((at, timer));
         }
-        due.sort_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.cmp(y)));
+        due.shared_sort_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.cmp(y)));
         due
     }
 

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SharedSort;
 
 use super::Sync;
 use super::message::{Message, Relay, Rest, WireFact};
@@ -234,7 +235,7 @@ impl Sync {
         let mut facts = self.facts.pick(keys);
         // Send the records that mark nodes as removed last. Such a record may be about this node,
         // and the receiver then accepts nothing more from this node.
-        facts.sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
+        facts.shared_sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
         if rest == Rest::More {
             facts.retain(|fact| member_gone(fact.kind, &fact.subject) != Some(self.node));
         }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 
 use super::ranges::Ranges;
 use super::record::{EntryKey, Record};
@@ -278,7 +278,7 @@ impl Log {
         let span = blank.from + 1..=blank.to;
         let mut held: Vec<_> =
             self.live.iter().filter(|(_, held)| span.contains(&held.seq)).collect();
-        held.sort_unstable_by_key(|(_, held)| held.seq);
+        held.shared_sort_by_key(|(_, held)| held.seq);
         let (mut open, mut bytes) = (blank.clone(), 0);
         for (at, held) in held {
             let record = to_record(at, held);

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_names::{TASKS, service_of_task};
 use weft_networkdb::FactError;
 use weft_policy::Binding;
@@ -96,7 +96,7 @@ pub fn replace(
     mut services: Vec<SwarmService>,
     now: Instant,
 ) -> Result<(), FactError> {
-    services.sort_by(|one, other| one.name.cmp(&other.name));
+    services.shared_sort_by(|one, other| one.name.cmp(&other.name));
     let mut wanted = SortedMap::<u8, Vec<SwarmService>>::new();
     for service in services {
         let bucket = xxh3_64(service.name.as_bytes()).to_le_bytes()[0] % BUCKETS;

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use weft_api::control::ControlError;
 use weft_api::{Definition, Subnet};
+use weft_collections::SharedSort;
 
 use crate::IPAM;
 
@@ -192,7 +193,7 @@ fn segments(definition: &Definition) -> VecDeque<Vec<Subnet>> {
         }
     }
     for segment in &mut segments {
-        segment.sort_by_key(|subnet| subnet.pool.is_ipv6());
+        segment.shared_sort_by_key(|subnet| subnet.pool.is_ipv6());
     }
     segments
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, EndpointId, NodeId};
-use weft_collections::SortedSet;
+use weft_collections::{SharedSort, SortedSet};
 use weft_planner::access::HOST_LINK_ADDRESSES;
 use weft_policy::{Identity, Member, Topology};
 
@@ -61,7 +61,7 @@ impl TopologySource {
             });
             members.append(&mut group);
         }
-        members.sort_by_key(|member| member.endpoint);
+        members.shared_sort_by_key(|member| member.endpoint);
         let services = self.network.services().iter().map(|one| one.name.name.clone()).collect();
         Topology { pools: self.pools.clone(), hosts: self.hosts.clone(), members, services }
     }

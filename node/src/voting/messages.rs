@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
+use weft_collections::SharedSort;
 use weft_networkdb::quorum;
 
 use super::IDLE_INTERVAL;
@@ -80,7 +81,7 @@ impl Node {
             .filter(|(node, _)| self.declaration_of(*node).forget_after_seconds.is_some())
             .map(|(node, duration)| (node, duration.as_secs()))
             .collect();
-        failures.sort_by_key(|(_, seconds)| Reverse(*seconds));
+        failures.shared_sort_by_key(|(_, seconds)| Reverse(*seconds));
         failures.truncate(quorum::TARGETS_MAX);
         if !failures.is_empty() {
             let message = Message::Failures(failures);

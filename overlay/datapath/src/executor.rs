@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use weft_api::EndpointId;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
@@ -150,7 +150,7 @@ impl Executor {
         if ops.iter().any(repair::changes_egress) {
             self.adapt_to_host().await;
         }
-        failures.sort_by_key(|(position, _)| *position);
+        failures.shared_sort_by_key(|(position, _)| *position);
         failures
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 
 use super::layer;
 use super::raw_value::RawValue;
@@ -37,7 +37,7 @@ pub(super) fn read(path: &Path, text: &str) -> Result<(Layer, Limits), ConfigErr
     let (mut layer, mut limits) = (Layer::default(), Limits::default());
     let mut seen = SortedMap::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
-    entries.sort_by_key(|(key, _)| key.span().start);
+    entries.shared_sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {
         let (at, written) = (key.span().start, key.get_ref().as_ref());
         let folded = written.to_lowercase().replace('-', "_");

@@ -6,6 +6,7 @@ mod cluster;
 mod endpoint;
 mod event;
 mod invitation;
+mod methods;
 mod network;
 mod policy;
 mod quorum;
@@ -18,13 +19,13 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get, post, put};
 use weft_api::control::ControlError;
 
 use crate::control::extract::BodyBytes;
 use crate::control::respond::Refusal;
 use crate::control::server::Context;
 use crate::control::starting::{Started, gate};
+use methods::{delete, get, post, put};
 
 /// Body size limit of a CNI GC request. It equals the CNI plugin's limit for its own input.
 const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
@@ -37,11 +38,11 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/leave", post(cluster::leave))
         .route("/cluster/forget", post(cluster::forget))
         .route("/cluster/evict", post(cluster::evict))
-        .route("/cluster/keys", get(cluster::keys).post(cluster::rotate_key))
+        .route("/cluster/keys", get(cluster::keys).merge(post(cluster::rotate_key)))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
-        .route("/cluster/quorum", get(quorum::status).post(quorum::enable))
+        .route("/cluster/quorum", get(quorum::status).merge(post(quorum::enable)))
         .route("/cluster/token", get(cluster::token))
-        .route("/cluster/invitations", get(invitation::list).post(invitation::create))
+        .route("/cluster/invitations", get(invitation::list).merge(post(invitation::create)))
         .route("/cluster/invitations/{id}", delete(invitation::revoke))
         .route("/cluster/containers", get(view::containers))
         .route("/cluster/services", get(view::services))
@@ -60,17 +61,20 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/status/ebpf", get(view::ebpf_maps))
         .route("/doctor", get(cluster::doctor))
         .route("/ipam", get(cluster::ipam))
-        .route("/networks", get(network::list).post(network::create))
-        .route("/networks/{network}", get(network::inspect).delete(network::remove))
+        .route("/networks", get(network::list).merge(post(network::create)))
+        .route("/networks/{network}", get(network::inspect).merge(delete(network::remove)))
         .route("/networks/{network}/overlaps", get(network::overlaps))
-        .route("/networks/{network}/endpoints", get(endpoint::list_in).post(endpoint::create))
+        .route(
+            "/networks/{network}/endpoints",
+            get(endpoint::list_in).merge(post(endpoint::create)),
+        )
         .route(
             "/networks/{network}/endpoints/{endpoint}",
-            get(endpoint::inspect_in).delete(endpoint::remove),
+            get(endpoint::inspect_in).merge(delete(endpoint::remove)),
         )
         .route(
             "/networks/{network}/endpoints/{endpoint}/sandboxes",
-            post(endpoint::join).delete(endpoint::leave),
+            post(endpoint::join).merge(delete(endpoint::leave)),
         )
         .route(
             "/networks/{network}/endpoints/{endpoint}/sandboxes/{sandbox}",
@@ -79,17 +83,20 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/containers", get(endpoint::containers))
         .route("/events", get(event::list))
         .route("/events/follow", get(event::follow))
-        .route("/services", get(service::list).post(service::create))
+        .route("/services", get(service::list).merge(post(service::create)))
         .route("/networks/{network}/services/{service}", delete(service::remove))
         .route(
             "/networks/{network}/services/{service}/locality",
-            get(access::locality).put(access::set_locality),
+            get(access::locality).merge(put(access::set_locality)),
         )
         .route("/services/configured", post(access::create_service))
         .route("/exposures", get(access::list))
-        .route("/networks/{network}/exposure", put(access::expose).delete(access::unexpose))
-        .route("/policies", get(policy::list).post(policy::apply))
-        .route("/networks/{network}/policies/{name}", get(policy::inspect).delete(policy::remove))
+        .route("/networks/{network}/exposure", put(access::expose).merge(delete(access::unexpose)))
+        .route("/policies", get(policy::list).merge(post(policy::apply)))
+        .route(
+            "/networks/{network}/policies/{name}",
+            get(policy::inspect).merge(delete(policy::remove)),
+        )
         .route("/networks/{network}/policy-check", post(policy::check))
         .route("/networks/{network}/policy-audit", post(policy::audit))
         .route("/networks/{network}/policy-learn", post(policy::learn))
@@ -98,10 +105,10 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/endpoints/{endpoint}", get(endpoint::inspect))
         .route("/attach", post(endpoint::attach))
         .route("/detach", post(endpoint::detach))
-        .route("/attachments", get(attachment::list).post(attachment::add))
+        .route("/attachments", get(attachment::list).merge(post(attachment::add)))
         .route(
             "/attachments/{network}/{container}/{ifname}",
-            get(attachment::inspect).delete(attachment::remove),
+            get(attachment::inspect).merge(delete(attachment::remove)),
         )
         .route("/attachments/named", post(attachment::add_named))
         .route("/attachments/published", post(attachment::add_published))
@@ -109,10 +116,10 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/attachments/gc", post(attachment::collect).layer(Extension(GC_BYTES)))
         .route("/attachments/status", get(attachment::status))
         .route("/networks/{network}/tables", get(table::tables))
-        .route("/networks/{network}/tables/{table}", get(table::entries).post(table::create))
+        .route("/networks/{network}/tables/{table}", get(table::entries).merge(post(table::create)))
         .route(
             "/networks/{network}/tables/{table}/{key}",
-            get(table::entry).put(table::update).delete(table::remove),
+            get(table::entry).merge(put(table::update)).delete(table::remove),
         )
         .route("/networks/{network}/watch", get(table::watch))
         .fallback(unknown_path)

@@ -7,6 +7,7 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_api::control::{Check, ControlError, ErrorKind};
+use weft_collections::SharedSort;
 use weft_node::{Node, access, release};
 
 use super::Diagnostics;
@@ -67,7 +68,7 @@ impl Diagnostics {
         });
         let outcomes: Vec<_> = calls.buffered(CONCURRENT_CALLS).collect().await;
         let mut failures: Vec<_> = outcomes.into_iter().flatten().collect();
-        failures.sort_by(|one, other| one.0.cmp(&other.0));
+        failures.shared_sort_by(|one, other| one.0.cmp(&other.0));
         let Some((_, first)) = failures.first() else { return Ok(()) };
         let hint = match &first.hint {
             None if first.kind == ErrorKind::Timeout => {

@@ -10,6 +10,7 @@ use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{ContainerResource, ControlError};
 use weft_api::{NetworkId, NodeId};
+use weft_collections::SharedSort;
 use weft_networkdb::MemberState;
 use weft_node::{Node, services};
 
@@ -74,7 +75,7 @@ impl Directory {
         directory
             .services
             .sort_by_cached_key(|one| (one.service.network.clone(), one.service.name.clone()));
-        directory.unknown.sort_by(|one, other| one.network.cmp(&other.network));
+        directory.unknown.shared_sort_by(|one, other| one.network.cmp(&other.network));
         directory
     }
 }
@@ -143,7 +144,9 @@ impl Diagnostics {
 fn sources(node: &Node, network: NetworkId) -> Vec<(NodeId, String, bool)> {
     let members = node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
     let mut members: Vec<_> = members.filter(|member| !member.state.is_gone()).collect();
-    members.sort_by_key(|one| (one.state == MemberState::Failed, one.state != MemberState::Alive));
+    members.shared_sort_by_key(|one| {
+        (one.state == MemberState::Failed, one.state != MemberState::Alive)
+    });
     let source =
         |one: &weft_networkdb::Member| (one.id, one.name.clone(), one.state != MemberState::Failed);
     members.into_iter().take(SOURCES_MAX).map(source).collect()

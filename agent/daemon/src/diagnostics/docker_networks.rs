@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use weft_agent_client::docker_networks::{DockerNetwork, EngineState, NodeEngine};
 use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
+use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_node::{Node, release};
 
@@ -35,7 +36,7 @@ impl Diagnostics {
         if is_deleted || network.is_swarms {
             members.retain(|member| !release::is_older(member.boot.nonce));
         }
-        members.sort_by(|one, other| one.name.cmp(&other.name));
+        members.shared_sort_by(|one, other| one.name.cmp(&other.name));
         let change = &NetworkChange { id, name: network.name, is_deleted };
         let calls = stream::iter(members).map(|member| async move {
             NodeEngine { state: self.await_engine_of(&member, change).await, node: member.name }

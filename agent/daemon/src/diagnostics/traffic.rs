@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use weft_agent_diagnostics::peer_messages::{PeerMessage, Received, chunks};
 use weft_api::NodeId;
 use weft_api::control::{TrafficFlow, TrafficReport};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
@@ -40,7 +40,7 @@ fn by_address(node: &Node) -> SortedMap<IpAddr, NodeId> {
     let members = node.db().members().filter(|one| !one.state.is_gone() && one.id != node.id());
     let mut members: Vec<_> = members.collect();
     // If two peers share an address, the live one wins.
-    members.sort_by_key(|member| member.state == MemberState::Alive);
+    members.shared_sort_by_key(|member| member.state == MemberState::Alive);
     let at = |ip: IpAddr| ip.to_canonical();
     members.into_iter().map(|member| (at(member.addr.ip()), member.id)).collect()
 }
@@ -86,7 +86,7 @@ impl Diagnostics {
         let received =
             rates.into_iter().map(|(from, rate)| Received { from, bytes_per_second: rate });
         let mut received: Vec<Received> = received.collect();
-        received.sort_by_key(|one| std::cmp::Reverse(one.bytes_per_second));
+        received.shared_sort_by_key(|one| std::cmp::Reverse(one.bytes_per_second));
         received.truncate(PEERS_REPORTED_MAX);
         Some(received)
     }
@@ -141,7 +141,7 @@ fn report(node: &Node, responses: Vec<(NodeId, Option<Vec<Received>>)>) -> Traff
             bytes_per_second: one.bytes_per_second,
         }));
     }
-    report.flows.sort_by(|one, other| {
+    report.flows.shared_sort_by(|one, other| {
         let names = |flow: &TrafficFlow| (flow.from.clone(), flow.to.clone());
         let busier = other.bytes_per_second.cmp(&one.bytes_per_second);
         busier.then_with(|| names(one).cmp(&names(other)))

@@ -16,6 +16,7 @@ use weft_api::control::{
     PingResource,
 };
 use weft_api::{Definition, NodeId};
+use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
@@ -91,7 +92,9 @@ impl Diagnostics {
         if depth == DoctorDepth::Quick {
             // Probe failing tunnels first. Then begin with the peer whose id follows this node's
             // id, so that the probes of all nodes are spread over all peers.
-            alive.sort_by_key(|peer| (!known.contains_key(&peer.id), peer.id < asker, peer.id));
+            alive.shared_sort_by_key(|peer| {
+                (!known.contains_key(&peer.id), peer.id < asker, peer.id)
+            });
             unprobed = alive.split_off(alive.len().min(QUICK_PROBES_MAX));
         }
         let queue_before = self.uplink_queue().await;
@@ -122,7 +125,7 @@ impl Diagnostics {
                 return Ok(vec![tunnels::unneeded(settings.port)]);
             }
         }
-        tried.sort_by(|one, other| one.name.cmp(&other.name));
+        tried.shared_sort_by(|one, other| one.name.cmp(&other.name));
         let mut checks = tunnels::judge(&settings, &tried);
         let queue = [queue_before, self.uplink_queue().await];
         if let Some((detail, hint)) =

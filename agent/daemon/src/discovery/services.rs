@@ -10,6 +10,7 @@ use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::health;
 use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
+use weft_collections::SharedSort;
 use weft_ipam::Want;
 use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
@@ -235,7 +236,7 @@ impl Services {
                     node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
                 let mut all: Vec<_> =
                     networks.flat_map(|network| services(node, network)).collect();
-                all.sort_by(|one, other| {
+                all.shared_sort_by(|one, other| {
                     (&one.network, &one.name).cmp(&(&other.network, &other.name))
                 });
                 all

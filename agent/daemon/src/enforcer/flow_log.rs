@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
 use weft_api::{Mac, NetworkId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::executor::{FlowEnd, FlowRecord};
 use weft_policy::{MESH_MAC, Perimeter, Port, Publisher, Selector, Topology, Verdict, Zone};
 
@@ -123,13 +123,13 @@ impl FlowLog {
     /// Drops flows of the client that has the most, so that a port scan displaces only itself.
     fn shrink(&mut self) {
         let mut newest_first: Vec<_> = std::mem::take(&mut self.flows).into_iter().collect();
-        newest_first.sort_by_key(|(_, (_, last_ms))| std::cmp::Reverse(*last_ms));
+        newest_first.shared_sort_by_key(|(_, (_, last_ms))| std::cmp::Reverse(*last_ms));
         let mut counts = SortedMap::<Selector, usize>::new();
         let mut rank =
             |key: &FlowKey| *counts.entry(key.source.clone()).and_modify(|n| *n += 1).or_default();
         let mut ranked: Vec<_> =
             newest_first.into_iter().map(|flow| (rank(&flow.0), flow)).collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.shared_sort_by_key(|(rank, _)| *rank);
         self.flows = ranked.into_iter().take(FLOWS_MAX * 9 / 10).map(|(_, flow)| flow).collect();
     }
 

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_policy::Binding;
 
 use super::Details;
@@ -149,7 +149,7 @@ impl Containers {
         let all =
             labelled.map(|(id, one)| (one.clone(), self.places(id).iter().map(ids).collect()));
         let mut all: Vec<_> = all.collect();
-        all.sort_by(|one, other| one.0.started_at.cmp(&other.0.started_at));
+        all.shared_sort_by(|one, other| one.0.started_at.cmp(&other.0.started_at));
         all
     }
 

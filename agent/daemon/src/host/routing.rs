@@ -13,6 +13,7 @@ use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_dns::name_servers;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, NetworkOverlap};
+use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
@@ -220,7 +221,7 @@ fn overlaps(pools: impl Iterator<Item = IpNetwork>, routes: &[HostRoute]) -> Vec
     for subnet in pools {
         let mut meeting: Vec<&HostRoute> =
             routes.iter().filter(|route| overlap(route.to, subnet)).collect();
-        meeting.sort_by(|a, b| (&a.member, a.reach).cmp(&(&b.member, b.reach)));
+        meeting.shared_sort_by(|a, b| (&a.member, a.reach).cmp(&(&b.member, b.reach)));
         meeting.dedup_by(|later, first| later.member == first.member);
         found.extend(meeting.into_iter().map(|route| NetworkOverlap {
             subnet,

@@ -20,7 +20,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::executor::Executor;
 use weft_datapath::filters::Trigger;
 use weft_datapath::kernel::error::NetlinkError;
@@ -318,7 +318,7 @@ impl OverlayTask {
         let looks = |then: &Completion| {
             matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..))
         };
-        planned.sort_by_key(|done| looks(&done.then));
+        planned.shared_sort_by_key(|done| looks(&done.then));
         for done in planned {
             let failure = failures.iter().find(|(index, _)| done.operations.contains(index));
             self.answer(done.then, failure.map(|(_, error)| error)).await;

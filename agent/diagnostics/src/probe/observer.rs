@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::views::Protocol;
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::namespace::Namespace;
 
 use super::capture::{Capture, Flows, Sighting};
@@ -173,7 +173,7 @@ fn connection(entry: &Entry, flows: &Flows) -> Option<(u16, Progress)> {
 
 fn listeners(namespace: &Namespace, mut all: Vec<Entry>, flows: &Flows) -> Vec<Listener> {
     all.retain(|entry| entry.is_listener() && entry.local.ip() != IpAddr::from(WEFT_SERVER));
-    all.sort_by_key(|entry| (entry.local.port() != flows.port.number, entry.local));
+    all.shared_sort_by_key(|entry| (entry.local.port() != flows.port.number, entry.local));
     all.dedup_by_key(|entry| entry.local);
     all.truncate(LISTENERS_MAX);
     let inodes: Vec<u64> = all.iter().map(|entry| entry.inode).collect();

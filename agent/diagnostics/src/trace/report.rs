@@ -1,6 +1,7 @@
 //! Combines the trace results of the source host and the destination host, and locates the fault.
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
+use weft_collections::SharedSort;
 
 use super::name::NAME;
 use super::side::REPAIR_HINT;
@@ -98,7 +99,7 @@ pub fn report(
         let mut its = part_of(Hops { host }, own, part, other, others, passes);
         if number == 1 {
             let place = |hop: &TraceHop| ARRIVAL.iter().position(|name| *name == hop.hop);
-            its.sort_by_key(|hop| place(hop).unwrap_or(ARRIVAL.len()));
+            its.shared_sort_by_key(|hop| place(hop).unwrap_or(ARRIVAL.len()));
         }
         // Drop duplicate hops: two containers on one host both report the same bridge.
         its.retain(|hop| !hops.contains(hop));

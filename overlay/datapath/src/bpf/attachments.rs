@@ -2,6 +2,7 @@
 //! This comparison serves new links, the previous agent's links and repairs.
 
 use nix::errno::Errno;
+use weft_collections::SharedSort;
 
 use super::object::Entry;
 use super::program::Hook;
@@ -111,7 +112,7 @@ fn steps(wanted: Vec<Wanted<'_>>, observed: Vec<Option<Attached>>) -> Vec<Wanted
         wanted.filter.map(|(entry, class)| Attached { id: entry.id, class }) != *observed
     });
     let mut steps: Vec<_> = differing.map(|(wanted, _)| wanted).collect();
-    steps.sort_by_key(|step| (step.filter.is_none(), step.hook.role));
+    steps.shared_sort_by_key(|step| (step.filter.is_none(), step.hook.role));
     let attachments = steps.partition_point(|step| step.filter.is_some());
     steps[attachments..].reverse();
     steps

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::EndpointId;
 use weft_api::control::ControlError;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
@@ -176,7 +176,7 @@ fn places<'n>(
             places.push((endpoint, node.db().definition(endpoint.network)?));
         }
     }
-    places.sort_by(|one, other| one.1.name.cmp(&other.1.name));
+    places.shared_sort_by(|one, other| one.1.name.cmp(&other.1.name));
     Some(places)
 }
 

@@ -5,6 +5,7 @@ use weft_agent_client::views::{Finding, Findings};
 use weft_agent_diagnostics::doctor::merge::{merge, missing};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_api::control::{Check, ControlError, MemberResource, MemberState};
+use weft_collections::SharedSort;
 
 use crate::control::{Answer, ErrorKind};
 use crate::diagnostics::Diagnostics;
@@ -27,7 +28,7 @@ impl Diagnostics {
             })?;
             let finding = |check| Finding { check, nodes: vec![member.name.clone()] };
             let mut checks: Vec<Finding> = checks.into_iter().map(finding).collect();
-            checks.sort_by_key(|finding| std::cmp::Reverse(finding.check.status));
+            checks.shared_sort_by_key(|finding| std::cmp::Reverse(finding.check.status));
             return Ok(Findings { checks });
         }
         if !self.core.is_member().await {

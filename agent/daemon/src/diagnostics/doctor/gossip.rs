@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use weft_agent_diagnostics::doctor::membership;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
 use weft_api::control::Check;
+use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState};
 use weft_node::release::is_older;
 
@@ -28,7 +29,7 @@ impl Diagnostics {
             let mut peers: Vec<Member> = node.db().members().cloned().collect();
             peers.retain(|peer| peer.id != node.id() && peer.state == MemberState::Alive);
             // Each node begins at its successor, so that the quick checks cover all peers.
-            peers.sort_by_key(|peer| (peer.id < node.id(), peer.id));
+            peers.shared_sort_by_key(|peer| (peer.id < node.id(), peer.id));
             peers
         });
         let mut peers = peers.await?;

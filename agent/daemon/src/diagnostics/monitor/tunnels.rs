@@ -9,7 +9,7 @@ use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
-use weft_collections::SortedSet;
+use weft_collections::{SharedSort, SortedSet};
 use weft_networkdb::MemberState;
 
 use crate::control::Answer;
@@ -102,7 +102,7 @@ impl Diagnostics {
             let mut targets: Vec<Target> = targets.collect();
             // Each node begins with the peer whose id follows its own, so that no peer is probed by
             // all nodes at once.
-            targets.sort_by_key(|target| (target.id < asker, target.id));
+            targets.shared_sort_by_key(|target| (target.id < asker, target.id));
             targets
         });
         Ok((targets.await?, self.full_size(networks.into_iter().map(|(_, mtu)| mtu))))

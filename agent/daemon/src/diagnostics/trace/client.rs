@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::SharedSort;
 use weft_node::Node;
 
 use super::access::AccessRecords;
@@ -27,7 +28,7 @@ impl Client {
         let mut joined: Vec<_> =
             node.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
         joined.retain(|(_, sandbox)| namespace.is_some_and(|own| own.key == sandbox.key));
-        joined.sort_by_key(|(_, sandbox)| !sandbox.default_route);
+        joined.shared_sort_by_key(|(_, sandbox)| !sandbox.default_route);
         let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(node, one)).collect();
         let host = node.member_name(node.id());
         let end = match endpoints.iter().find(|one| Some(one.endpoint) == endpoint) {

@@ -9,7 +9,7 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{NetworkId, NodeId};
-use weft_collections::SortedSet;
+use weft_collections::{SharedSort, SortedSet};
 use weft_names::InNetwork;
 use weft_node::Node;
 
@@ -110,8 +110,9 @@ impl Diagnostics {
 
 fn hosts(node: &Node) -> Vec<Host> {
     let mut members: Vec<_> = node.db().members().filter(|one| !one.state.is_gone()).collect();
-    members
-        .sort_by_key(|one| (one.id != node.id(), one.state == weft_networkdb::MemberState::Failed));
+    members.shared_sort_by_key(|one| {
+        (one.id != node.id(), one.state == weft_networkdb::MemberState::Failed)
+    });
     let host = |one: &weft_networkdb::Member| Host {
         id: one.id,
         name: one.name.clone(),

@@ -7,7 +7,7 @@ use std::path::Path;
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::{Definition, EndpointId, NetworkId, Stamp};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
@@ -126,7 +126,7 @@ impl Views {
                 continue;
             };
             let mut endpoints: Vec<Joined> = entry.endpoints.values().cloned().collect();
-            endpoints.sort_by_key(Joined::order);
+            endpoints.shared_sort_by_key(Joined::order);
             let view = view(&endpoints, containers);
             let current = (sandbox(&endpoints, &view), view);
             if entry.sent.as_ref() != Some(&current) {
@@ -213,7 +213,7 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     places.retain(|place| {
         place.has_names() && (place.network_name != INGRESS || ours(place).is_some())
     });
-    places.sort_by_key(|place| {
+    places.shared_sort_by_key(|place| {
         // The engine searches Swarm networks first. Like Weft's, its overlays have no gateway.
         let is_local = !is_swarm_network(&place.network);
         (is_local, place.search_order(is_local && ours(place).is_some()))

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 
 use crate::bpf::map::Map;
 use crate::kernel::error::NetlinkError;
@@ -114,7 +114,7 @@ impl<T: Entries> Sweeper<T> {
         let mut all = self.entries.connections();
         // A walk sees about half of the changes that happen during it.
         let growth = growth.midpoint(self.usage.get(GROWTH));
-        all.sort_unstable_by_key(|one| one.key);
+        all.shared_sort_by_key(|one| one.key);
         all.dedup_by_key(|one| one.key);
         let mut size = all.len();
         for orphan in all.extract_if(.., |one| gone.contains(&one.user)) {
@@ -150,9 +150,9 @@ fn by_priority<K>(all: &[Connection<K>]) -> impl Iterator<Item = &Connection<K>>
     let seems_ended =
         |one: &Connection<K>| one.is_half_closed || now_ns - one.seen_ns > ABANDONED_AFTER_NS;
     let mut ranked: Vec<_> = all.iter().map(|one| (0, one)).collect();
-    ranked.sort_unstable_by_key(|(_, one)| Reverse(one.seen_ns));
+    ranked.shared_sort_by_key(|(_, one)| Reverse(one.seen_ns));
     take_turns(&mut ranked, |one| (one.user, one.peer));
-    ranked.sort_by_key(|(_, one)| seems_ended(one));
+    ranked.shared_sort_by_key(|(_, one)| seems_ended(one));
     take_turns(&mut ranked, |one| one.user);
     ranked.into_iter().map(|(_, one)| one)
 }
@@ -163,7 +163,7 @@ fn take_turns<T, G: Ord>(ranked: &mut [(u32, &T)], group_of: impl Fn(&T) -> G) {
     for (rank, item) in ranked.iter_mut() {
         *rank = *counts.entry(group_of(item)).and_modify(|count| *count += 1).or_insert(0);
     }
-    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.shared_sort_by_key(|(rank, _)| *rank);
 }
 
 #[cfg(test)]
