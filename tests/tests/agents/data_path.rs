@@ -217,47 +217,33 @@ async fn a_waiting_neighbour_lookup_is_answered_when_the_endpoint_appears() {
     client.reaches(&parsed).await;
 }
 
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn endpoints_of_all_subnets_of_a_network_reach_each_other() {
-        let testbed = Testbed::cluster(2).await;
-        let subnets = ["10.61.0.0/24", "10.62.0.0/24", "fd00:61::/64", "fd00:62::/64"];
-        testbed.hosts[0]
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoints_of_all_subnets_of_a_network_reach_each_other() {
+    let testbed = Testbed::cluster(2).await;
+    let subnets = ["10.61.0.0/24", "10.62.0.0/24", "fd00:61::/64", "fd00:62::/64"];
+    testbed.hosts[0].client.create_network(&with_subnets("wide", &subnets)).await.expect("wide");
+    let mut places = Vec::new();
+    for (host, subnet) in [(0, 1), (0, 2), (1, 1), (1, 2)] {
+        let sandbox = testbed.sandbox(&format!("w{host}{subnet}"));
+        let v4 = format!("10.6{subnet}.0.{}", 10 + host);
+        let ran =
+            testbed.hosts[host].weft(&["attach", "wide", "--netns", sandbox.text(), "--ip", &v4]);
+        ran.line();
+        let v6 = testbed.hosts[host]
             .client
-            .create_network(&with_subnets("wide", &subnets))
+            .endpoints(Some("wide"), &Default::default())
             .await
-            .expect("wide");
-        let mut places = Vec::new();
-        for (host, subnet) in [(0, 1), (0, 2), (1, 1), (1, 2)] {
-            let sandbox = testbed.sandbox(&format!("w{host}{subnet}"));
-            let v4 = format!("10.6{subnet}.0.{}", 10 + host);
-            let ran = testbed.hosts[host].weft(&[
-                "attach",
-                "wide",
-                "--netns",
-                sandbox.text(),
-                "--ip",
-                &v4,
-            ]);
-            ran.line();
-            let v6 = testbed.hosts[host]
-                .client
-                .endpoints(Some("wide"), &Default::default())
-                .await
-                .expect("endpoints")
-                .into_iter()
-                .find(|endpoint| addresses(endpoint).contains(&v4.parse().expect("an address")))
-                .and_then(|endpoint| endpoint.address_ipv6)
-                .expect("the segment's other family")
-                .ip();
-            assert!(v6.to_string().starts_with(&format!("fd00:6{subnet}::")), "{v6} beside {v4}");
-            places.push((sandbox, [v4.parse().expect("an address"), v6]));
-        }
-        let all: Vec<IpAddr> = places.iter().flat_map(|(_, addresses)| *addresses).collect();
-        for (sandbox, _) in &places {
-            sandbox.reaches(&all).await;
-        }
+            .expect("endpoints")
+            .into_iter()
+            .find(|endpoint| addresses(endpoint).contains(&v4.parse().expect("an address")))
+            .and_then(|endpoint| endpoint.address_ipv6)
+            .expect("the segment's other family")
+            .ip();
+        assert!(v6.to_string().starts_with(&format!("fd00:6{subnet}::")), "{v6} beside {v4}");
+        places.push((sandbox, [v4.parse().expect("an address"), v6]));
+    }
+    let all: Vec<IpAddr> = places.iter().flat_map(|(_, addresses)| *addresses).collect();
+    for (sandbox, _) in &places {
+        sandbox.reaches(&all).await;
     }
 }

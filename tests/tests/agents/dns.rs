@@ -352,6 +352,25 @@ async fn forwarded_queries_have_random_ports_and_get_no_earlier_response() {
     assert!(close < 8, "{ports:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_without_tcp_resolves_a_name_with_many_addresses() {
+    const REPLICAS: usize = 32;
+    let testbed = with_networks(&["blue"]).await;
+    let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("replicas"));
+    let list = runtime.list("blue", "1.0.0", json!({}), &[]);
+    for number in 0..REPLICAS {
+        let mut attachment = pod("web", &sandbox);
+        attachment.if_name = format!("eth{number}");
+        runtime.added(&list, &attachment);
+    }
+    eventually("TCP returns all addresses", async || {
+        let response = over_tcp(sandbox.namespace(), SERVER, &query("web"));
+        (weft_names::addresses(&response)?.len() == REPLICAS).then_some(())
+    })
+    .await;
+    assert_eq!(lookup(sandbox.namespace(), "web").addresses.len(), 30, "512 bytes hold 30");
+}
+
 mod tier_ci {
     use super::*;
 
@@ -379,24 +398,5 @@ mod tier_long {
         assert_eq!(lookup(sandbox.namespace(), "silent.test").code, RCODE::ServerFailure);
         let response = over_tcp(sandbox.namespace(), SERVER, &query("no-tcp.test"));
         assert_eq!(Packet::parse(&response).unwrap().rcode(), RCODE::ServerFailure);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_client_without_tcp_resolves_a_name_with_many_addresses() {
-        const REPLICAS: usize = 32;
-        let testbed = with_networks(&["blue"]).await;
-        let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("replicas"));
-        let list = runtime.list("blue", "1.0.0", json!({}), &[]);
-        for number in 0..REPLICAS {
-            let mut attachment = pod("web", &sandbox);
-            attachment.if_name = format!("eth{number}");
-            runtime.added(&list, &attachment);
-        }
-        eventually("TCP returns all addresses", async || {
-            let response = over_tcp(sandbox.namespace(), SERVER, &query("web"));
-            (weft_names::addresses(&response)?.len() == REPLICAS).then_some(())
-        })
-        .await;
-        assert_eq!(lookup(sandbox.namespace(), "web").addresses.len(), 30, "512 bytes hold 30");
     }
 }

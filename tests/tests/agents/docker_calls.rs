@@ -426,6 +426,43 @@ async fn a_network_may_be_ipv6_only() {
     assert_eq!(all[0].address_ipv6.map(|one| json!(one.to_string())), Some(address));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() {
+    let (testbed, callers) = plugins(2, LOCAL, "").await;
+    let client = &testbed.hosts[0].client;
+    client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
+    let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
+    let pool = firm.subnets[0].pool;
+    let subnet = pool.to_string();
+    let aside = pool.iter().nth(200).expect("a host address").to_string();
+    let reserve = |caller: &Caller, pool: &Value| {
+        let body = json!({"PoolID": pool, "Address": aside, "Options": null});
+        caller.call("IpamDriver.RequestAddress", body);
+    };
+    let theirs = callers[1].whole_network(&engine_id(1), "firm", &subnet);
+    reserve(&callers[1], &theirs);
+    let own = callers[0].pool("firm", &subnet);
+    let gateway = callers[0].gateway(&own, "");
+    reserve(&callers[0], &own);
+    let before = in_use(client, "firm").await.expect("a pool");
+    // The other engine removes its network before this engine creates its own.
+    callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);
+    eventually("the auxiliary address is released", async || {
+        (in_use(client, "firm").await? < before).then_some(())
+    })
+    .await;
+    let named = json!({"printer": format!("{aside}/{}", pool.prefix())});
+    let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway,
+        "AuxAddresses": named}]);
+    let options = json!({"com.docker.network.generic": {"network": "firm"}});
+    let body = json!({"NetworkID": engine_id(2), "IPv4Data": data, "IPv6Data": [],
+        "Options": options});
+    callers[0].call("NetworkDriver.CreateNetwork", body);
+    assert_eq!(in_use(client, "firm").await, Some(before));
+    let asked = callers[0].ask_address(&own, &aside, MACS[0]);
+    assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
+}
+
 mod tier_long {
     use super::*;
 
@@ -440,43 +477,6 @@ mod tier_long {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() {
-        let (testbed, callers) = plugins(2, LOCAL, "").await;
-        let client = &testbed.hosts[0].client;
-        client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
-        let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
-        let pool = firm.subnets[0].pool;
-        let subnet = pool.to_string();
-        let aside = pool.iter().nth(200).expect("a host address").to_string();
-        let reserve = |caller: &Caller, pool: &Value| {
-            let body = json!({"PoolID": pool, "Address": aside, "Options": null});
-            caller.call("IpamDriver.RequestAddress", body);
-        };
-        let theirs = callers[1].whole_network(&engine_id(1), "firm", &subnet);
-        reserve(&callers[1], &theirs);
-        let own = callers[0].pool("firm", &subnet);
-        let gateway = callers[0].gateway(&own, "");
-        reserve(&callers[0], &own);
-        let before = in_use(client, "firm").await.expect("a pool");
-        // The other engine removes its network before this engine creates its own.
-        callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);
-        eventually("the auxiliary address is released", async || {
-            (in_use(client, "firm").await? < before).then_some(())
-        })
-        .await;
-        let named = json!({"printer": format!("{aside}/{}", pool.prefix())});
-        let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway,
-            "AuxAddresses": named}]);
-        let options = json!({"com.docker.network.generic": {"network": "firm"}});
-        let body = json!({"NetworkID": engine_id(2), "IPv4Data": data, "IPv6Data": [],
-            "Options": options});
-        callers[0].call("NetworkDriver.CreateNetwork", body);
-        assert_eq!(in_use(client, "firm").await, Some(before));
-        let asked = callers[0].ask_address(&own, &aside, MACS[0]);
-        assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -68,28 +68,28 @@ async fn says(host: &Host, check: &str, words: &str) {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_forward_chain_that_docker_left_open() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+    let check = "firewall ip filter FORWARD";
+    // Create Docker's chains, but leave the FORWARD policy at ACCEPT, as Docker does if IP
+    // forwarding was already enabled when it started.
+    host.run("iptables-nft", &["-N", "DOCKER-USER"]);
+    host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
+    host.finds(check, "its policy is ACCEPT").await;
+    // Engines that have this chain block unpublished ports themselves.
+    host.run("iptables-nft", &["-N", "DOCKER-FORWARD"]);
+    host.finds_well(check).await;
+    host.run("iptables-nft", &["-X", "DOCKER-FORWARD"]);
+    host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
+    host.finds_well(check).await;
+    testbed.ends_clean().await;
+}
+
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_reports_a_forward_chain_that_docker_left_open() {
-        let testbed = Testbed::cluster(1).await;
-        let host = &testbed.hosts[0];
-        host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-        let check = "firewall ip filter FORWARD";
-        // Create Docker's chains, but leave the FORWARD policy at ACCEPT, as Docker does if IP
-        // forwarding was already enabled when it started.
-        host.run("iptables-nft", &["-N", "DOCKER-USER"]);
-        host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
-        host.finds(check, "its policy is ACCEPT").await;
-        // Engines that have this chain block unpublished ports themselves.
-        host.run("iptables-nft", &["-N", "DOCKER-FORWARD"]);
-        host.finds_well(check).await;
-        host.run("iptables-nft", &["-X", "DOCKER-FORWARD"]);
-        host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
-        host.finds_well(check).await;
-        testbed.ends_clean().await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn doctor_reports_an_address_added_inside_a_container() {

@@ -253,41 +253,37 @@ async fn an_address_allocated_by_plugins_on_two_hosts_is_refused() {
     assert_eq!(plugins[1].state().addresses().len(), 1, "the gateway alone");
 }
 
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_misbehaving_plugin_gives_a_clear_error_and_affects_no_other_network() {
-        let testbed = cluster(1).await;
-        let host = &testbed.hosts[0];
-        let unknown = host.weft(&["network", "create", "blue", "--ipam-driver", "nobody"]);
-        unknown.fails(1, "IPAM driver `nobody` is not available on this node");
-        let escaping = host.weft(&["network", "create", "blue", "--driver", "../etc/x"]);
-        assert_eq!(escaping.code, 1, "{escaping:?}");
-        let own = host.weft(&["network", "create", "blue", "--driver", "weft"]);
-        own.fails(1, "this agent itself");
-        let mut plugin = ThirdParty::new("local", None);
-        plugin.listen(&socket(&testbed, 0, "third"));
-        let create = ["network", "create", "blue", "--driver", "third", "--ipam-driver", "third"];
-        for (manner, words) in [
-            (Manner::Garbage, "returned invalid HTTP"),
-            (Manner::NoJson, "returned invalid JSON"),
-            (Manner::TooMuch, "more than"),
-            (Manner::Status500, "it broke"),
-        ] {
-            plugin.state().manner = manner;
-            host.weft(&create).fails(1, words);
-        }
-        plugin.state().manner = Manner::Well;
-        host.weft(&create).line();
-        plugin.state().manner = Manner::Status500;
-        host.weft(&["endpoint", "create", "blue", "--name", "one"]).fails(1, "it broke");
-        // Other networks keep working meanwhile.
-        host.weft(&["network", "create", "green"]).line();
-        let (sandbox, _) = testbed.attach(0, "green", "other").await;
-        assert!(sandbox.link("eth0").await.up);
-        plugin.state().manner = Manner::Well;
-        host.weft(&["endpoint", "create", "blue", "--name", "one"]).line();
-        assert!(Path::new(&socket(&testbed, 0, "third")).exists());
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misbehaving_plugin_gives_a_clear_error_and_affects_no_other_network() {
+    let testbed = cluster(1).await;
+    let host = &testbed.hosts[0];
+    let unknown = host.weft(&["network", "create", "blue", "--ipam-driver", "nobody"]);
+    unknown.fails(1, "IPAM driver `nobody` is not available on this node");
+    let escaping = host.weft(&["network", "create", "blue", "--driver", "../etc/x"]);
+    assert_eq!(escaping.code, 1, "{escaping:?}");
+    let own = host.weft(&["network", "create", "blue", "--driver", "weft"]);
+    own.fails(1, "this agent itself");
+    let mut plugin = ThirdParty::new("local", None);
+    plugin.listen(&socket(&testbed, 0, "third"));
+    let create = ["network", "create", "blue", "--driver", "third", "--ipam-driver", "third"];
+    for (manner, words) in [
+        (Manner::Garbage, "returned invalid HTTP"),
+        (Manner::NoJson, "returned invalid JSON"),
+        (Manner::TooMuch, "more than"),
+        (Manner::Status500, "it broke"),
+    ] {
+        plugin.state().manner = manner;
+        host.weft(&create).fails(1, words);
     }
+    plugin.state().manner = Manner::Well;
+    host.weft(&create).line();
+    plugin.state().manner = Manner::Status500;
+    host.weft(&["endpoint", "create", "blue", "--name", "one"]).fails(1, "it broke");
+    // Other networks keep working meanwhile.
+    host.weft(&["network", "create", "green"]).line();
+    let (sandbox, _) = testbed.attach(0, "green", "other").await;
+    assert!(sandbox.link("eth0").await.up);
+    plugin.state().manner = Manner::Well;
+    host.weft(&["endpoint", "create", "blue", "--name", "one"]).line();
+    assert!(Path::new(&socket(&testbed, 0, "third")).exists());
 }

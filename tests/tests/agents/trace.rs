@@ -300,19 +300,6 @@ async fn dns_failures_and_deleted_containers_are_reported() {
     assert_eq!(report.fault.expect("no namespace").hop, "container");
 }
 
-mod tier_ci {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn each_fault_is_named_from_both_ends() {
-        for config in ["", "shortcut = false\n"] {
-            let fixture = Fixture::new(Testbed::configured(2, config).await).await;
-            faults_of_the_host(&fixture).await;
-            faults_of_containers(&fixture).await;
-        }
-    }
-}
-
 mod tier_long {
     use super::*;
 
@@ -483,6 +470,15 @@ mod tier_long {
             let found = (&*fault.host, &*fault.hop, report.passes);
             assert_eq!(found, ("h2", "firewall", Some(false)), "{report:#?}");
             assert_eq!(trace(host, "far", "near").1.fault, None);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_fault_is_named_from_both_ends() {
+        for config in ["", "shortcut = false\n"] {
+            let fixture = Fixture::new(Testbed::configured(2, config).await).await;
+            faults_of_the_host(&fixture).await;
+            faults_of_containers(&fixture).await;
         }
     }
 }

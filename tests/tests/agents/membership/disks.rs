@@ -37,6 +37,20 @@ async fn reinstall(host: &mut Host, arguments: &[&str]) {
     start(host, arguments).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_refuse_a_clone_that_cannot_reach_its_original() {
+    let mut testbed = Testbed::cluster(2).await;
+    let original = node_id(&testbed.hosts[1]).await;
+    let clone = clone_second_host(&mut testbed).await;
+    ip(&testbed.hosts[clone], &format!("route add unreachable {}", testbed.hosts[1].address()));
+    start(&mut testbed.hosts[clone], &[]).await;
+    testbed.hosts[0].is_one_of(3).await;
+    assert_eq!(node_id(&testbed.hosts[1]).await, original);
+    let members = testbed.hosts[0].client.members().await.unwrap();
+    let known = members.iter().find(|member| member.id == original).unwrap();
+    assert_eq!(known.address.ip(), testbed.hosts[1].address());
+}
+
 mod tier_ci {
     use super::*;
 
@@ -71,20 +85,6 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn peers_refuse_a_clone_that_cannot_reach_its_original() {
-        let mut testbed = Testbed::cluster(2).await;
-        let original = node_id(&testbed.hosts[1]).await;
-        let clone = clone_second_host(&mut testbed).await;
-        ip(&testbed.hosts[clone], &format!("route add unreachable {}", testbed.hosts[1].address()));
-        start(&mut testbed.hosts[clone], &[]).await;
-        testbed.hosts[0].is_one_of(3).await;
-        assert_eq!(node_id(&testbed.hosts[1]).await, original);
-        let members = testbed.hosts[0].client.members().await.unwrap();
-        let known = members.iter().find(|member| member.id == original).unwrap();
-        assert_eq!(known.address.ip(), testbed.hosts[1].address());
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn doctor_names_the_second_cluster_of_a_reinstalled_founder() {
