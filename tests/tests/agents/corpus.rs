@@ -75,8 +75,6 @@ mod tier_ci {
 }
 
 mod tier_long {
-    use super::*;
-
     #[test]
     fn random_invitation_exchanges_agree_with_the_model() {
         use rand::{RngExt, SeedableRng};
