@@ -1,5 +1,7 @@
 //! Current agents load on-disk state that was recorded from earlier releases.
 
+mod records;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -9,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::callers::{engine_id, plugins, socket, start};
-use weft_tests::testbed::{Host, Runtime, Testbed, Underlay, addresses, eventually, knows};
+use weft_tests::testbed::{Clock, Host, Runtime, Testbed, Underlay, addresses, eventually, knows};
 use weft_tests::transcript::Caller;
 
+use self::records::Records;
 use super::shop::{self, Shop};
 
 /// The number of hosts in a recorded cluster.
@@ -112,12 +115,14 @@ async fn record(directory: &Path) {
     testbed.hosts[leaver].answers().await;
     testbed.join(leaver).await;
     testbed.settled().await;
+    testbed.has_voters(HOSTS + 1).await;
     testbed.hosts[leaver].weft(&["leave"]).done();
     testbed.hosts[leaver].stop();
     testbed.settled().await;
     testbed.hosts[0].weft(&["key", "rotate"]).done();
 
     let hosts = &testbed.hosts[..HOSTS];
+    records::record(hosts, directory).await;
     let said = Snapshot {
         networks: networks(&hosts[0]),
         endpoints: hosts.iter().map(endpoints).collect(),
@@ -136,7 +141,7 @@ async fn record(directory: &Path) {
 
 /// Starts agents of the current version on recorded data directories, as after a reboot. Checks
 /// that the cluster is unchanged, and that endpoints from before the reboot can be recreated.
-async fn check_restore(recording: &Path) -> Testbed {
+async fn check_restore(recording: &Path, clock: Option<&Clock>) -> Testbed {
     let said = fs::read(recording.join("said.json")).expect("the snapshot");
     let said: Snapshot = serde_json::from_slice(&said).expect("the snapshot");
     let mut testbed = Testbed::new(Underlay::V4).await;
@@ -144,6 +149,9 @@ async fn check_restore(recording: &Path) -> Testbed {
         testbed.add_host().await;
         let kept = recording.join(&testbed.hosts[host].name);
         copy(&kept, &testbed.hosts[host].data_dir());
+        if let Some(clock) = clock {
+            testbed.hosts[host].set_clock(clock);
+        }
         start(&mut testbed, host, SCOPE);
     }
     for host in &mut testbed.hosts {
@@ -194,14 +202,26 @@ async fn check_restore(recording: &Path) -> Testbed {
 
 /// Like `check_restore`, for a recording that also has a policy, an exposure and a published
 /// service. They must apply to new containers.
-async fn check_restore_with_shop(recording: &Path) {
-    let mut testbed = check_restore(recording).await;
+async fn check_restore_with_shop(recording: &Path, clock: Option<&Clock>) -> Testbed {
+    let mut testbed = check_restore(recording, clock).await;
     let declared = fs::read(recording.join("declared.json")).expect("the listings");
     let declared: Value = serde_json::from_slice(&declared).expect("the listings");
     for host in &testbed.hosts {
         assert_eq!(shop::declarations(host), declared, "{}", host.name);
     }
     Shop::open(&mut testbed).await.check(&testbed, "restored").await;
+    testbed
+}
+
+/// Like `check_restore_with_shop`, for a recording that also has [`Records`].
+async fn check_restore_with_records(recording: &Path) {
+    let records = Records::read(recording);
+    let clock = records.clock(&recording.join("clock"));
+    let mut testbed = check_restore_with_shop(recording, Some(&clock)).await;
+    records.check_waiting_policy(&testbed).await;
+    records.check_membership(&mut testbed, recording, &clock).await;
+    drop(testbed);
+    records::check_docker_network(recording).await;
 }
 
 /// Simulates an engine that deletes its endpoint from before the reboot, creates another, and then
@@ -243,12 +263,17 @@ fn unpack(commit: &str) -> TempDir {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_the_first_version_is_restored() {
-    check_restore(unpack("ce63d3c").path()).await;
+    check_restore(unpack("ce63d3c").path(), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_0_3_0_is_restored_with_its_policies_exposures_and_published_services() {
-    check_restore_with_shop(unpack("3f4cf8f").path()).await;
+    check_restore_with_shop(unpack("3f4cf8f").path(), None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_0_4_0_is_restored_with_its_voters_invitations_and_waiting_policies() {
+    check_restore_with_records(unpack("ee04e01").path()).await;
 }
 
 /// With `WEFT_RECORD` set, this test also saves its recording. See `tests/recorded/README.md`.
@@ -259,5 +284,5 @@ async fn state_of_rebooted_hosts_is_restored() {
     if let Some(archive) = std::env::var_os("WEFT_RECORD") {
         tar(&["--create", "--gzip", "--sparse"], Path::new(&archive), directory.path());
     }
-    check_restore_with_shop(directory.path()).await;
+    check_restore_with_records(directory.path()).await;
 }
