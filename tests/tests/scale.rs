@@ -39,7 +39,7 @@ async fn twelve_agents_form_one_cluster_and_a_write_reaches_all() {
 mod tier_long {
     use super::*;
 
-    /// Needs an otherwise idle machine. All agents share its cores, and each must store and accept
+    /// Can fail on two cores. All agents share the machine, and each must store and accept
     /// the new network within the 5 s timeout of a proposal.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_hundred_agents_form_one_cluster_and_a_write_reaches_all() {
