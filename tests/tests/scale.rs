@@ -39,8 +39,8 @@ async fn twelve_agents_form_one_cluster_and_a_write_reaches_all() {
 mod tier_long {
     use super::*;
 
-    /// Can fail on two cores. All agents share the machine, and each must store and accept
-    /// the new network within the 5 s timeout of a proposal.
+    /// Needs a release build in `WEFT_BIN`. A hundred agents of the test build saturate two cores,
+    /// and then miss the 5 s timeout of the network's proposal.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_hundred_agents_form_one_cluster_and_a_write_reaches_all() {
         form_cluster_and_write(100).await;
