@@ -164,6 +164,19 @@ fn nothing_is_skipped_or_left_to_do() {
 }
 
 #[test]
+fn every_long_test_is_in_a_suite_that_the_long_tier_runs() {
+    let suites =
+        ["agents/", "docker/", "system/", "scale.rs"].map(|it| format!("tests/tests/{it}"));
+    let found: Vec<String> = texts(&[".rs"])
+        .into_iter()
+        .filter(|(_, text)| text.contains(concat!("mod tier", "_long")))
+        .map(|(path, _)| path)
+        .filter(|path| !suites.iter().any(|suite| path.starts_with(suite)))
+        .collect();
+    none("no part of .ci/long runs these tests", &found);
+}
+
+#[test]
 fn no_path_of_a_workplace_is_in_a_file() {
     let place = concat!("/wo", "rk/");
     let found: Vec<String> =

@@ -67,6 +67,84 @@ fn with_restart(docker: &mut Docker, host: usize, arguments: &[&str]) {
     assert!(steps.contains("restarting the agent"), "{steps}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves_back() {
+    let mut docker = Docker::without_weft(3).await;
+    docker.join_swarm(1, Role::Manager);
+    docker.join_swarm(2, Role::Worker);
+    let overlay = json!({"driver": "overlay"});
+    stack::deploy(&docker, 0, &overlay).await;
+    stack::runs(&docker, NETWORK, 3).await;
+    for host in &mut docker.testbed.hosts {
+        host.install(&Release::Last.binary());
+    }
+    set_up(&mut docker).await;
+
+    // Docker never changes an existing network's driver, so the Weft network needs a new name.
+    let mut weft = stack::on_weft();
+    weft["name"] = "shop_weft".into();
+    stack::deploy(&docker, 0, &weft).await;
+    stack::runs(&docker, "shop_weft", 3).await;
+    let client = Client::on(&docker, 2, "shop_weft");
+    client.reaches(3).await;
+
+    // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does.
+    // Move the Swarm's leadership to a manager whose agent is down during the election.
+    let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
+    for host in &mut docker.testbed.hosts {
+        host.install(&weft_binary());
+    }
+    docker.testbed.hosts[1].stop();
+    stack::hand_over(&docker, 0, 1).await;
+    docker.start_packaged_agent(1).await;
+    for host in [2, 0] {
+        docker.testbed.hosts[host].stop();
+        docker.start_packaged_agent(host).await;
+        docker.agents_know(3).await;
+    }
+    docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    stack::runs(&docker, "shop_weft", 3).await;
+    client.reaches(3).await;
+    calls.all_succeeded();
+    assert_eq!(stack::listed_vip(&docker, 1), vip);
+
+    let host = &docker.testbed.hosts[2];
+    host.weft(&["network", "inspect", "shop_weft"]).done();
+    for name in ["web", SERVICE] {
+        assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
+    }
+
+    let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
+    assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
+    assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
+    let from = client.0.addresses("shop_weft")[0].to_string();
+    eventually("a trace reaches each task", async || {
+        let trace = host.try_trace(&from, "web:80").ok()?;
+        let tasks = trace.backends.iter().filter(|one| one.name.starts_with(&task));
+        (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
+    })
+    .await;
+
+    // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
+    // repeat them, and so fill the engine's log.
+    assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
+
+    docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
+    client.0.remove();
+    stack::deploy(&docker, 1, &overlay).await;
+    stack::runs(&docker, NETWORK, 3).await;
+    let is_removed = async || {
+        (docker.engines[1].docker(&["network", "rm", "shop_weft"]).code == 0).then_some(())
+    };
+    eventually("the network is removed", is_removed).await;
+    docker.nothing_is_left().await;
+    for host in 0..3 {
+        let is_removed = async || (docker.weft_swarm(host, &["remove"]).code == 0).then_some(());
+        eventually("the plugin is removed", is_removed).await;
+        assert_eq!(docker.engines[host].docker(&["plugin", "ls", "--quiet"]).line(), "");
+    }
+}
+
 mod tier_long {
     use super::*;
 
@@ -172,85 +250,6 @@ mod tier_long {
         stack::runs(&docker, NETWORK, 2).await;
         client.reaches(2).await;
         calls.all_succeeded();
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves_back() {
-        let mut docker = Docker::without_weft(3).await;
-        docker.join_swarm(1, Role::Manager);
-        docker.join_swarm(2, Role::Worker);
-        let overlay = json!({"driver": "overlay"});
-        stack::deploy(&docker, 0, &overlay).await;
-        stack::runs(&docker, NETWORK, 3).await;
-        for host in &mut docker.testbed.hosts {
-            host.install(&Release::Last.binary());
-        }
-        set_up(&mut docker).await;
-
-        // Docker never changes an existing network's driver, so the Weft network needs a new name.
-        let mut weft = stack::on_weft();
-        weft["name"] = "shop_weft".into();
-        stack::deploy(&docker, 0, &weft).await;
-        stack::runs(&docker, "shop_weft", 3).await;
-        let client = Client::on(&docker, 2, "shop_weft");
-        client.reaches(3).await;
-
-        // Upgrade each agent, and keep the last release's relay plugin, as a package upgrade does.
-        // Move the Swarm's leadership to a manager whose agent is down during the election.
-        let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
-        for host in &mut docker.testbed.hosts {
-            host.install(&weft_binary());
-        }
-        docker.testbed.hosts[1].stop();
-        stack::hand_over(&docker, 0, 1).await;
-        docker.start_packaged_agent(1).await;
-        for host in [2, 0] {
-            docker.testbed.hosts[host].stop();
-            docker.start_packaged_agent(host).await;
-            docker.agents_know(3).await;
-        }
-        docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-        stack::runs(&docker, "shop_weft", 3).await;
-        client.reaches(3).await;
-        calls.all_succeeded();
-        assert_eq!(stack::listed_vip(&docker, 1), vip);
-
-        let host = &docker.testbed.hosts[2];
-        host.weft(&["network", "inspect", "shop_weft"]).done();
-        for name in ["web", SERVICE] {
-            assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
-        }
-
-        let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
-        assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
-        assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
-        let from = client.0.addresses("shop_weft")[0].to_string();
-        eventually("a trace reaches each task", async || {
-            let trace = host.try_trace(&from, "web:80").ok()?;
-            let tasks = trace.backends.iter().filter(|one| one.name.starts_with(&task));
-            (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
-        })
-        .await;
-
-        // The engine must not log "Inconsistent driver" errors. Each verbose network listing would
-        // repeat them, and so fill the engine's log.
-        assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
-
-        docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
-        client.0.remove();
-        stack::deploy(&docker, 1, &overlay).await;
-        stack::runs(&docker, NETWORK, 3).await;
-        let is_removed = async || {
-            (docker.engines[1].docker(&["network", "rm", "shop_weft"]).code == 0).then_some(())
-        };
-        eventually("the network is removed", is_removed).await;
-        docker.nothing_is_left().await;
-        for host in 0..3 {
-            let is_removed =
-                async || (docker.weft_swarm(host, &["remove"]).code == 0).then_some(());
-            eventually("the plugin is removed", is_removed).await;
-            assert_eq!(docker.engines[host].docker(&["plugin", "ls", "--quiet"]).line(), "");
-        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
