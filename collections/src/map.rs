@@ -23,8 +23,8 @@ pub(crate) const CHUNK_MAX: usize = 64;
 /// A map that iterates in key order, like `BTreeMap`.
 ///
 /// A lookup takes logarithmic time. An insertion or removal also moves up to 64 entries. If it
-/// splits or merges a chunk, it moves the list of chunks too, which is negligible up to millions of
-/// entries.
+/// splits or empties a chunk, it moves the list of chunks too, which is negligible up to millions
+/// of entries.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
     /// The entries in key order. No chunk is empty.
@@ -206,16 +206,13 @@ impl<K, V> SortedMap<K, V> {
 
     /// Removes an entry. The entries before it keep their positions.
     fn remove_at(&mut self, at: Position) -> (K, V) {
-        let entry = self.chunks[at.chunk].remove(at.index);
+        let chunk = &mut self.chunks[at.chunk];
+        let entry = chunk.remove(at.index);
         self.len -= 1;
-        match &mut self.chunks.as_mut_slice()[at.chunk..] {
-            [chunk, ..] if chunk.is_empty() => drop(self.chunks.remove(at.chunk)),
-            // Merging frees the memory of a map that shrinks.
-            [chunk, next, ..] if chunk.len() + next.len() <= CHUNK_MAX / 2 => {
-                chunk.append(next);
-                self.chunks.remove(at.chunk + 1);
-            }
-            _ => {}
+        if chunk.is_empty() {
+            self.chunks.remove(at.chunk);
+        } else if chunk.len() * 4 < chunk.capacity() {
+            chunk.shrink_to(chunk.len() * 2);
         }
         entry
     }
@@ -462,5 +459,18 @@ impl<K: Ord, V> FromIterator<(K, V)> for SortedMap<K, V> {
 impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SortedMap<K, V> {
     fn from(entries: [(K, V); N]) -> Self {
         Self::from_iter(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_that_shrinks_frees_its_memory() {
+        let mut map: SortedMap<usize, ()> = (0..100 * CHUNK_MAX).map(|key| (key, ())).collect();
+        map.retain(|key, ()| key % CHUNK_MAX == 0);
+        let capacity: usize = map.chunks.iter().map(Vec::capacity).sum();
+        assert!(capacity <= 4 * map.len(), "{capacity} slots for {} entries", map.len());
     }
 }

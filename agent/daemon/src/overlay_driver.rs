@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedSet;
 use weft_datapath::executor::PolicyStatus;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
@@ -77,7 +77,7 @@ enum Request {
     },
     TunnelTraffic {
         networks: Vec<(NetworkId, Vec<Vni>)>,
-        answer: Reply<SortedMap<NetworkId, TunnelTraffic>>,
+        answer: Reply<BTreeMap<NetworkId, TunnelTraffic>>,
     },
 }
 
@@ -201,7 +201,7 @@ impl OverlayDriver {
     pub async fn tunnel_traffic(
         &self,
         networks: Vec<(NetworkId, Vec<Vni>)>,
-    ) -> Result<SortedMap<NetworkId, TunnelTraffic>, DriverError> {
+    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, DriverError> {
         self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
     }
 

@@ -90,8 +90,7 @@ macro_rules! field_iterator {
             type Item = &'a $item;
 
             fn next(&mut self) -> Option<Self::Item> {
-                let Some(entry) = self.0.next_entry() else { return None };
-                Some(&entry.$field)
+                Some(&self.0.next_entry()?.$field)
             }
 
             fn size_hint(&self) -> (usize, Option<usize>) {

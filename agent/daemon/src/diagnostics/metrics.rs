@@ -134,7 +134,7 @@ impl Diagnostics {
             write_pools(&mut page, &pools?, &known, self.monitor.swarm_addresses());
             let traffic = traffic.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the tunnel counters");
-                SortedMap::new()
+                BTreeMap::new()
             });
             write_traffic(&mut page, &named(&known.networks, traffic));
             write_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));

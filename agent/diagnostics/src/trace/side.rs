@@ -1,7 +1,7 @@
 //! Evaluates one host's part of a traced path: from a local container to the other host, or to the
 //! NAT gateway for an outside destination.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::Mac;
@@ -115,7 +115,7 @@ pub struct Interface {
     /// The interface's addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// The route to each destination, or `None` if there is none.
-    pub ways: SortedMap<IpAddr, Option<RouteLookup>>,
+    pub ways: BTreeMap<IpAddr, Option<RouteLookup>>,
     /// The interface's neighbour table.
     pub memory: Vec<CachedNeighbour>,
 }

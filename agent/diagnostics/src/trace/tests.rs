@@ -1,8 +1,7 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{Mac, Vni};
-use weft_collections::SortedMap;
 use weft_datapath::kernel::neigh::CachedNeighbour;
 use weft_datapath::kernel::route::RouteLookup;
 use weft_planner::observed::{ObservedPort, ObservedVxlan};
@@ -61,7 +60,7 @@ fn healthy() -> HostObservation {
             up: true,
             mtu: 1450,
             addresses: BTreeSet::from([own]),
-            ways: SortedMap::from([(to, Some(RouteLookup { link: 2, via: None }))]),
+            ways: BTreeMap::from([(to, Some(RouteLookup { link: 2, via: None }))]),
             memory: vec![CachedNeighbour { ip: to, mac: Some(FAR) }],
         }),
         port: "wp1".to_owned(),
@@ -109,7 +108,7 @@ fn each_injected_fault_is_the_only_one_reported() {
             kernel(seen).there.ports.get_mut("wp1").unwrap().carrier = false;
         }),
         ("address", |seen| interface(seen).addresses.clear()),
-        ("route", |seen| interface(seen).ways = SortedMap::from([(ip("10.64.0.3"), None)])),
+        ("route", |seen| interface(seen).ways = BTreeMap::from([(ip("10.64.0.3"), None)])),
         ("neighbour", |seen| interface(seen).memory[0].mac = Some(OTHER)),
         ("port", |seen| kernel(seen).there.ports.clear()),
         ("port", |seen| kernel(seen).there.ports.get_mut("wp1").unwrap().bridge.clear()),

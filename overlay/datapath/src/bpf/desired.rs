@@ -18,7 +18,7 @@ use crate::kernel::tc::Qdisc;
 #[non_exhaustive]
 pub struct DesiredServices {
     /// The services of each network.
-    pub backends: SortedMap<NetworkId, ServiceBackends>,
+    pub backends: BTreeMap<NetworkId, ServiceBackends>,
     /// Whether the records of all containers have arrived. Until then, a backend that the previous
     /// agent wrote stays, unless its address is in `recorded`.
     pub is_complete: bool,

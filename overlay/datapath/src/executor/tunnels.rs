@@ -1,7 +1,8 @@
 //! Tunnel traffic counters per network.
 
+use std::collections::BTreeMap;
+
 use weft_api::{NetworkId, Vni};
-use weft_collections::SortedMap;
 use weft_planner::names;
 
 use super::Executor;
@@ -19,8 +20,8 @@ impl Executor {
     pub async fn tunnel_traffic(
         &mut self,
         networks: &[(NetworkId, Vec<Vni>)],
-    ) -> Result<SortedMap<NetworkId, TunnelTraffic>, NetlinkError> {
-        let mut all = SortedMap::new();
+    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, NetlinkError> {
+        let mut all = BTreeMap::new();
         for (id, vnis) in networks {
             let name = names::namespace(*id);
             if !namespace::is_pinned(self.pin_path(&name)) {

@@ -102,7 +102,8 @@ impl AsFd for Namespace {
 /// Sockets and processes that it creates stay in that namespace.
 ///
 /// # Errors
-/// When the namespace cannot be entered (root is needed), or the closure panicked.
+/// When the namespace cannot be entered (root is needed), or the closure panicked in a program that
+/// unwinds.
 pub fn run_in<R: Send>(
     namespace: &Namespace,
     closure: impl FnOnce() -> R + Send,

@@ -1,12 +1,11 @@
 //! Inspects a container's network namespace from the host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
 use weft_agent_diagnostics::trace::side::{ContainerState, Interface};
 use weft_api::Mac;
-use weft_collections::SortedMap;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::link::{self, Link};
@@ -96,7 +95,7 @@ async fn try_inspect(
     let found = found.or_else(|| links.iter().find(has_address));
     let Some(Link { index, name, up, mtu, mac, .. }) = found.cloned() else { return Ok(None) };
     let own = addresses.into_iter().filter(|(link, _)| *link == index);
-    let mut ways = SortedMap::new();
+    let mut ways = BTreeMap::new();
     for ip in to {
         ways.insert(*ip, route::route_to(&mut connection, *ip).await?);
     }
