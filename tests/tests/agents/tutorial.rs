@@ -5,7 +5,7 @@ use std::process::Command;
 use weft_tests::testbed::weft_binary;
 
 const GUIDE: &str = include_str!("../../../docs/guides/namespaces.md");
-/// Replaces the guide's installation step, and hides the host's directories that the guide writes to.
+/// Replaces the guide's `install`, and hides the host's directories that the guide writes to.
 const PROLOGUE: &str = r#"
 mount -t tmpfs tmpfs /usr/local/bin
 install -m 755 "$0" /usr/local/bin/weft

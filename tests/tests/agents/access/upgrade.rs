@@ -19,9 +19,10 @@ async fn upgrade_beside_stopped_peers(release: Release) {
         fixture.testbed.hosts[0].start(&[]);
         fixture.testbed.hosts[0].answers().await;
         weft(&fixture.nodes()[0], "policy ls").done();
-        reporter::tcp(&fixture.outside().namespace, fixture.entrances()[0], PATIENCE).unwrap();
+        reporter::tcp(&fixture.outside().namespace, fixture.entrances()[0], PATIENCE)
+            .expect("the port is published");
         reporter::tcp(client.namespace(), (fixture.web.addresses[0], PORT).into(), PATIENCE)
-            .unwrap();
+            .expect("the service is reachable");
         fixture.testbed.hosts[0].kill();
     }
 }

@@ -129,7 +129,7 @@ mod tier_long {
         for ((client, db, ..), closed) in sides.iter().zip([80, 81]) {
             reporter::reaches(client.namespace(), (*db, 82).into()).await;
             reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
-                .unwrap_err();
+                .expect_err("the connection fails");
         }
     }
 
