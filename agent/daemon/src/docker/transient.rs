@@ -38,7 +38,8 @@ impl Plugin {
     }
 
     /// Replaces an error with a transient one if it is caused by a network that all engines have
-    /// removed. The ports that its labels published keep such a network for a few seconds.
+    /// removed. Such a network stays until its labels' ports close, and until this node learns that
+    /// all peers have detached.
     pub(super) async fn await_lingering_network(
         &self,
         (name, pool): (Option<&str>, Option<IpNetwork>),
@@ -47,8 +48,12 @@ impl Plugin {
         if !matches!(error.kind, ErrorKind::Conflict | ErrorKind::Forbidden) {
             return error;
         }
-        let lingering = self.core.with_node(|node, _| {
-            node.db().definitions().filter(|one| may_linger(node, one)).cloned().collect()
+        let retiring = self.records().retiring();
+        let lingering = self.core.with_node(move |node, _| {
+            let all = node.db().definitions();
+            all.filter(|one| may_linger(node, one, retiring.contains_key(&one.id)))
+                .cloned()
+                .collect()
         });
         let lingering: Vec<Definition> = lingering.await.unwrap_or_default();
         let Some(old) = lingering.iter().find(|one| has_name_or_subnet(one, name, pool)) else {
@@ -72,15 +77,15 @@ impl Plugin {
     }
 }
 
-/// Returns whether standalone engines created a network, labels have created a service in it, and
-/// this node's engine does not use it.
-fn may_linger(node: &Node, network: &Definition) -> bool {
+/// Returns whether standalone engines created a network that this node's engine does not use, and
+/// this node has scheduled its deletion or labels have created a service in it.
+fn may_linger(node: &Node, network: &Definition, is_retiring: bool) -> bool {
     let is_labelled =
         |one: &Service| declarations::settings(node, network.id, &one.name.name).is_some();
     is_created_by_docker(network)
         && swarm_network_id(network).is_none()
         && !node.endpoints().is_held(network.id)
-        && services::of_network(node, network).iter().any(is_labelled)
+        && (is_retiring || services::of_network(node, network).iter().any(is_labelled))
 }
 
 /// Builds the error for a network that another operation is creating or deleting.

@@ -105,6 +105,24 @@ async fn a_policy_before_its_network_reaches_a_node_that_was_down() {
     assert!(Stack::start(&testbed, "open", (0, 1)).leaks().await > 0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_network_with_new_settings_waits_for_a_peer_to_leave_the_old_one() {
+    let (testbed, mut callers) = plugins(2, "local", "").await;
+    let engine = Engine::start(Version::V28, callers.remove(0));
+    let network = engine.create("blue", &NetworkSpec::default());
+    let peer = &testbed.hosts[1];
+    knows(&peer.client, "blue").await;
+    let _container = testbed.container(1, "last", "blue");
+    let spec = NetworkSpec { subnet: "10.97.0.0/24", ..NetworkSpec::default() };
+    engine.remove_network(&network);
+    // The engine cannot tell this from a detachment whose gossip has not arrived yet.
+    let creation = std::thread::spawn(move || engine.create("blue", &spec));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    weft(peer, "detach last").done();
+    creation.join().expect("the network is created");
+    assert!(weft(&testbed.hosts[0], "network ls").stdout.contains("10.97.0.0/24"));
+}
+
 /// Allocates `blue` as a Swarm leader does, and returns the calls that remove it.
 fn deploy(leader: &Caller, number: u8) -> impl FnOnce() {
     let id = format!("l90db1umq2kdmpkbhk7z0gkz{number}");
