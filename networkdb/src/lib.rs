@@ -77,6 +77,8 @@ pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
 pub use membership::probing::Probing;
+#[doc(hidden)]
+pub use membership::roster::stored_member;
 pub use output::{
     Bound, Counters, JoinRefusal, Member, MemberEvent, MemberState, Outdated, Output, Reason,
     RestoreError, RolledBackBy, StreamId, StreamInput,

@@ -290,10 +290,15 @@ fn checked_port(key: &'static str, port: Option<u16>, default: u16) -> Result<u1
     }
 }
 
+/// Returns whether a node may have this name.
+#[doc(hidden)]
+pub fn is_node_name(name: &str) -> bool {
+    (1..=NAME_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
 fn checked_name(name: String) -> Result<String, ConfigError> {
-    let is_name = (1..=NAME_MAX).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if is_name { Ok(name) } else { Err(ConfigError::Name { name, max: NAME_MAX }) }
+    if is_node_name(&name) { Ok(name) } else { Err(ConfigError::Name { name, max: NAME_MAX }) }
 }
 
 fn checked_advertise(address: IpAddr) -> Result<IpAddr, ConfigError> {

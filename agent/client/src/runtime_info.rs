@@ -1,7 +1,7 @@
 //! Files that the agent writes beside its control socket. While the agent is down, clients read
-//! them to find its state file and to check whether it is restarting.
+//! them to find its state file and to check whether it is restarting or waiting.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::Failure;
 use crate::spool::target;
 
 /// Appended to the control socket's path to name the runtime info file.
 const INFO_SUFFIX: &str = ".places";
 const EXPECTED_SUFFIX: &str = ".expected";
+const WAITING_SUFFIX: &str = ".waiting";
 /// Maximum size of the runtime info file.
 const INFO_BYTES_MAX: u64 = 16 << 10;
 /// How long callers wait for an agent that is stopping or starting.
@@ -67,6 +69,50 @@ pub fn clear_restart_marker(socket: &Path) {
 pub fn is_expected(socket: &Path) -> bool {
     let since = fs::metadata(beside(socket, EXPECTED_SUFFIX)).and_then(|file| file.modified());
     since.is_ok_and(|since| since.elapsed().is_ok_and(|passed| passed < EXPECTED_FOR))
+}
+
+/// Shows clients why the agent has not opened its control socket yet. The agent locks the file, so
+/// that the notice also ends if the agent is killed.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct WaitNotice {
+    path: PathBuf,
+    locked: Option<File>,
+}
+
+impl WaitNotice {
+    /// Creates a notice without a file.
+    pub fn new(socket: &Path) -> Self {
+        Self { path: beside(socket, WAITING_SUFFIX), locked: None }
+    }
+
+    /// Replaces the cause. A failure is ignored, because the agent's log also has the cause.
+    pub fn publish(&mut self, cause: &Failure) {
+        let _ = self.path.parent().map(fs::create_dir_all);
+        let text = format!("{cause}\n{}", cause.hint().unwrap_or_default());
+        // Lock before the rename, so that no client sees the file unlocked or holds the lock.
+        let new = self.path.with_extension("waits");
+        write_atomically(&new, text.as_bytes());
+        let locked = File::open(&new).ok().filter(|file| file.try_lock().is_ok());
+        self.locked = locked.filter(|_| fs::rename(&new, &self.path).is_ok());
+    }
+
+    /// Returns the cause, if an agent is waiting.
+    pub fn read(socket: &Path) -> Option<Failure> {
+        let file = File::open(beside(socket, WAITING_SUFFIX)).ok()?;
+        let Err(TryLockError::WouldBlock) = file.try_lock_shared() else { return None };
+        let text = io::read_to_string(file.take(INFO_BYTES_MAX)).ok()?;
+        text.split_once('\n').map(|(cause, hint)| Failure::failed(cause).with_hint(hint))
+    }
+}
+
+impl Drop for WaitNotice {
+    fn drop(&mut self) {
+        if self.locked.is_some() {
+            // Clients ignore a file that is not locked.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
 }
 
 /// Replaces a file atomically, without following a symbolic link.

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Limits, Pools, StartUp};
@@ -51,13 +50,15 @@ use crate::policies::Policies;
 use crate::readiness::Readiness;
 use crate::registry::Registry;
 use crate::restore::RestoreOutcome;
+use crate::startup::{self, Membership};
 use crate::state_guard;
+use crate::store::Store;
 use crate::supervisor::{Supervisor, TaskGroup};
 
 /// Maximum number of incoming streams queued for the core.
 const INCOMING_QUEUED_MAX: usize = 64;
-/// Size of the gossip socket's UDP receive buffer, in bytes.
-const RECEIVE_BUFFER: usize = 4 << 20;
+/// The uplink's assumed MTU while no interface has this node's address.
+const ETHERNET_MTU: u32 = 1500;
 /// Maximum number of queued notifications about vanished sandboxes.
 const VANISHED_QUEUED_MAX: usize = 256;
 /// Interval at which the kernel state is compared with the desired state and repaired.
@@ -134,8 +135,8 @@ impl App {
         if is_new {
             capacities::scale_defaults(&config.data_dir);
         }
-        let (udp, listener) = bind_gossip(&config).await?;
-        let uplink_mtu = uplink_mtu(&config).await?;
+        let (udp, listener) = startup::bind_gossip(&config).await?;
+        let uplink_mtu = uplink_mtu(&config, &store).await?;
         let secrets = SharedSecrets::default();
         let (incoming, taken) = mpsc::channel(INCOMING_QUEUED_MAX);
         let now = Instant::now();
@@ -147,6 +148,7 @@ impl App {
         let (mut core, inputs, Channels { handle, events, operations }) =
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
+        core.send_from(config.local_address);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
@@ -422,9 +424,9 @@ async fn start_docker(
         );
     }
     // Without seeds, the node joins through the Swarm's managers. An idle engine makes no call.
-    if matches!(start_up, StartUp::Join { seeds, .. } if seeds.is_empty())
-        && !controller.core.is_member().await
-    {
+    let needs_managers = matches!(start_up, StartUp::Join { seeds, .. } if seeds.is_empty())
+        && !controller.core.is_member().await;
+    if needs_managers || plugin.may_have_missed_restarts().await {
         plugin.connect_unless_stopped();
     }
     let discovered = plugin.discovered();
@@ -446,7 +448,7 @@ fn describe(config: &Config) -> RuntimeInfo {
     RuntimeInfo {
         name: config.name.clone(),
         advertise: config.advertise_addr(),
-        state: config.data_dir.join("weft.redb"),
+        state: config.data_dir.join(startup::STATE_FILE),
         namespace: Namespace::current().ok().map(|own| own.inode()),
         run_dir: config.run_dir.clone(),
     }
@@ -472,44 +474,27 @@ fn make_directory(path: &Path, mode: u32) -> Result<(), Failure> {
     })
 }
 
-async fn bind_gossip(config: &Config) -> Result<(UdpSocket, TcpListener), Failure> {
-    let any = match config.advertise {
-        std::net::IpAddr::V4(_) => std::net::IpAddr::from([0; 4]),
-        std::net::IpAddr::V6(_) => std::net::IpAddr::from([0; 16]),
-    };
-    let at = std::net::SocketAddr::new(any, config.port);
-    let refused = |protocol: &str, error: std::io::Error| {
-        let hint = if error.kind() == std::io::ErrorKind::AddrInUse {
-            "stop the agent or program that uses the port, or choose another --port on all nodes"
-        } else {
-            "check --advertise and --port"
-        };
-        Failure::failed(format!("cannot bind {protocol} port `{at}`: {error}")).with_hint(hint)
-    };
-    let udp = UdpSocket::bind(at).await.map_err(|error| refused("UDP", error))?;
-    // The default buffer holds only a few hundred small datagrams. If enlarging it is not
-    // permitted, more datagrams are lost during bursts.
-    let _ = setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER);
-    let tcp = TcpListener::bind(at).await.map_err(|error| refused("TCP", error))?;
-    Ok((udp, tcp))
-}
-
 /// Returns the MTU of the interface that holds this host's address on the underlay.
-async fn uplink_mtu(config: &Config) -> Result<u32, Failure> {
+///
+/// A member also starts without its address, so that its containers do. It runs as after losing the
+/// address, and follows the interface's MTU once the address arrives.
+async fn uplink_mtu(config: &Config, store: &Store) -> Result<u32, Failure> {
     let found = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;
         uplink::find(&mut connection, config.local_address).await
     };
     match found.await {
         Ok(Some(link)) => Ok(link.mtu),
-        Ok(None) => Err(Failure::failed(format!(
-            "address `{}` is not assigned to any interface of this host",
-            config.local_address
-        ))
-        .with_hint(
-            "set --advertise to an address of this host (`ip address` lists them); behind NAT, \
-             set `local_address` (WEFT_LOCAL_ADDRESS) to the host's own address",
-        )),
+        Ok(None) => {
+            let cause = startup::missing_address(config.local_address);
+            let membership = Membership::load(store)
+                .map_err(|error| state_guard::load_failure(error.into(), &config.data_dir))?;
+            if membership.is_none_or(|stored| stored.address != config.advertise_addr()) {
+                return Err(cause);
+            }
+            tracing::warn!(%cause, hint = cause.hint(), "starting without contact to peers");
+            Ok(ETHERNET_MTU)
+        }
         Err(error) => Err(Failure::failed(format!("cannot list interfaces: {error}"))),
     }
 }

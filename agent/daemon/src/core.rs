@@ -6,7 +6,7 @@
 //! disk. Inputs that arrive during a commit share the next one.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -239,6 +239,11 @@ impl Core {
         core.invitations = Ledger::restore(core.store.load(Space::Node)?);
         let channels = Channels { handle: CoreHandle::new(call_sender), events, operations };
         Ok((core, Inputs { calls, streams, incoming }, channels))
+    }
+
+    /// Sets the source address of all datagrams and streams to peers.
+    pub(crate) fn send_from(&mut self, source: IpAddr) {
+        self.streams.source = Some(source);
     }
 
     /// Restores the catalog from the run directory, and keeps it there from now on.

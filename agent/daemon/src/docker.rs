@@ -17,6 +17,7 @@ mod gc;
 mod ipam;
 mod leader_addresses;
 mod local_driver;
+mod missed_restarts;
 mod names;
 mod network_match;
 mod networks;

@@ -1,6 +1,6 @@
 //! Assigns the egress links to Docker's firewalld zone, which forwards their traffic.
 //!
-//! Other programs cannot change firewalld's nftables table, so Weft uses its D-Bus interface, as
+//! Other programs cannot change firewalld's rules, so Weft uses its D-Bus interface, as
 //! Docker does. The assignment is runtime configuration, and uses a wildcard so that it applies to
 //! a new network's first packet.
 
@@ -28,11 +28,19 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Checks the assignment whenever firewalld changes its rules. Runs until it is cancelled.
 pub(crate) async fn maintain_zone() {
-    let watcher = match Namespace::current().and_then(Watcher::open) {
-        Ok(watcher) => watcher,
-        Err(error) => return tracing::debug!(%error, "cannot watch for firewalld"),
+    let mut pause = PAUSE_MIN;
+    let watcher = loop {
+        match Namespace::current().and_then(Watcher::open) {
+            Ok(watcher) => break watcher,
+            Err(error) if pause == PAUSE_MIN => {
+                tracing::warn!(%error, "cannot watch for firewalld; retrying");
+            }
+            Err(_) => {}
+        }
+        sleep(pause).await;
+        pause = PAUSE_MAX.min(pause * 2);
     };
-    let (mut pause, mut last_error) = (PAUSE_MIN, None);
+    let mut last_error = None;
     loop {
         // The system bus can belong to another network namespace, as in `weft lab`.
         let assigned = match watcher.is_active().await {

@@ -3,4 +3,5 @@
 mod handshakes;
 pub mod noise;
 pub mod redemption;
+pub(crate) mod source;
 pub mod streams;

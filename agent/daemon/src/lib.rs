@@ -53,6 +53,7 @@ pub mod registry;
 mod requests;
 mod restore;
 mod settings;
+pub mod startup;
 mod state_guard;
 pub mod store;
 mod subscriptions;

@@ -9,12 +9,13 @@ use weft_agent_client::config::{Config, Layer, Limits, Sources, SystemHost};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
-use weft_agent_daemon::panics;
+use weft_agent_daemon::{panics, startup};
 
 use crate::cli::AgentArgs;
 
-/// Reads the configuration, starts logging, and serves until SIGTERM or SIGINT. If the agent fails,
-/// stores the exit reason for `weft doctor`. With `--check`, only checks the configuration.
+/// Reads the configuration, starts logging, waits for the host, and serves until SIGTERM or SIGINT.
+/// If the agent fails, stores the exit reason for `weft doctor`. With `--check`, only checks the
+/// configuration.
 pub(crate) async fn exec<S>(args: &AgentArgs, serve: S) -> Result<(), Failure>
 where
     S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
@@ -25,18 +26,23 @@ where
     if args.check {
         return check::exec(args, sources);
     }
-    let config = sources.config(&SystemHost)?;
-    logging::start(&config)?;
+    let provisional = startup::provisional(&sources)?;
+    logging::start(&provisional)?;
     for (variable, meant) in mistyped() {
         tracing::warn!(variable, meant, "ignoring unknown environment variable");
     }
     let stop = CancellationToken::new();
     cancel_on_signal(&stop)?;
-    let socket = config.socket.clone();
+    let socket = provisional.socket;
     panics::exit_on_panic({
         let socket = socket.clone();
         move |reason| ExitReason::record(&socket, reason)
     });
+    startup::remember_command_line(args.config.clone(), args.layer());
+    let waited = startup::wait(&sources, &stop).await;
+    let Some(config) = waited.inspect_err(|failure| ExitReason::keep(&socket, failure))? else {
+        return Ok(());
+    };
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
     let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));

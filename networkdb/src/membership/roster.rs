@@ -335,6 +335,19 @@ impl Roster {
     }
 }
 
+/// Decodes one node from the keys and values of [`Space::Members`].
+///
+/// # Errors
+/// The node's record is damaged.
+pub fn stored_member(
+    node: NodeId,
+    records: Vec<(Vec<u8>, Vec<u8>)>,
+) -> Result<Option<Member>, RestoreError> {
+    let record = records.into_iter().find(|(key, _)| key == node.as_bytes());
+    let record = record.map(|(key, value)| (Space::Members, key, value));
+    Ok(Roster::restore(record.as_slice())?.remove(&node))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

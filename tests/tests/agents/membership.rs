@@ -9,4 +9,5 @@ mod panics;
 mod partitions;
 mod quorum;
 mod replacement;
+mod startup;
 mod turnover;

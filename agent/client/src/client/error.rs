@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use weft_api::control::{ControlError, ErrorKind};
 
+use crate::runtime_info::WaitNotice;
+
 /// Why a call to the agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -32,6 +34,11 @@ pub enum ClientError {
 impl ClientError {
     /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
+        if let Self::Socket { path, .. } = self
+            && let Some(cause) = WaitNotice::read(path)
+        {
+            return cause.hint().map(|hint| format!("if this does not pass, {hint}"));
+        }
         match self {
             Self::Socket { source, .. } => Some(
                 match ConnectFailure::of(source) {
@@ -100,6 +107,9 @@ impl ConnectFailure {
 }
 
 fn explain(path: &std::path::Path, error: &io::Error) -> String {
+    if let Some(cause) = WaitNotice::read(path) {
+        return format!("the agent is waiting to start: {cause}");
+    }
     let path = path.display();
     match ConnectFailure::of(error) {
         ConnectFailure::Absent => format!("no agent runs here: `{path}` does not exist"),

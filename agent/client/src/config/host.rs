@@ -1,8 +1,8 @@
 //! Host properties that provide the configuration's defaults.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use crate::config::{ConfigError, choose_advertise};
 
@@ -61,8 +61,11 @@ impl Host for SystemHost {
 
     fn default_address(&self) -> Result<IpAddr, ConfigError> {
         // If the kernel lacks an IP family, the file is missing and there are no such routes.
-        let routes4 = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        let routes6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+        let read = |file| match fs::read_to_string(format!("/proc/thread-self/net/{file}")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+            read => read.map_err(|source| ConfigError::Host { what: "the host's routes", source }),
+        };
+        let (routes4, routes6) = (read("route")?, read("ipv6_route")?);
         Ok(choose_advertise(&routes4, &routes6, &Self::addresses()?)?)
     }
 

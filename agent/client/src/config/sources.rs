@@ -93,7 +93,8 @@ impl Sources {
     }
 
     /// Merges the sources by precedence.
-    pub(super) fn merged(&self) -> Layer {
+    #[doc(hidden)]
+    pub fn merged(&self) -> Layer {
         self.flags.clone().over(self.from_env.clone()).over(self.from_file.clone())
     }
 

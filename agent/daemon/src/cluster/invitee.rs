@@ -2,14 +2,14 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use weft_agent_client::token::{Invitation, InvitationId, Token};
+use weft_agent_diagnostics::host_probe::connect_from;
 use weft_api::control::ControlError;
 use weft_networkdb::Key;
 
@@ -53,7 +53,7 @@ impl Cluster {
             ControlError::internal(format!("cannot write to `{}`: {error}", directory.display()))
                 .with_hint("free some space or repair the disk, then repeat the command")
         })?;
-        let key = redeem(invitation, &nonce, &mut seeds).await?;
+        let key = redeem(invitation, &nonce, self.settings.local_address, &mut seeds).await?;
         self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds).await?;
         if let Err(error) = fs::remove_dir_all(&directory) {
             tracing::warn!(%error, "cannot remove the nonce of a completed join");
@@ -79,12 +79,18 @@ fn stored_nonce(directory: &Path, id: InvitationId, fresh: Nonce) -> io::Result<
 }
 
 /// Tries the addresses in turn, and moves the one at which the issuer answers to the front.
-async fn redeem(invitation: &Invitation, nonce: &Nonce, seeds: &mut [SocketAddr]) -> Answer<Key> {
+async fn redeem(
+    invitation: &Invitation,
+    nonce: &Nonce,
+    source: IpAddr,
+    seeds: &mut [SocketAddr],
+) -> Answer<Key> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut first_error = None;
     for index in 0..seeds.len().min(ADDRESSES_MAX) {
         loop {
-            match within(HANDSHAKE_TIMEOUT, exchange(seeds[index], invitation, nonce)).await {
+            let exchanged = exchange(source, seeds[index], invitation, nonce);
+            match within(HANDSHAKE_TIMEOUT, exchanged).await {
                 Ok(Err(Refusal::NotReady)) if Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -103,11 +109,12 @@ async fn redeem(invitation: &Invitation, nonce: &Nonce, seeds: &mut [SocketAddr]
 }
 
 async fn exchange(
+    source: IpAddr,
     to: SocketAddr,
     invitation: &Invitation,
     nonce: &Nonce,
 ) -> Result<Verdict, NoiseError> {
-    let mut tcp = TcpStream::connect(to).await?;
+    let mut tcp = connect_from(Some(source), to).await?;
     let (invitee, hello) = AwaitingReply::start(invitation)?;
     tcp.write_all(&hello).await?;
     let (invitee, request) = invitee.request(&read_reply(&mut tcp).await?, nonce)?;

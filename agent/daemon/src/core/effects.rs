@@ -9,6 +9,7 @@ use weft_node::endpoints::{Operation, OperationId};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent, removal};
+use crate::gossip::source::send_from;
 
 impl Core {
     pub(super) fn apply_effect(&mut self, effect: Effect) {
@@ -16,7 +17,7 @@ impl Core {
             Effect::Persist(write) => self.writes.push(write),
             Effect::Datagram { to, bytes } => {
                 // A datagram is dropped if the socket cannot accept it now.
-                if self.udp.try_send_to(&bytes, to).is_err() {
+                if send_from(&self.udp, self.streams.source, &bytes, to).is_err() {
                     self.count("datagrams_not_sent");
                 }
             }

@@ -9,18 +9,13 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::Value;
-use weft_agent_client::client::segment;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
-use weft_agent_client::engine::swarm::text;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 
 use super::Plugin;
 use crate::control::Answer;
-
-/// A label that only a Swarm's tasks have.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 impl Plugin {
     /// Makes the Docker Engine load the host-local driver `weft`, and starts the containers that
@@ -32,6 +27,7 @@ impl Plugin {
         {
             tracing::debug!(%error, "cannot make the engine load the local driver");
         }
+        self.start_missed_containers(engine).await;
     }
 
     /// Records that the engine has the managed plugin `weft:latest`, if this call came through that
@@ -60,31 +56,6 @@ impl Plugin {
         }
         self.state.has_relay.store(true, Ordering::Relaxed);
         engine.get("/volumes").await?;
-        let filter = segment(r#"{"status":["exited"]}"#);
-        let exited: Vec<Value> = engine.read(&format!("/containers/json?filters={filter}")).await?;
-        // Skip Swarm tasks, because the Swarm replaces its failed tasks itself.
-        for container in exited.iter().filter(|one| one["Labels"][TASK_LABEL].is_null()) {
-            let path = format!("/containers/{}", segment(&text(&container["Id"])));
-            let Some(container) = engine.find(&format!("{path}/json")).await? else { continue };
-            if missed_restart(&container, &self.name) {
-                let name = text(&container["Name"]);
-                match engine.post(&format!("{path}/start")).await {
-                    Ok(()) => tracing::info!(
-                        name,
-                        "started a container that Docker could not start before Weft's driver was \
-                         available"
-                    ),
-                    Err(error) => tracing::warn!(name, %error, "cannot start the container"),
-                }
-            }
-        }
         Ok(())
     }
-}
-
-/// Returns whether the engine tried to restart a container, and failed to load the driver.
-fn missed_restart(container: &Value, driver: &str) -> bool {
-    let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
-    let error = text(&container["State"]["Error"]);
-    !["", "no"].contains(&policy.as_str()) && error.contains(driver) && error.contains("driver")
 }

@@ -1,6 +1,6 @@
 //! Runs one task per stream, which connects or accepts, performs the handshake and relays frames.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -8,6 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::token::InvitationId;
+use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
 use weft_collections::SortedMap;
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
@@ -27,6 +28,8 @@ const DIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// All streams of the agent.
 #[derive(Debug)]
 pub struct Streams {
+    /// The source address of packets to peers. With `None`, the routes select it.
+    pub(crate) source: Option<IpAddr>,
     secrets: SharedSecrets,
     events: Events,
     writers: SortedMap<StreamId, mpsc::Sender<Vec<u8>>>,
@@ -104,7 +107,7 @@ impl Streams {
     /// Creates an empty set of streams that sends its events to `sender`.
     pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Generation, StreamInput)>) -> Self {
         let events = Events { life: 0, sender };
-        Self { secrets, events, writers: SortedMap::new(), tasks: JoinSet::new() }
+        Self { source: None, secrets, events, writers: SortedMap::new(), tasks: JoinSet::new() }
     }
 
     /// Advances the [`Generation`], because the agent has replaced its `Node`. Existing streams
@@ -124,9 +127,9 @@ impl Streams {
     pub fn open(&mut self, stream: StreamId, to: SocketAddr) {
         let (sender, frames) = mpsc::channel(FRAMES_QUEUED_MAX);
         self.writers.insert(stream, sender);
-        let (shared, events) = (self.secrets.clone(), self.events.clone());
+        let (shared, events, source) = (self.secrets.clone(), self.events.clone(), self.source);
         self.tasks.spawn(async move {
-            match dial(to, shared.get()).await {
+            match dial(source, to, shared.get()).await {
                 Ok((reader, writer)) => {
                     if events.send(StreamInput::Connected { stream }).await {
                         relay(stream, (reader, writer), frames, &events, &shared).await;
@@ -268,12 +271,16 @@ pub(crate) async fn listen_with(
     }
 }
 
-async fn dial(to: SocketAddr, secrets: Option<Secrets>) -> Result<(Reader, Writer), NoiseError> {
+async fn dial(
+    source: Option<IpAddr>,
+    to: SocketAddr,
+    secrets: Option<Secrets>,
+) -> Result<(Reader, Writer), NoiseError> {
     let secrets = secrets.ok_or(NoiseError::WrongKey)?;
     // Try each key in turn. If keys were rotated while either node was unreachable, the two nodes
     // may share only an older key.
     for key in secrets.keys.to_call_with() {
-        let tcp = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(to))
+        let tcp = tokio::time::timeout(DIAL_TIMEOUT, connect_from(source, to))
             .await
             .map_err(|_| NoiseError::Timeout(DIAL_TIMEOUT))??;
         match noise::connect(tcp, &secrets, key).await {

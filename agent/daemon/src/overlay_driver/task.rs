@@ -217,9 +217,9 @@ impl OverlayTask {
 
     /// Runs until `stop` or until all handles are dropped. The data path stays in the kernel.
     pub async fn run(mut self, stop: CancellationToken) {
-        if let Err(error) = self.executor.subscribe() {
-            tracing::warn!(%error, "cannot watch for kernel changes; only the periodic scan will \
-                 repair them");
+        let mut subscribed = self.executor.subscribe();
+        if let Err(error) = &subscribed {
+            tracing::warn!(%error, "cannot watch for kernel changes; retrying");
         }
         match self.executor.observe().await {
             Ok(observed) => self.restore_state = RestoreState::Restoring(Box::new(observed)),
@@ -265,6 +265,10 @@ impl OverlayTask {
                 () = tokio::time::sleep_until(maintain_at.into()), if restored => {
                     self.executor.maintain(&self.planner, Instant::now()).await;
                     maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
+                    if subscribed.is_err() {
+                        subscribed = self.executor.subscribe();
+                        refresh.request(Instant::now());
+                    }
                     // No backend counts as withdrawn before a scan, and a busy host scans rarely.
                     if std::mem::replace(&mut sync_state, self.sync_state) != self.sync_state {
                         schedule.request(Instant::now());

@@ -28,7 +28,8 @@ const DRAIN_MAX: usize = 1024;
 
 /// Waits until the host has lost the address `current` and `reload` selects another address on the
 /// same interface. Other interfaces are ignored, so that an outage of the uplink does not move the
-/// agent to a backup link permanently.
+/// agent to a backup link permanently. An agent that started without its address accepts any
+/// interface.
 pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr {
     let notifications = subscribe()
         .inspect_err(|error| tracing::warn!(%error, "no address notifications; polling instead"));
@@ -40,8 +41,7 @@ pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>
             let found = reload().map(|config| config.local_address).filter(|new| {
                 *new != current
                     && new.is_ipv4() == current.is_ipv4()
-                    && uplink.is_some()
-                    && interface_of(*new) == uplink
+                    && (uplink.is_none() || interface_of(*new) == uplink)
             });
             match found {
                 Some(new) if candidate == found => return new,

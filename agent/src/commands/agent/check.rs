@@ -9,6 +9,7 @@ use weft_agent_client::config::{Setting, Sources, StartUp, SystemHost, explain};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
 use weft_agent_client::token::{TokenSource, read_credential};
+use weft_agent_daemon::startup::{Defaults, provisional};
 
 use crate::cli::AgentArgs;
 use crate::commands::output;
@@ -25,19 +26,25 @@ struct Checked {
 
 /// Prints the effective configuration without starting the agent.
 pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
-    let (config, settings) = explain(&sources, &SystemHost)?;
+    let stored = match sources.merged().advertise {
+        Some(_) => Ok(Defaults::default()),
+        None => Defaults::inspect(&provisional(&sources)?.data_dir),
+    };
+    let (config, settings) = explain(&sources, stored.as_ref().unwrap_or(&Defaults::default()))?;
     logging::filter(&config)?;
     let mut warnings: Vec<String> = super::mistyped()
         .map(|(variable, meant)| {
             format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?")
         })
         .collect();
+    let unread = stored.err();
+    warnings.extend(unread.map(|error| format!("a member may keep another address: {error}")));
     // An address that this host lacks is only a warning, because the configuration may be meant for
     // another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
         warnings.push(format!(
-            "`{own}` is not assigned to any interface of this host, so the agent cannot start"
+            "`{own}` is not assigned to any interface of this host, so the agent cannot use it"
         ));
     }
     if let StartUp::Join { token_file, seeds } = config.start_up {

@@ -1,4 +1,4 @@
-//! Detects firewalld by its nftables table.
+//! Detects firewalld by its nftables table or, with `FirewallBackend=iptables`, by its chains.
 
 use std::fmt::{self, Debug, Formatter};
 
@@ -13,6 +13,8 @@ use crate::kernel::message::{messages, subscribe};
 use crate::kernel::namespace::Namespace;
 
 const TABLE: &str = "firewalld";
+/// A chain of the table `filter` that the iptables backend creates at each start and reload.
+const IPTABLES_CHAIN: &str = "INPUT_direct";
 /// The name prefix of the per-zone inbound chains that firewalld creates before version 1.0. Later
 /// versions use one chain for both directions.
 const INTO_ZONE: &str = "filter_FWDI_";
@@ -20,7 +22,7 @@ const INTO_ZONE: &str = "filter_FWDI_";
 /// source or an interface.
 const TRUSTED: &str = "filter_FWDI_trusted";
 
-/// A subscription to changes of firewalld's table.
+/// A subscription to changes of firewalld's rules.
 #[doc(hidden)]
 pub struct Watcher {
     host: Namespace,
@@ -38,13 +40,16 @@ impl Watcher {
         let receive = || tokio::task::unconstrained(self.socket.recv_from_full()).now_or_never();
         std::iter::from_fn(receive).take(DRAIN_MAX).for_each(drop);
         let chains = Firewall::open(&self.host).await?.chains().await?;
-        Ok(chains.iter().any(|chain| chain.id.table == TABLE))
+        Ok(chains.iter().any(|chain| chain.id.table == TABLE || chain.id.chain == IPTABLES_CHAIN))
     }
 
     /// Waits for a change. Lost notifications count as a change.
     pub async fn changed(&self) {
         while let Ok((datagram, _)) = self.socket.recv_from_full().await {
-            if messages(&datagram).any(|(.., body)| table_of(body) == Some(TABLE)) {
+            let name = IPTABLES_CHAIN.as_bytes();
+            if messages(&datagram).any(|(.., body)| table_of(body) == Some(TABLE))
+                || datagram.windows(name.len()).any(|window| window == name)
+            {
                 return;
             }
         }

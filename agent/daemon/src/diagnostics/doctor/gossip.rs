@@ -1,13 +1,13 @@
 //! Tests the direct path to each live peer's gossip port. Indirect probes keep a peer alive without
 //! that path, but proposals and address requests need it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::select_ok;
 use futures_util::{StreamExt, stream};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use weft_agent_diagnostics::doctor::membership;
+use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
 use weft_api::control::Check;
 use weft_collections::SharedSort;
@@ -37,7 +37,8 @@ impl Diagnostics {
             peers.truncate(QUICK_PROBES_MAX);
         }
         let probes = stream::iter(peers).map(|peer| async move {
-            let (tcp, udp) = tokio::join!(connects(peer.addr), self.answers_datagrams(&peer));
+            let tcp = connects(self.settings.local_address, peer.addr);
+            let (tcp, udp) = tokio::join!(tcp, self.answers_datagrams(&peer));
             let blocked = match (tcp, udp) {
                 (true, true) => return None,
                 (true, false) => "UDP",
@@ -63,11 +64,11 @@ impl Diagnostics {
     }
 }
 
-async fn connects(address: SocketAddr) -> bool {
+async fn connects(source: IpAddr, address: SocketAddr) -> bool {
     let attempts = (0..CONNECTIONS).map(|attempt| {
         Box::pin(async move {
             sleep(TIMEOUTS.ack * attempt / CONNECTIONS).await;
-            TcpStream::connect(address).await
+            connect_from(Some(source), address).await
         })
     });
     matches!(timeout(TIMEOUTS.ack, select_ok(attempts)).await, Ok(Ok(_)))

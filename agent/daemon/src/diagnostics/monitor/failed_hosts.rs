@@ -67,7 +67,7 @@ impl Diagnostics {
         (name, gossip): (&str, SocketAddr),
     ) {
         let peer = Peer { asker, address: gossip.ip() };
-        let is_silent = suspect.probe.is_silent(gossip).await
+        let is_silent = suspect.probe.is_silent(self.settings.local_address, gossip).await
             && self.tunnels.ask(peer, SMALL_BYTES as usize).await.is_err();
         suspect.silent_rounds = if is_silent { suspect.silent_rounds.saturating_add(1) } else { 0 };
         if suspect.silent_rounds == SILENT_ROUNDS {

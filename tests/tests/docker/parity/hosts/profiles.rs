@@ -25,15 +25,21 @@ pub(super) struct Fault {
 pub(super) const COMBINED: &str = "ipv6+vpn+firewalld+bans+resolved";
 /// The combinations that `WEFT_HOSTS=all` runs.
 pub(super) const ALL: &str = "ipv6 ipv6+firewalld firewalld+zones ipv6+ufw+bans ufw+reject \
-    ipv6+vpn resolved resolved-link";
+    ipv6+vpn resolved resolved-link iptables-backend+firewalld";
 
 pub(super) fn named(name: &str) -> Profile {
     let mut all = firewalls().into_iter().chain(routes()).chain(resolvers());
     all.find(|profile| profile.name == name).unwrap_or_else(|| panic!("no profile `{name}`"))
 }
 
-fn firewalls() -> [Profile; 5] {
+fn firewalls() -> [Profile; 6] {
     [
+        // It must precede `firewalld`.
+        Profile {
+            name: "iptables-backend",
+            setup: "sed -i '/^FirewallBackend/s/=.*/=iptables/' /etc/firewalld/firewalld.conf",
+            ..Profile::default()
+        },
         Profile {
             name: "firewalld",
             // The unit is active before firewalld responds, and Docker looks for it only once.
