@@ -85,9 +85,16 @@ impl Machines {
         let host = &self.testbed.hosts[machine];
         // A new namespace inherits this setting, but a stock host boots without forwarding.
         host.run("sysctl", &["-qw", "net.ipv4.ip_forward=0"]);
-        self.systems[machine] = Some(Systemd::boot_release(host, &self.release, &self.shared));
+        let what = format!("the engine of {} responds", host.name);
+        self.start(machine);
         let is_up = async || (self.sh(machine, "docker version").code == 0).then_some(());
-        eventually(&format!("the engine of {} responds", host.name), is_up).await;
+        eventually(&what, is_up).await;
+    }
+
+    /// Boots a machine that is off, with its network as it is. Its units may still be starting.
+    pub fn start(&mut self, machine: usize) {
+        let host = &self.testbed.hosts[machine];
+        self.systems[machine] = Some(Systemd::boot_release(host, &self.release, &self.shared));
     }
 
     /// Cuts a machine's power. Only its disk survives.

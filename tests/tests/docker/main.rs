@@ -1,6 +1,7 @@
 //! Real Docker Engines. Part of `make ci`.
 
 mod adoption;
+mod boots;
 mod churn;
 mod data_path;
 mod deployments;
