@@ -164,6 +164,7 @@ impl App {
             ))
             .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
+        executor.set_engine_socket(config.docker.as_ref().map(|docker| docker.engine.clone()));
         executor.filters_mut().set_capacities(capacities::select(&limits, &config.data_dir));
         let shortcut = config
             .shortcut

@@ -39,8 +39,28 @@ pub(crate) struct Network {
     pub(crate) namespace: Namespace,
     pub(crate) connection: Connection,
     /// The rules against ARP and NDP spoofing. Only networks that flood ARP and NDP have them.
-    pub(crate) claims: Option<Claims>,
+    pub(crate) claims: Claims,
+    firewall: Option<Firewall>,
     monitor: Option<Monitor>,
+}
+
+impl Network {
+    /// The namespace's nftables socket, and its rules against spoofing.
+    pub(crate) async fn firewall(&mut self) -> Result<(&mut Firewall, &mut Claims), NetlinkError> {
+        if self.firewall.is_none() {
+            self.firewall = Some(Firewall::open(&self.namespace).await?);
+        }
+        Ok((self.firewall.as_mut().expect("it was opened above"), &mut self.claims))
+    }
+
+    /// Closes the nftables socket if its responses were lost, because they may still arrive.
+    pub(crate) fn reopen_after(
+        &mut self,
+        outcome: Result<(), NetlinkError>,
+    ) -> Result<(), NetlinkError> {
+        self.firewall.take_if(|_| outcome.as_ref().is_err_and(NetlinkError::lost_responses));
+        outcome
+    }
 }
 
 /// The host's and one network's sockets, borrowed together.
@@ -144,7 +164,8 @@ impl Connections {
             connection.cache = Some(Cache::open(&namespace)?);
             let monitor = self.monitors.as_ref().map(|_| Monitor::open(&namespace, Scope::Network));
             let monitor = monitor.transpose()?;
-            let network = Network { namespace, connection, claims: None, monitor };
+            let claims = Claims::default();
+            let network = Network { namespace, connection, claims, firewall: None, monitor };
             self.networks.insert(name.to_owned(), network);
         }
         Ok(self.networks.get_mut(name).expect("it was opened above"))

@@ -37,6 +37,7 @@ pub use crate::bpf::desired::DesiredServices;
 use crate::connections::{Connections, ignore_missing_namespace};
 pub use crate::filters::{BalancerStatus, PolicyStatus};
 use crate::filters::{Filters, POSTPONED};
+use crate::firewall::gateway::Gateway;
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
@@ -49,6 +50,7 @@ use crate::observe;
 pub use crate::programs::connection_table::{Eviction, TableKind};
 pub use crate::programs::policy::{Denials, FlowEnd, FlowRecord};
 use crate::routing::egress;
+use crate::routing::forwarding::Forwarding;
 
 /// Makes all changes to this host's network configuration.
 ///
@@ -74,9 +76,7 @@ pub struct Executor {
     flooding: Flooding,
     netfilter: Netfilter,
     access: HostAccess,
-    /// Network namespaces whose gateway is known to accept only the network's own source addresses.
-    /// Exceptions are needed only for containers that are attached to several networks.
-    single_homed: BTreeSet<String>,
+    forwarding: Forwarding,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
 }
@@ -105,7 +105,7 @@ impl Executor {
             flooding: Flooding::default(),
             netfilter: Netfilter::default(),
             access: HostAccess::default(),
-            single_homed: BTreeSet::new(),
+            forwarding: Forwarding::default(),
             counts: peer_counters::Counts::default(),
             precedence: Default::default(),
         })
@@ -244,15 +244,19 @@ impl Executor {
                 ensured.inspect_err(|_| *batch = Batch::default())
             }
             KernelOp::RemoveWayOut { way: egress, .. } => {
+                Forwarding::release(&mut self.connections, &egress.host_link).await?;
                 let (host, firewall) = self.connections.outside().await?;
                 egress::remove(host, firewall, &egress.host_link, &egress.pools).await
             }
             KernelOp::EnsurePublished { endpoint, ports } => {
                 self.ports.hold(&self.connections.host, *endpoint, ports)?;
-                self.connections.outside().await?.1.publish(*endpoint, ports).await
+                let firewall = self.connections.outside().await?.1;
+                Gateway::publish(firewall, &SortedMap::from([(*endpoint, ports)])).await
             }
             KernelOp::RemovePublished { endpoint } => {
-                let removed = self.connections.outside().await?.1.unpublish(*endpoint).await;
+                let (firewall, none) = (self.connections.outside().await?.1, BTreeSet::new());
+                let removed =
+                    Gateway::publish(firewall, &SortedMap::from([(*endpoint, &none)])).await;
                 self.ports.release(*endpoint);
                 removed
             }
@@ -434,7 +438,8 @@ impl Executor {
         let network =
             Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
         let filters = self.filters.for_link(namespace);
-        egress::ensure(host, network, both.firewall, egress, rules, filters).await
+        egress::ensure(host, network, both.firewall, egress, rules, filters).await?;
+        self.forwarding.enable(&mut self.connections, &egress.pools).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with
@@ -442,9 +447,11 @@ impl Executor {
     async fn remove_link(&mut self, place: &Place, name: &str) -> Result<(), NetlinkError> {
         match place {
             Place::Host => {
-                let (host, firewall) = self.connections.outside().await?;
+                let host = self.connections.host().await?;
                 match link::find(host, name).await? {
                     Some(found) if found.group == egress::GROUP => {
+                        Forwarding::release(&mut self.connections, name).await?;
+                        let (host, firewall) = self.connections.outside().await?;
                         egress::remove(host, firewall, name, &[]).await
                     }
                     Some(_) => link::remove(host, name).await,
@@ -495,11 +502,11 @@ impl Executor {
     async fn read_all(&mut self) -> Result<Observed, NetlinkError> {
         let namespace = self.connections.host.try_clone()?;
         let (connection, firewall) = self.connections.outside().await?;
-        let host = observe::host(&namespace, connection, firewall).await?;
+        let mut host = observe::host(&namespace, connection, firewall).await?;
         let mut observed = Observed {
             host_links: host.names(),
             handed: host.handed.clone(),
-            published: firewall.published().await?,
+            published: std::mem::take(&mut host.gateway.published),
             wireguard: None,
             namespaces: BTreeMap::new(),
         };

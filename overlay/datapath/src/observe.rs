@@ -10,7 +10,8 @@ use weft_planner::names;
 use weft_planner::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
 use weft_planner::op::{Bridge, Rates};
 
-use crate::firewall::{Firewall, InstalledRules};
+use crate::firewall::Firewall;
+use crate::firewall::gateway::{Gateway, ObservedGateway};
 use crate::kernel::connection::Connection;
 use crate::kernel::endpoint::{are_pair, is_handed};
 use crate::kernel::error::NetlinkError;
@@ -23,6 +24,7 @@ use crate::kernel::rule::{self, Policy};
 use crate::kernel::{address, fdb, neigh, sysctl, vxlan};
 use crate::programs::fast_path;
 use crate::routing::egress::{GROUP, pool_routes, rules};
+use crate::routing::forwarding;
 
 /// Weft's state in the host's namespace.
 #[derive(Debug, Default)]
@@ -32,11 +34,9 @@ pub(crate) struct ObservedHost {
     /// The names of the veth ends that are still in the host's namespace, waiting for a container
     /// engine to move them into a container.
     pub(crate) handed: BTreeSet<String>,
-    /// The egress link name and the pool of each masquerade rule. The link may no longer exist.
-    masqueraded: SortedSet<(String, IpNetwork)>,
+    pub(crate) gateway: ObservedGateway,
     routes: Vec<Entry>,
     ruled: BTreeSet<IpNetwork>,
-    installed: InstalledRules,
     /// The host's sysctls have the values that egress needs. Other programs can change them.
     forwards: bool,
 }
@@ -50,11 +50,11 @@ pub(crate) async fn host(
     let mut links = link::list(connection).await?;
     let handed = links.iter().filter(|link| is_handed(link)).map(|l| l.name.clone()).collect();
     links.retain(|link| link.kind == "veth" && link.group == GROUP);
-    let masqueraded = firewall.masqueraded().await?;
+    let gateway = Gateway::observe(firewall).await?;
     let settings: SortedSet<_> =
-        masqueraded.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
+        gateway.masquerades.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
     if links.is_empty() {
-        return Ok(ObservedHost { handed, masqueraded, ..ObservedHost::default() });
+        return Ok(ObservedHost { handed, gateway, ..ObservedHost::default() });
     }
     let mut routes = route::list(connection).await?;
     routes.retain(|entry| TABLES.contains(&entry.table));
@@ -62,23 +62,20 @@ pub(crate) async fn host(
     let pools = routes.iter().filter(|entry| entry.table == TABLE).map(|entry| entry.route.to);
     let ruled = pools.filter(|pool| rules::is_complete(&present, *pool));
     let ruled = ruled.collect();
-    let installed = firewall.installed().await?;
-    let forwards = sysctl::hold(namespace, &Vec::from_iter(settings))?;
-    Ok(ObservedHost { links, handed, masqueraded, routes, ruled, installed, forwards })
+    let families = forwarding::families(gateway.masquerades.iter().map(|(_, pool)| *pool));
+    let forwards = forwarding::is_enabled(namespace, families)?
+        && sysctl::hold(namespace, &Vec::from_iter(settings))?;
+    Ok(ObservedHost { links, handed, gateway, routes, ruled, forwards })
 }
 
 /// The host sysctls for a pool's egress. `sysctl --system` and other programs may reset them.
 fn settings(link: &str, pool: IpNetwork) -> Vec<(String, &'static str)> {
     match pool {
         IpNetwork::V4(_) => vec![
-            ("ipv4/ip_forward".to_owned(), "1"),
             (format!("ipv4/conf/{link}/route_localnet"), "1"),
             (format!("ipv4/conf/{link}/rp_filter"), "2"),
         ],
-        IpNetwork::V6(_) => vec![
-            ("ipv6/conf/all/forwarding".to_owned(), "1"),
-            (format!("ipv6/conf/{link}/disable_ipv6"), "0"),
-        ],
+        IpNetwork::V6(_) => vec![(format!("ipv6/conf/{link}/disable_ipv6"), "0")],
     }
 }
 
@@ -86,12 +83,14 @@ impl ObservedHost {
     /// Names of the egress links, including deleted links whose rules remain.
     pub(crate) fn names(&self) -> BTreeSet<String> {
         let there = self.links.iter().map(|link| link.name.clone());
-        there.chain(self.masqueraded.iter().map(|(link, _)| link.clone())).collect()
+        there.chain(self.gateway.masquerades.iter().map(|(link, _)| link.clone())).collect()
     }
 
     /// Whether the host has the current routing and nftables rules for an egress link.
     pub(crate) fn has_rules(&self, link: &str, pools: &BTreeSet<IpNetwork>) -> bool {
-        pools.is_subset(&self.ruled) && self.installed.serves(link, pools)
+        let is_masqueraded =
+            |pool: &IpNetwork| self.gateway.masquerades.contains(&(link.to_owned(), *pool));
+        pools.is_subset(&self.ruled) && self.gateway.is_intact && pools.iter().all(is_masqueraded)
     }
 
     /// Returns the pools of the egress link whose network end is `inner`. Returns `None` unless the
@@ -99,7 +98,7 @@ impl ObservedHost {
     fn served_pools(&self, inner: &Link) -> Option<BTreeSet<IpNetwork>> {
         let outer = self.links.iter().find(|outer| are_pair(outer, inner))?;
         let routes: Vec<_> = self.routes.iter().filter(|entry| entry.link == outer.index).collect();
-        let masqueraded = self.masqueraded.iter().filter(|(link, _)| *link == outer.name);
+        let masqueraded = self.gateway.masquerades.iter().filter(|(link, _)| *link == outer.name);
         let mut pools: BTreeSet<IpNetwork> = masqueraded.map(|(_, pool)| *pool).collect();
         pools.extend(routes.iter().map(|entry| entry.route.to));
         let mut wanted = pools.iter().flat_map(|pool| pool_routes(*pool, outer.index));

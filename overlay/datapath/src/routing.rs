@@ -3,6 +3,7 @@
 pub mod blocking_routes;
 pub mod egress;
 pub mod exempt_addresses;
+pub(crate) mod forwarding;
 pub mod host_paths;
 pub mod reply_routes;
 pub mod uplink;

@@ -1,6 +1,6 @@
 //! The Docker plugin with the calls of each engine version, and with user mistakes.
 
-mod engine;
+pub(crate) mod engine;
 mod engine_29;
 mod faults;
 mod options;

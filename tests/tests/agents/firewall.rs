@@ -1,9 +1,11 @@
 //! Isolation holds, and traffic recovers, whatever happens to the host's firewall and routing.
 
 mod administrator;
+mod docker_host;
 mod fixture;
 mod growth;
 mod isolation;
 mod removed_hosts;
 mod repair;
 mod routing;
+mod tables;

@@ -11,7 +11,6 @@ use weft_planner::op::KernelOp;
 
 use super::Flooding;
 use crate::connections::{Connections, Network};
-use crate::firewall::claims::Claims;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link, neigh};
 
@@ -95,33 +94,16 @@ async fn guard(network: &mut Network, bridges: &BTreeSet<String>) -> Result<(), 
         let given = neigh::list(connection, bridge.index).await?;
         holders.extend(given.into_iter().map(|entry| (entry.ip, entry.mac)));
     }
-    let guarded = claims(network).await?.ensure(holders).await;
-    reopen_after(network, guarded)
+    let (firewall, claims) = network.firewall().await?;
+    let guarded = claims.ensure(firewall, holders).await;
+    network.reopen_after(guarded)
 }
 
 async fn follow(
     network: &mut Network,
     holders: SortedMap<IpAddr, Option<Mac>>,
 ) -> Result<(), NetlinkError> {
-    let followed = claims(network).await?.follow(holders).await;
-    reopen_after(network, followed)
-}
-
-/// Closes the nftables socket if `outcome` reports lost responses, so that the next use opens a new
-/// socket.
-fn reopen_after(
-    network: &mut Network,
-    outcome: Result<(), NetlinkError>,
-) -> Result<(), NetlinkError> {
-    if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
-        network.claims = None;
-    }
-    outcome
-}
-
-async fn claims(network: &mut Network) -> Result<&mut Claims, NetlinkError> {
-    if network.claims.is_none() {
-        network.claims = Some(Claims::open(&network.namespace).await?);
-    }
-    Ok(network.claims.as_mut().expect("it was opened above"))
+    let (firewall, claims) = network.firewall().await?;
+    let followed = claims.follow(firewall, holders).await;
+    network.reopen_after(followed)
 }

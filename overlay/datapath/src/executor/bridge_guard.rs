@@ -15,6 +15,7 @@ use weft_planner::op::{Origin, Vxlan};
 
 use super::{Executor, Netfilter};
 use crate::connections::Connections;
+use crate::firewall::guard::HostGuard;
 use crate::firewall::removed_hosts::RemovedHosts;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
@@ -36,7 +37,7 @@ impl Executor {
     /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] blocks too.
     #[doc(hidden)]
     pub fn set_removed_hosts(&mut self, hosts: BTreeSet<IpAddr>, vnis: SortedSet<Vni>) {
-        self.netfilter.removed = RemovedHosts { hosts, vnis };
+        self.netfilter.removed = Some(RemovedHosts { hosts, vnis });
     }
 
     /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
@@ -83,7 +84,8 @@ impl Netfilter {
         let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
         let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
         let uplink = uplink.map(|link| link.name.as_str());
-        firewall.guard_engine_bridges(target.port, &names, uplink, &self.removed).await
+        let removed = self.removed.as_ref();
+        HostGuard { port: target.port, links: &names, uplink, removed }.apply(firewall).await
     }
 
     pub(super) async fn remove_unused_bridge_guard(
@@ -93,6 +95,6 @@ impl Netfilter {
         if self.standing_guard.is_some() || sockets.has_networks()? {
             return Ok(());
         }
-        sockets.outside().await?.1.remove_guard().await
+        HostGuard::remove(sockets.outside().await?.1).await
     }
 }

@@ -44,8 +44,9 @@ pub struct AccessStatus {
 
 #[derive(Debug, Default)]
 pub(super) struct HostAccess {
-    /// The NAT rules that this agent last wrote, and how many nftables rules they amount to.
-    written: Option<(AccessRules, usize)>,
+    /// The NAT rules that this agent last wrote, and whether the kernel accepted the table for
+    /// fragmentation.
+    written: Option<(AccessRules, bool)>,
     /// Whether the last update failed. It may have changed some tables.
     has_failed: bool,
     stale: StaleFlows,
@@ -146,25 +147,20 @@ impl HostAccess {
                     }
                 };
         }
-        match before {
-            _ if self.has_failed => {}
-            Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
-                return Ok(());
-            }
-            Some((written, count)) if *written == rules => {
-                if firewall.access_rule_count().await? == *count {
-                    return Ok(());
-                }
-                tracing::warn!("restoring the rules of exposed networks and published services");
+        if let Some((written, has_fragments)) = before
+            && *written == rules
+            && !self.has_failed
+        {
+            let outcome =
+                if verify { rules.repair(firewall, *has_fragments).await } else { Ok(false) };
+            self.has_failed = outcome.is_err();
+            if outcome? {
+                tracing::warn!("restored the rules of exposed networks and published services");
                 self.stale.mark_all();
             }
-            None if rules.networks.is_empty() && firewall.access_rule_count().await? == 0 => {
-                self.written = Some((rules, 0));
-                return Ok(());
-            }
-            Some(_) | None => {}
+            return Ok(());
         }
-        let outcome = firewall.set_access(&rules, &mut self.stale).await;
+        let outcome = rules.apply(firewall, &mut self.stale).await;
         if self.has_failed && outcome.is_ok() {
             // Missing rules are not detected while updates fail.
             self.stale.mark_all();

@@ -11,13 +11,13 @@ use weft_collections::SortedMap;
 use weft_planner::Planner;
 
 use super::Executor;
-use crate::firewall::Firewall;
+use crate::firewall::guard::NetworkGuard;
 use crate::kernel::error::NetlinkError;
 
 impl Executor {
     /// Lets each network's gateway accept the source addresses that its containers have in other
     /// networks, except in internal networks. `sandboxes` maps each joined endpoint to the key that
-    /// identifies its container's sandbox.
+    /// identifies its container's sandbox. This also repairs the gateways' other rules.
     pub async fn allow_multihoming(
         &mut self,
         planner: &Planner,
@@ -27,27 +27,29 @@ impl Executor {
         let is_possible = planner.egress_networks().count() > 1;
         let mut foreign =
             if is_possible { foreign_sources(planner, sandboxes) } else { SortedMap::new() };
-        let known = std::mem::take(&mut self.single_homed);
         for network in planner.egress_networks() {
             let sources = foreign.remove(&network.id).unwrap_or_default();
+            let guard = NetworkGuard {
+                pools: network.egress.iter().flat_map(|egress| egress.pools.clone()).collect(),
+                multihomed: sources.into_iter().map(Into::into).collect(),
+                vxlan_port: Some(planner.host().vxlan_port),
+            };
             let namespace = &network.namespace;
-            let unchanged = sources.is_empty() && known.contains(namespace);
-            if !unchanged && let Err(error) = self.allow_sources(namespace, &sources).await {
+            if let Err(error) = self.apply_guard(namespace, &guard).await {
                 tracing::warn!(%error, namespace, "could not update the source addresses that the \
                      gateway accepts");
-            } else if sources.is_empty() {
-                self.single_homed.insert(namespace.clone());
             }
         }
     }
 
-    async fn allow_sources(
+    async fn apply_guard(
         &mut self,
         namespace: &str,
-        sources: &BTreeSet<IpAddr>,
+        guard: &NetworkGuard,
     ) -> Result<(), NetlinkError> {
         let network = self.connections.network(namespace).await?;
-        Firewall::open(&network.namespace).await?.allow_sources(sources).await
+        let applied = guard.apply(network.firewall().await?.0).await;
+        network.reopen_after(applied)
     }
 }
 

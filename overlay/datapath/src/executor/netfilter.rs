@@ -8,6 +8,7 @@ use super::batch::Batch;
 use super::bridge_guard::Target;
 use crate::connections::Connections;
 use crate::firewall::Firewall;
+use crate::firewall::guard::NetworkGuard;
 use crate::firewall::removed_hosts::RemovedHosts;
 use crate::kernel::error::NetlinkError;
 
@@ -17,7 +18,7 @@ pub(super) struct Netfilter {
     /// while this host has no endpoint. `None` if the block is needed only while the host has
     /// networks.
     pub(super) standing_guard: Option<Target>,
-    pub(super) removed: RemovedHosts,
+    pub(super) removed: Option<RemovedHosts>,
     /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
 }
@@ -55,7 +56,9 @@ impl Netfilter {
         match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
                 let network = sockets.network(namespace).await?;
-                Firewall::open(&network.namespace).await?.guard_vxlan_port(vxlan.port).await?;
+                let inside = &mut Firewall::open(&network.namespace).await?;
+                let guard = NetworkGuard::read(inside).await?;
+                NetworkGuard { vxlan_port: Some(vxlan.port), ..guard }.apply(inside).await?;
                 if let Some(target) = Target::of(vxlan).filter(|it| batch.guarded != Some(*it)) {
                     self.ensure_bridge_guard(sockets, target).await?;
                     batch.guarded = Some(target);
@@ -88,8 +91,8 @@ impl Netfilter {
         port: u16,
     ) -> Result<(), NetlinkError> {
         let host = sockets.host.try_clone()?;
-        sockets.outside().await?.1.ensure_notrack(&host, port).await?;
-        self.untracked = sockets.outside().await?.1.has_notrack(port).await?.then_some(port);
+        let is_exempt = sockets.outside().await?.1.ensure_notrack(&host, port).await?;
+        self.untracked = is_exempt.then_some(port);
         Ok(())
     }
 

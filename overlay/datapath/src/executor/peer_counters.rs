@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use super::Executor;
 use crate::connections::Connections;
+use crate::firewall::peers;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::traffic::Traffic;
 
@@ -82,9 +83,8 @@ impl Executor {
             return Ok(());
         }
         let (_, firewall) = self.connections.outside().await?;
-        let is_whole = self.counts.store(firewall.counted_peers().await?);
-        if !is_whole || !self.counts.present.keys().eq(hosts) {
-            firewall.count_peers(hosts, port).await?;
+        let is_whole = self.counts.store(peers::read(firewall).await?);
+        if peers::count(firewall, (hosts, port), !is_whole).await? {
             self.counts.reset(hosts);
         }
         Ok(())
@@ -97,7 +97,7 @@ impl Executor {
 }
 
 pub(super) async fn remove(sockets: &mut Connections) {
-    let stopped = async { sockets.outside().await?.1.count_no_peers().await };
+    let stopped = async { peers::remove(sockets.outside().await?.1).await };
     if let Err(error) = stopped.await {
         tracing::warn!(%error, "cannot remove the per-peer traffic counters");
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::path::PathBuf;
 
 use weft_api::EndpointId;
 use weft_collections::SortedMap;
@@ -10,6 +11,7 @@ use weft_planner::op::{Egress, KernelOp, Place};
 use weft_planner::publish::PublishedPort;
 
 use super::Executor;
+use crate::firewall::gateway::Gateway;
 use crate::kernel::error::NetlinkError;
 use crate::routing::egress;
 use crate::watch::Notification;
@@ -36,6 +38,13 @@ impl Executor {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
     }
 
+    /// Sets the path of the Docker Engine's socket. While it exists, forwarding that Weft has
+    /// enabled carries only Weft's traffic.
+    #[doc(hidden)]
+    pub fn set_engine_socket(&mut self, path: Option<PathBuf>) {
+        self.forwarding.engine_socket = path;
+    }
+
     /// Updates the firewall and routing rules whose place depends on other programs' rules. Call it
     /// when those change. A failure is logged, and the next call or scan tries again.
     #[doc(hidden)]
@@ -44,7 +53,7 @@ impl Executor {
             let (host, firewall) = self.connections.outside().await?;
             let accepted = firewall.reconcile_accept_rules(host).await;
             let routed = self.precedence.reconcile(host).await;
-            accepted.and(routed).and(firewall.index_pools().await)
+            accepted.and(routed).and(self.forwarding.restrict(&mut self.connections).await)
         };
         if let Err(error) = adapted.await {
             tracing::warn!(%error, "cannot adapt to the host's firewall and routing rules");
@@ -98,7 +107,7 @@ impl Executor {
             self.ports.hold(&self.connections.host, *endpoint, ports)?;
         }
         let (host, firewall) = self.connections.outside().await?;
-        firewall.publish_all(published).await?;
+        Gateway::publish(firewall, published).await?;
         let ports = published.values().copied().flatten().copied().collect();
         firewall.redirect_flows(host, &ports).await;
         Ok(())

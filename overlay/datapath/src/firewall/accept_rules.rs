@@ -17,8 +17,9 @@ use weft_collections::SortedMap;
 
 use super::effect::Effect;
 use super::expression::{Expressions, Meta, Verdict};
-use super::message::Family;
-use super::rule::{self, Chain, ChainId, Change, Place, Rule};
+use super::gateway::Gateway;
+use super::message::{Change, Family};
+use super::rule::{self, Chain, ChainId, Place, Rule};
 use super::{DOCKER_USER, EGRESS_GROUP, FORWARD, Firewall, LINK_PREFIX, trace};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
@@ -52,7 +53,7 @@ impl Firewall {
     ) -> Result<(), NetlinkError> {
         for chain in self.chains().await?.iter().filter(|chain| is_iptables_forward(&chain.id)) {
             let changes = self.accept_rule_changes(host, chain).await?;
-            self.transact_all("set the accept rules in `FORWARD`", changes).await?;
+            self.transact("set the accept rules in `FORWARD`", changes).await?;
         }
         Ok(())
     }
@@ -63,7 +64,8 @@ impl Firewall {
         &mut self,
         host: &mut Connection,
     ) -> Result<BTreeSet<String>, NetlinkError> {
-        let links = BTreeSet::from_iter(self.masqueraded().await?.into_iter().map(|one| one.0));
+        let masquerades = Gateway::read(self).await?.masquerades;
+        let links = BTreeSet::from_iter(masquerades.into_iter().map(|(link, _)| link));
         let is_foreign = |link: &link::Link| {
             let is_wefts = link.group == EGRESS_GROUP || link.name == trace::LINK;
             link.name.starts_with(LINK_PREFIX) && !is_wefts
@@ -101,17 +103,18 @@ impl Firewall {
         for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| is_ours(rule)) {
             let comment = rule.comment.as_deref().unwrap_or_default();
             if !(start..end).contains(&index) || missing.remove(comment).is_none() {
-                deletions.push(rule::delete_rule(rule));
+                deletions.push(rule::delete_rule(&forward.id, rule.handle));
             }
         }
         // Releases up to 0.3.0 use `DOCKER-USER`, and a saved ruleset can restore their rules.
         let user = ChainId { chain: DOCKER_USER.to_owned(), ..forward.id.clone() };
         let outdated = self.rules(&user).await?;
-        deletions.extend(outdated.iter().filter(|rule| is_ours(rule)).map(rule::delete_rule));
+        let outdated = outdated.iter().filter(|rule| is_ours(rule));
+        deletions.extend(outdated.map(|rule| rule::delete_rule(&user, rule.handle)));
         let place = rules.get(end).map_or(Place::Tail, |rule| Place::Before(rule.handle));
-        let additions = missing.into_iter();
-        let additions =
-            additions.map(|(comment, accept)| rule::add_rule(&forward.id, place, &comment, accept));
+        let additions = missing.into_iter().map(|(comment, accept)| {
+            rule::add_rule(&forward.id, place, (&comment, None), accept.encoded)
+        });
         Ok(additions.chain(deletions).collect())
     }
 

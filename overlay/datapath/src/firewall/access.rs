@@ -5,8 +5,8 @@
 //!   chain prerouting { jump published }
 //!   chain output { jump published; ip daddr vmap @services }
 //!   chain published { th dport vmap @published }
-//!   chain published-8080 { tcp dport 8080 ip saddr FROM fib daddr type local jump port-0 }
-//!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
+//!   chain published-8080 { tcp dport 8080 ip saddr FROM fib daddr type local jump to-8080-tcp }
+//!   chain to-8080-tcp { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
 //!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
 //!   chain postrouting { oifname vmap @leaving }
 //!   chain leaving-LINK { ip saddr 127.0.0.0/8 snat to HOST; …; ct status dnat jump containers }
@@ -17,8 +17,8 @@
 //! }
 //! ```
 //! An outside client keeps its source address. Sources that are not unique in the cluster, and
-//! containers that connect to a published port, get the host's address. [`nat_table`] shows how
-//! the NAT chains attach to their hooks, and [`retries`] shows the remaining chains.
+//! containers that connect to a published port, get the host's address. [`retries`] shows the
+//! remaining chains.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,21 +29,23 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_planner::access::{HOST_V4, NetworkAccess, PublishedService};
 use weft_planner::publish::Protocol;
 
-use super::dispatch::{Dispatch, Key};
+use super::balancing::{self, Selection};
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::matches::refused_connection;
 use super::message::Family;
-use super::nat_table::{self, NatTable};
-use super::rule::{self, ChainId, Change, Hook, Place};
+use super::reconcile::reconcile;
+use super::retries::{self, RETRY};
 use super::stale_flows::StaleFlows;
-use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps, retries};
+use super::table::{Hook, Key, Table, TableId};
+use super::{
+    Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, fragments, installed,
+};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
 pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
 const REFUSED: &str = "refused";
-const RETRY: &str = "retry";
 const REFUSED_SERVICE: &str = "refused-service";
 const BRIDGES: &str = "bridges";
 const CONTAINERS: &str = "containers";
@@ -53,12 +55,8 @@ const LEAVING: &str = "leaving";
 const WAITING: &str = "waiting";
 /// The TCP ports that drop the segments that match no connection.
 const UNMATCHED: &str = "unmatched";
-/// The verdict maps. Each exists only while it has elements.
-const MAPS: [&str; 8] =
-    [PUBLISHED, REFUSED, REFUSED_SERVICE, BRIDGES, HAIRPIN, LEAVING, WAITING, UNMATCHED];
 /// The name prefix of Docker's user-defined bridges. Uplinks such as `br-lan` have it too.
 const BRIDGE_PREFIX: &str = "br-";
-const SERVICES: &str = "services";
 /// A chain priority that runs before the NAT rules of Docker, CNI plugins and kube-proxy.
 const DNAT_PRIORITY: i32 = -110;
 const SNAT_PRIORITY: i32 = 90;
@@ -148,37 +146,59 @@ pub(crate) enum Destination {
     Port(PortMapping),
 }
 
-impl Firewall {
-    /// Replaces the IPv4 and IPv6 rules, and returns [`Self::access_rule_count`]. Open connections
-    /// keep their backends. Adds the changed destinations to `stale`.
-    pub(crate) async fn set_access(
-        &mut self,
-        rules: &AccessRules,
+impl AccessRules {
+    /// Applies the rules, and adds the changed destinations to `stale`. Open connections keep their
+    /// backends. Returns whether the kernel accepts the table of [`fragments`].
+    pub(crate) async fn apply(
+        &self,
+        firewall: &mut Firewall,
         stale: &mut StaleFlows,
-    ) -> Result<usize, NetlinkError> {
-        let mut count = 0;
+    ) -> Result<bool, NetlinkError> {
         for family in FAMILIES {
             if !stale.has_table(family) {
-                let ports = port_mappings(self, family).await?;
+                let ports = port_mappings(firewall, family).await?;
                 stale.add_unknown(family, ports.into_iter().map(Destination::Port));
             }
-            let table = Table::of(family, rules);
-            count += table.rules;
-            let outcome = NatTable { family, table: TABLE }.replace(self, table.changes).await;
+            let outcome = reconcile(firewall, &Builder::build(family, self)).await;
             match &outcome {
-                Ok(()) => _ = stale.replace(family, rules.destinations(family)),
+                Ok(_) => _ = stale.replace(family, self.destinations(family)),
                 // The table has either the old or the new rules.
                 Err(error) if error.lost_responses() => {
-                    let before = stale.replace(family, rules.destinations(family));
+                    let before = stale.replace(family, self.destinations(family));
                     stale.add_unknown(family, before.into_iter());
                 }
                 Err(_) => {}
             }
             outcome?;
         }
-        Ok(count + self.set_fragmentation(rules).await?)
+        match reconcile(firewall, &fragments::table(self)).await {
+            // Published ports also work on a kernel that lacks the hook or forbids the rewrite.
+            Err(error @ NetlinkError::Refused { .. }) => {
+                tracing::debug!(%error, "cannot fragment datagrams to published ports");
+                Ok(false)
+            }
+            outcome => outcome.map(|_| true),
+        }
     }
 
+    /// Repairs the applied rules. Returns whether the NAT rules differed.
+    pub(crate) async fn repair(
+        &self,
+        firewall: &mut Firewall,
+        has_fragments: bool,
+    ) -> Result<bool, NetlinkError> {
+        let mut differed = false;
+        for family in FAMILIES {
+            differed |= reconcile(firewall, &Builder::build(family, self)).await?;
+        }
+        if has_fragments {
+            reconcile(firewall, &fragments::table(self)).await?;
+        }
+        Ok(differed)
+    }
+}
+
+impl Firewall {
     /// Reads the published ports of the services that have backends.
     pub(crate) async fn service_ports(
         &mut self,
@@ -193,24 +213,6 @@ impl Firewall {
         }
         Ok(found)
     }
-
-    /// The number of rules and verdict map elements in all `weft-access` tables together. A dormant
-    /// NAT table counts as one, so that it is neither absent nor intact.
-    pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
-        let mut count = self.count_rules(Family::Netdev, TABLE).await?;
-        for family in FAMILIES {
-            let rules = self.count_rules(family, TABLE).await?;
-            if rules > 0 && (NatTable { family, table: TABLE }).is_active(self).await? {
-                count += rules;
-                for map in MAPS {
-                    count += self.count_elements(family, TABLE, map).await?;
-                }
-            } else {
-                count += rules.min(1);
-            }
-        }
-        Ok(count)
-    }
 }
 
 /// Reads the published ports from the rule comments of one table.
@@ -218,9 +220,9 @@ async fn port_mappings(
     firewall: &mut Firewall,
     family: Family,
 ) -> Result<Vec<PortMapping>, NetlinkError> {
-    let mut rules = firewall.table_rules(family, TABLE).await?;
-    rules.retain(|rule| rule.chain.chain.starts_with(PUBLISHED));
-    let comments = rules.into_iter().filter_map(|rule| rule.comment);
+    let installed = installed::read(firewall, &TableId::new(family, TABLE)).await?;
+    let chains = installed.chains.keys().filter(|name| name.starts_with(PUBLISHED));
+    let comments = chains.flat_map(|chain| installed.comments(chain));
     Ok(comments.filter_map(|text| text.strip_prefix("weft port ")?.parse().ok()).collect())
 }
 
@@ -228,75 +230,53 @@ fn ipv4_loopback() -> IpNetwork {
     IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length")
 }
 
-/// The changes that fill the empty table of one address family.
-struct Table {
-    family: Family,
-    host: IpAddr,
-    changes: Vec<Change>,
-    /// The number of rules and verdict map elements.
-    rules: usize,
-    maps: SortedMap<&'static str, Dispatch>,
-    /// The most recent id given to an nftables map in this transaction.
-    last_map: u32,
+fn marked(matching: Expressions) -> Expressions {
+    matching.mark_connection(CONNECTION_MARK).mark_packet(MARK)
 }
 
-impl Table {
-    fn of(family: Family, rules: &AccessRules) -> Self {
-        let (changes, maps, last_map) = (Vec::new(), SortedMap::new(), maps::TO_CHAINS);
-        let mut table = Self { family, host: rules.host, changes, rules: 0, maps, last_map };
+/// Builds the table of one address family.
+struct Builder {
+    family: Family,
+    host: IpAddr,
+    table: Table,
+}
+
+impl Builder {
+    fn build(family: Family, rules: &AccessRules) -> Table {
+        let mut builder = Self { family, host: rules.host, table: Table::new(family, TABLE) };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
             pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
         });
         let networks: Vec<_> = networks.map(|(link, (_, access))| (link, access)).collect();
         if networks.is_empty() {
-            return table;
+            return builder.table;
         }
-        table.add_base_chains();
-        table.add_retry_chains();
-        table.add_container_chains(&rules.bridges);
+        builder.add_base_chains();
+        retries::add(&mut builder.table);
+        builder.add_container_chains(&rules.bridges);
         for (link, access) in networks {
-            table.add_network(link, access);
+            builder.add_network(link, access);
         }
-        table.add_lookups();
-        table
+        builder.add_lookups();
+        builder.table
     }
 
     fn has(&self, address: IpAddr) -> bool {
         address.is_ipv6() == (self.family == Family::Ip6)
     }
 
-    fn chain(&self, name: &str) -> ChainId {
-        ChainId { family: self.family, table: TABLE.to_owned(), chain: name.to_owned() }
-    }
-
-    fn add(&mut self, chain: &str, comment: &str, expressions: Expressions) {
-        self.rules += 1;
-        self.changes.push(rule::add_rule(&self.chain(chain), Place::Tail, comment, expressions));
-    }
-
-    /// Adds a rule that only packets with this key in the verdict map traverse.
-    fn add_keyed(&mut self, map: &'static str, key: Key, comment: &str, expressions: Expressions) {
-        self.rules += 1;
-        let map = self.maps.entry(map).or_insert_with(|| Dispatch::new(self.family, TABLE, map));
-        map.add(key, comment, expressions);
-    }
-
-    /// Creates the verdict maps and the rules that look them up. Filter chains cost every packet of
-    /// the host some time, so they exist only while they are needed.
+    /// Adds the rules that look up the verdict maps. Filter chains cost every packet of the host
+    /// some time, so they exist only while they are needed.
     fn add_lookups(&mut self) {
-        let used: SortedSet<_> = self.maps.keys().copied().collect();
-        self.rules += self.maps.values().map(Dispatch::key_count).sum::<usize>();
-        self.changes
-            .extend(std::mem::take(&mut self.maps).into_values().flat_map(Dispatch::create));
-        let filter = |number| Hook { kind: "filter", number, priority: 0 };
+        let used: SortedSet<_> = self.table.sets.keys().cloned().collect();
         if used.contains(WAITING) || used.contains(UNMATCHED) {
-            self.changes.push(rule::add_chain(&self.chain("input"), filter(INPUT_HOOK)));
+            self.table.base_chain("input", Hook::filter(INPUT_HOOK, 0));
         }
         if used.contains(REFUSED) || used.contains(REFUSED_SERVICE) {
-            self.changes.push(rule::add_chain(&self.chain("replies"), filter(PREROUTING_HOOK)));
+            self.table.base_chain("replies", Hook::filter(PREROUTING_HOOK, 0));
             let refused = refused_connection().redirected();
             let from_backend = refused.group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
-            self.add("replies", "weft refused", from_backend.jump(REFUSED));
+            self.table.rule("replies", "weft refused", from_backend.jump(REFUSED));
         }
         let new = Expressions::default;
         let (tcp, udp) = (Protocol::Tcp as u8, Protocol::Udp as u8);
@@ -312,7 +292,7 @@ impl Table {
             (HAIRPIN, HAIRPIN, new().transport(udp).load_original_port(Side::Destination)),
         ] {
             if used.contains(map) {
-                self.add(chain, &format!("weft {map}"), key.vmap(map));
+                self.table.rule(chain, &format!("weft {map}"), key.vmap(map));
             }
         }
     }
@@ -323,59 +303,41 @@ impl Table {
             ("output", OUTPUT_HOOK, DNAT_PRIORITY),
             ("postrouting", POSTROUTING_HOOK, SNAT_PRIORITY),
         ] {
-            self.changes.extend(nat_table::add_chain(&self.chain(name), number, priority));
-            self.rules += nat_table::PASSES.len();
+            self.table.nat_chain(name, number, priority);
         }
-        self.changes.push(rule::add_called_chain(&self.chain(PUBLISHED)));
-        self.changes.push(maps::add_map_to_chains(self.family, TABLE, SERVICES));
+        self.table.chain(PUBLISHED);
         let new = Expressions::default;
         if self.family == Family::Ip6 {
             // Skip DNAT for connections to `::1`. Their source is `::1` too, and the kernel cannot
             // route packets from that address to a container.
             let loopback = IpAddr::from(Ipv6Addr::LOCALHOST).into();
             let to_loopback = new().own_address(Side::Destination, Is::Equal, loopback);
-            self.add("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));
+            self.table.rule("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));
         } else {
             // Skip DNAT for packets to 127.0.0.0/8. Another machine on the link can send them to
             // this host, and the kernel's own check would run only after DNAT has changed the
             // address.
             let to_loopback = new().own_address(Side::Destination, Is::Equal, ipv4_loopback());
-            self.add("prerouting", "weft loopback", to_loopback.verdict(Verdict::Accept));
+            self.table.rule("prerouting", "weft loopback", to_loopback.verdict(Verdict::Accept));
         }
         for chain in ["prerouting", "output"] {
-            self.add(chain, "weft ports", new().jump(PUBLISHED));
+            self.table.rule(chain, "weft ports", new().jump(PUBLISHED));
         }
-        self.add(
-            "output",
-            "weft services",
-            new().load_address(Side::Destination, self.family).vmap(SERVICES),
-        );
-    }
-
-    fn add_retry_chains(&mut self) {
-        self.changes.extend(retries::sets(self.family, TABLE, &mut self.last_map));
-        for chain in [REFUSED, RETRY] {
-            self.changes.push(rule::add_called_chain(&self.chain(chain)));
-        }
-        for rule in retries::rules(self.family) {
-            self.add(RETRY, "weft retry", rule);
-        }
+        balancing::add_lookup(&mut self.table, "output");
     }
 
     /// Selects the connections that local containers make to a published port, which need SNAT. A
     /// backend would otherwise reply directly to a Weft container, so the reply would not be
     /// translated back. The addresses on Docker's bridges are not unique across hosts.
     fn add_container_chains(&mut self, bridges: &BTreeSet<String>) {
-        for chain in [CONTAINERS, HAIRPIN] {
-            self.changes.push(rule::add_called_chain(&self.chain(chain)));
-        }
+        self.table.chain(HAIRPIN);
         let new = Expressions::default;
         let from_weft = new().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
         for from in [from_weft, new().link_prefix(Meta::InName, "docker")] {
-            self.add(CONTAINERS, "weft container", from.jump(HAIRPIN));
+            self.table.rule(CONTAINERS, "weft container", from.jump(HAIRPIN));
         }
         for bridge in bridges {
-            self.add_keyed(BRIDGES, Key::Link(bridge.clone()), "weft bridge", new().jump(HAIRPIN));
+            self.table.keyed_rule(BRIDGES, Key::Link(bridge), "weft bridge", new().jump(HAIRPIN));
         }
     }
 
@@ -383,14 +345,21 @@ impl Table {
         for (address, backends) in &access.virtual_ips {
             let backends: Vec<_> = backends.iter().copied().filter(|ip| self.has(*ip)).collect();
             if self.has(*address) && !backends.is_empty() {
-                let name = format!("to-{}", address.to_string().replace(':', "_"));
-                self.add_balancer(&name, &backends, false, None);
+                let dnat = marked(Expressions::default()).balance(
+                    self.family,
+                    (Selection::Random, &backends),
+                    None,
+                );
+                balancing::add_virtual_ip(&mut self.table, *address, dnat);
                 if backends.len() > 1 {
                     let retry = Expressions::default().jump(RETRY);
-                    self.add_keyed(REFUSED_SERVICE, Key::Address(*address), "weft service", retry);
+                    self.table.keyed_rule(
+                        REFUSED_SERVICE,
+                        Key::Address(*address),
+                        "weft service",
+                        retry,
+                    );
                 }
-                let element = [(*address, name.as_str())].into_iter();
-                self.changes.extend(maps::add_goto_elements(self.family, TABLE, SERVICES, element));
             }
         }
         for service in access.published.values() {
@@ -401,20 +370,25 @@ impl Table {
                 }
             }
         }
-        let (new, key) = (Expressions::default, || Key::Link(link.to_owned()));
+        let (new, key) = (Expressions::default, || Key::Link(link));
         if self.family == Family::Ip {
             let transit = IpAddr::from(HOST_V4).into();
             for source in [transit, ipv4_loopback()] {
                 let from = new().own_address(Side::Source, Is::Equal, source);
                 let from = if access.is_exposed { from } else { from.redirected() };
-                self.add_keyed(LEAVING, key(), "weft from this host", self.snat(from));
+                self.table.keyed_rule(LEAVING, key(), "weft from this host", self.snat(from));
             }
         }
         if access.is_kubernetes {
-            let marked = new().mark_bits(MASQUERADE_MARKS, Is::Other, 0);
-            self.add_keyed(LEAVING, key(), "weft kube-proxy", self.snat(marked));
+            let requested = new().mark_bits(MASQUERADE_MARKS, Is::Other, 0);
+            self.table.keyed_rule(LEAVING, key(), "weft kube-proxy", self.snat(requested));
         }
-        self.add_keyed(LEAVING, key(), "weft published", new().redirected().jump(CONTAINERS));
+        self.table.keyed_rule(
+            LEAVING,
+            key(),
+            "weft published",
+            new().redirected().jump(CONTAINERS),
+        );
     }
 
     fn add_port(
@@ -432,57 +406,50 @@ impl Table {
             matching = matching.own_address(Side::Destination, Is::Equal, address.into());
         }
         if !port.is_udp && service.awaits_replacement && service.backends.is_empty() {
-            self.add_keyed(WAITING, key(), &comment, matching.clone().verdict(Verdict::Drop));
+            self.table.keyed_rule(
+                WAITING,
+                key(),
+                &comment,
+                matching.clone().verdict(Verdict::Drop),
+            );
         } else if !port.is_udp {
             // Drop TCP segments that conntrack considers invalid. They skip DNAT, so the host would
             // answer with a reset that ends the client's connection.
-            self.add_keyed(UNMATCHED, key(), &comment, matching.clone().verdict(Verdict::Drop));
+            self.table.keyed_rule(
+                UNMATCHED,
+                key(),
+                &comment,
+                matching.clone().verdict(Verdict::Drop),
+            );
         }
         if slots.is_empty() {
             return;
         }
         let has_several = service.backends.keys().filter(|ip| self.has(**ip)).count() > 1;
         if !port.is_udp && (has_several || service.awaits_replacement) {
-            self.add_keyed(REFUSED, key(), &comment, Expressions::default().jump(RETRY));
+            self.table.keyed_rule(REFUSED, key(), &comment, Expressions::default().jump(RETRY));
         }
-        let chain = format!("port-{}", self.last_map);
-        self.add_balancer(&chain, slots, service.publication.sticky, Some((protocol, port.target)));
+        // An old rule can jump to a new chain during a commit, so the name must identify the port.
+        let chain = format!("to-{}-{}", port.port, if port.is_udp { "udp" } else { "tcp" });
+        let chain = port.address.map_or(chain.clone(), |ip| Key::Address(ip).chain(&chain));
+        let selection =
+            if service.publication.sticky { Selection::BySource } else { Selection::Random };
+        // Without a match on the protocol, `nft` cannot load a saved ruleset that has this rule.
+        let dnat = marked(Expressions::default().transport(protocol));
+        let dnat = dnat.balance(self.family, (selection, slots), Some(port.target));
+        self.table.rule(&chain, "weft service", dnat);
         let forward = |rule: Expressions| rule.local_destination().jump(&chain);
         if service.publication.from.is_empty() {
-            self.add_keyed(PUBLISHED, key(), &comment, forward(matching.clone()));
+            self.table.keyed_rule(PUBLISHED, key(), &comment, forward(matching.clone()));
         }
         for source in &service.publication.from {
             if self.has(source.ip()) {
                 let from = matching.clone().own_address(Side::Source, Is::Equal, *source);
-                self.add_keyed(PUBLISHED, key(), &comment, forward(from));
+                self.table.keyed_rule(PUBLISHED, key(), &comment, forward(from));
             }
         }
         let to_backend = Expressions::default().link(Meta::OutName, link).transport(protocol);
-        self.add_keyed(HAIRPIN, key(), &comment, self.snat(to_backend));
-    }
-
-    /// `target` is the protocol and the backends' port.
-    fn add_balancer(
-        &mut self,
-        chain: &str,
-        slots: &[IpAddr],
-        sticky: bool,
-        target: Option<(u8, u16)>,
-    ) {
-        self.last_map += 1;
-        self.changes.push(rule::add_called_chain(&self.chain(chain)));
-        let map = maps::map_to_addresses(self.family, TABLE, self.last_map, slots.iter().copied());
-        self.changes.extend(map);
-        let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
-        // Without a match on the protocol, `nft` cannot load a saved ruleset that has this rule.
-        let (protocol, port) = target.unzip();
-        let matching = protocol.map(|protocol| Expressions::default().transport(protocol));
-        let marked =
-            matching.unwrap_or_default().mark_connection(CONNECTION_MARK).mark_packet(MARK);
-        let slot =
-            if sticky { marked.hash_of_source(self.family, count) } else { marked.random(count) };
-        let dnat = slot.dnat_by_map(self.family, (maps::ANONYMOUS_NAME, self.last_map), port);
-        self.add(chain, "weft service", dnat);
+        self.table.keyed_rule(HAIRPIN, key(), &comment, self.snat(to_backend));
     }
 
     /// Adds SNAT to the host's underlay address. If that address is not in this table's family, the

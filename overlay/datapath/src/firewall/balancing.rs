@@ -2,51 +2,74 @@
 
 use std::net::IpAddr;
 
-use super::expression::{Expressions, PORT_REGISTER, REGISTER, Side};
-use super::maps;
+use super::expression::{Expressions, GOTO, PORT_REGISTER, REGISTER, Side};
 use super::message::{Attributes, Family};
+use super::set::{self, DataType, Set};
+use super::table::{Key, Table};
 
+/// The map from virtual addresses to their chains.
+const SERVICES: &str = "services";
 /// Source NAT, in `enum nft_nat_types`.
 const SNAT: u32 = 0;
 /// Destination NAT, in `enum nft_nat_types`.
 const DNAT: u32 = 1;
 
-impl Expressions {
-    /// `numgen random mod COUNT`.
-    pub(super) fn random(self, count: u32) -> Self {
-        const RANDOM: u32 = 1;
-        let number = Attributes::default().number(1, REGISTER).number(2, count).number(3, RANDOM);
-        self.push("numgen", number.number(4, 0))
-    }
+/// Makes a chain pass the connections to virtual addresses to their own chains.
+pub(super) fn add_lookup(table: &mut Table, chain: &str) {
+    let family = table.id.family;
+    let map = Set::verdicts(DataType::address(family));
+    table.sets.entry(SERVICES.to_owned()).or_insert(map);
+    let destination = Expressions::default().load_address(Side::Destination, family);
+    table.rule(chain, "weft services", destination.vmap(SERVICES));
+}
 
+/// Adds the chain of a virtual address.
+pub(super) fn add_virtual_ip(table: &mut Table, address: IpAddr, dnat: Expressions) {
+    let chain = Key::Address(address).chain("to");
+    table.select(SERVICES, Key::Address(address), (GOTO, &chain));
+    table.rule(&chain, "weft service", dnat);
+}
+
+/// How a connection's backend is selected.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Selection {
+    /// `numgen random mod COUNT`.
+    Random,
     /// `jhash ip saddr mod COUNT seed SEED`. The seed is fixed, so that all hosts compute the same
     /// hash for a client.
-    pub(super) fn hash_of_source(self, family: Family, count: u32) -> Self {
-        const SEED: u32 = 0x7765_6674;
-        let length = if family == Family::Ip6 { 16 } else { 4 };
-        let hash = Attributes::default().number(1, REGISTER).number(2, REGISTER).number(3, length);
-        self.load_address(Side::Source, family).push("hash", hash.number(4, count).number(5, SEED))
-    }
+    BySource,
+}
 
-    /// Looks up the result of the preceding expression in a map, and applies DNAT to the address
-    /// found: `dnat to … map { … }`. `map_number` is the map's id in the transaction.
-    pub(super) fn dnat_by_map(
+impl Expressions {
+    /// `dnat to SELECTION map { 0 : BACKEND, 1 : … } : PORT`.
+    pub(super) fn balance(
         self,
         family: Family,
-        (map, map_number): (&str, u32),
+        (selection, backends): (Selection, &[IpAddr]),
         port: Option<u16>,
     ) -> Self {
-        let lookup = Attributes::default().text(1, map).number(2, REGISTER).number(3, REGISTER);
-        let found = self.push("lookup", lookup.number(4, map_number));
-        let nat = nat(DNAT, family);
+        const RANDOM: u32 = 1;
+        const SEED: u32 = 0x7765_6674;
+        let count = u32::try_from(backends.len()).unwrap_or(u32::MAX);
+        let register = Attributes::default().number(1, REGISTER);
+        let slot = match selection {
+            Selection::Random => {
+                self.push("numgen", register.number(2, count).number(3, RANDOM).number(4, 0))
+            }
+            Selection::BySource => {
+                let hash = register.number(2, REGISTER).number(3, DataType::address(family).length);
+                let hash = hash.number(4, count).number(5, SEED);
+                self.load_address(Side::Source, family).push("hash", hash)
+            }
+        };
+        let (found, nat) = (slot.look_up(Set::numbered(family, backends)), nat(DNAT, family));
         let Some(port) = port else { return found.push("nat", nat) };
         found.load(PORT_REGISTER, &port.to_be_bytes()).push("nat", nat.number(5, PORT_REGISTER))
     }
 
     /// `snat to ADDRESS`.
     pub(super) fn snat(self, to: IpAddr) -> Self {
-        let family = if to.is_ipv4() { Family::Ip } else { Family::Ip6 };
-        self.load(REGISTER, &maps::octets(to)).push("nat", nat(SNAT, family))
+        self.load(REGISTER, &set::octets(to)).push("nat", nat(SNAT, Family::of(to)))
     }
 }
 

@@ -171,15 +171,15 @@ impl Firewall {
         // Skip the dump if this namespace has no entries. Counting is cheap, whereas a dump walks
         // the entries of all namespaces.
         let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
-        let counted = self.0.request(|| "count connections".to_owned(), (count, 0)).await?;
+        let counted = self.socket.request(|| "count connections".to_owned(), (count, 0)).await?;
         if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {
             return Ok(());
         }
         let get = NftMessage::of_connections(Tracked::Get, family, Attributes::default());
-        let mut found = self.0.dump(|| "list connections".to_owned(), get).await?;
+        let mut found = self.socket.dump(|| "list connections".to_owned(), get).await?;
         found.retain(|entry| Flow::decode(entry).is_some_and(|flow| is_stale(&flow)));
         for delete in found.iter().filter_map(deletion) {
-            let deleted = self.0.change(|| "delete a conntrack entry".to_owned(), (delete, 0));
+            let deleted = self.socket.change(|| "delete a conntrack entry".to_owned(), (delete, 0));
             deleted.await.tolerate(&[Errno::ENOENT])?;
         }
         Ok(())

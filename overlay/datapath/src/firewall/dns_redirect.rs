@@ -32,9 +32,12 @@ use weft_collections::SortedMap;
 
 use super::connections::Connections;
 use super::expression::{Expressions, Is, Side};
-use super::message::Family;
-use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
-use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
+use super::message::{Change, Family};
+use super::reconcile::{recreate, removal};
+use super::rule::{self, ChainId};
+use super::set::{self, DataType, Set};
+use super::table::{Hook, Table, TableId};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK, installed};
 #[cfg(not(weft_program_only))]
 pub use crate::compat::dns_redirect::*;
 
@@ -56,18 +59,21 @@ const EXPIRING_TABLE: &str = "weft-dns-";
 const ALIVE: &str = "alive";
 /// How long the DNS redirect stays active unless it is renewed: the timeout of the DNS server's
 /// address in the `ALIVE` set.
-const ALIVE_FOR: Duration = Duration::from_secs(3);
+const ALIVE_MS: u64 = 3000;
 /// The number of consecutive empty listings of the `ALIVE` set that show that its resolver has
 /// exited. A single listing can miss the element during a renewal.
 const EMPTY_LISTINGS: u32 = 3;
-/// The hook that rewrites queries. It runs before conntrack and before the container engine's own
-/// rules.
-const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
-/// The hook that rewrites responses. It runs after the sandbox's output filters and source NAT.
-const REWRITE_ANSWERS: Hook = Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 350 };
-/// The hook that applies DNAT to queries. It runs before the container engine's DNAT, which has
-/// priority -100.
-const DNAT_QUERIES: Hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: -120 };
+/// The priority of the chain that rewrites queries. It runs before conntrack and before the
+/// container engine's own rules.
+const REWRITE_QUERIES: i32 = -350;
+/// The priority of the chain that rewrites responses. It runs after the sandbox's output filters
+/// and source NAT.
+const REWRITE_ANSWERS: i32 = 350;
+/// The priority of the chain that applies DNAT to queries. It runs before the container engine's
+/// DNAT, which has priority -100.
+const DNAT_QUERIES: i32 = -120;
+const QUERIES: &str = "queries";
+const ANSWERS: &str = "answers";
 /// The DNS port (RFC 1035).
 const DNS: u16 = 53;
 const TCP: u8 = 6;
@@ -120,7 +126,7 @@ impl DnsRedirect {
         let firewall = Firewall::open(namespace).await?;
         let mut lookups =
             Self { firewall, to, expiry: Expiry::OnSocketClose, earlier_tables: SortedMap::new() };
-        let made = lookups.make(Vec::new()).await;
+        let made = lookups.make().await;
         let is_unknown =
             |error: &NetlinkError| error.is(Errno::EINVAL) || error.is(Errno::EOPNOTSUPP);
         match made {
@@ -145,68 +151,65 @@ impl DnsRedirect {
             .map(|table| (table, 0))
             .collect();
         // An earlier resolver with the same port has exited.
-        let same = self.earlier_tables.remove_entry(&self.chain("").table);
-        let deletion = same.map(|(table, _)| rule::delete_table(Family::Ip, &table));
-        self.make(Vec::from_iter(deletion)).await
+        self.earlier_tables.remove(&self.table_id().name);
+        self.make().await?;
+        self.renew().await
     }
 
     /// Returns the changes that delete the tables of earlier resolvers that have exited.
     async fn take_expired_tables(&mut self) -> Result<Vec<Change>, NetlinkError> {
         let mut changes = Vec::new();
         for (table, listings) in &mut self.earlier_tables {
-            let is_empty = self.firewall.count_elements(Family::Ip, table, ALIVE).await? == 0;
+            let table = TableId::new(Family::Ip, table);
+            let is_empty = installed::elements(&mut self.firewall, &table, ALIVE).await?.is_empty();
             *listings = if is_empty { *listings + 1 } else { 0 };
             if *listings >= EMPTY_LISTINGS {
-                // Adding the table first avoids an error if another resolver has deleted it.
-                changes.push(rule::add_table(Family::Ip, table));
-                changes.push(rule::delete_table(Family::Ip, table));
+                changes.extend(removal(&table));
             }
         }
         self.earlier_tables.retain(|_, listings| *listings < EMPTY_LISTINGS);
         Ok(changes)
     }
 
-    async fn make(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
-        match self.install(changes.clone(), Redirect::Rewrite).await {
-            Err(error) if error.is(Errno::EPERM) => self.install(changes, Redirect::Dnat).await?,
-            installed => return installed,
-        }
+    async fn make(&mut self) -> Result<(), NetlinkError> {
+        let [rewriting, translating] = [Redirect::Rewrite, Redirect::Dnat].map(|it| self.table(it));
+        match recreate(&mut self.firewall, &rewriting).await {
+            Err(error) if error.is(Errno::EPERM) => {
+                recreate(&mut self.firewall, &translating).await?
+            }
+            installed => return installed.map(drop),
+        };
         // Delete the conntrack entries of earlier queries. Otherwise a client that reuses its
         // source port would still be translated to the previous resolver.
         let server = BTreeSet::from([self.to.server.into()]);
         Connections::of(&mut self.firewall).end_waiting(Family::Ip, &server, &BTreeMap::new()).await
     }
 
-    async fn install(
-        &mut self,
-        mut changes: Vec<Change>,
-        redirect: Redirect,
-    ) -> Result<(), NetlinkError> {
-        let (queries, answers) = (self.chain("queries"), self.chain("answers"));
-        let table = &queries.table;
+    fn table(&self, redirect: Redirect) -> Table {
+        let mut table = Table::new(Family::Ip, &self.table_id().name);
         match self.expiry {
-            Expiry::OnSocketClose => changes.push(rule::add_owned_table(Family::Ip, table)),
+            Expiry::OnSocketClose => table.is_owned = true,
             Expiry::OnTimeout => {
-                changes.push(rule::add_table(Family::Ip, table));
-                changes.push(rule::add_set_of_addresses(Family::Ip, table, ALIVE));
-                changes.extend(self.renewal());
+                table.set(ALIVE, Set::expiring(DataType::address(Family::Ip), ALIVE_MS));
             }
         }
-        let hooks = match redirect {
-            Redirect::Rewrite => vec![
-                ("output", REWRITE_QUERIES, &queries, Side::Destination),
-                ("postrouting", REWRITE_ANSWERS, &answers, Side::Source),
-            ],
-            Redirect::Dnat => vec![("output", DNAT_QUERIES, &queries, Side::Destination)],
-        };
         let server = IpAddr::from(self.to.server).into();
-        for (base, hook, chain, side) in hooks {
-            let base = self.chain(base);
-            changes.push(rule::add_chain(&base, hook));
-            changes.push(rule::add_called_chain(chain));
+        let mut attach = |base, hook, chain, side| {
+            table.base_chain(base, hook);
             let of_server = Expressions::default().own_address(side, Is::Equal, server);
-            let jump = of_server.jump(&chain.chain);
-            changes.push(rule::add_rule(&base, Place::Tail, &chain.chain, jump));
+            table.rule(base, chain, of_server.jump(chain));
+        };
+        if redirect == Redirect::Rewrite {
+            let hook = Hook::filter(POSTROUTING_HOOK, REWRITE_ANSWERS);
+            attach("postrouting", hook, ANSWERS, Side::Source);
+            attach(
+                "output",
+                Hook::filter(OUTPUT_HOOK, REWRITE_QUERIES),
+                QUERIES,
+                Side::Destination,
+            );
+        } else {
+            attach("output", Hook::nat(OUTPUT_HOOK, DNAT_QUERIES), QUERIES, Side::Destination);
         }
         for (protocol, port, name) in [(UDP, self.to.udp, "udp"), (TCP, self.to.tcp, "tcp")] {
             let query = match self.expiry {
@@ -222,31 +225,21 @@ impl DnsRedirect {
             let answer = Expressions::default().port(Side::Source, protocol, port);
             let rules = match redirect {
                 Redirect::Rewrite => vec![
-                    (&queries, query.set_port(Side::Destination, protocol, port)),
-                    (&answers, answer.set_port(Side::Source, protocol, DNS)),
+                    (QUERIES, query.set_port(Side::Destination, protocol, port)),
+                    (ANSWERS, answer.set_port(Side::Source, protocol, DNS)),
                 ],
-                Redirect::Dnat => vec![(&queries, query.dnat(self.to.server.into(), port))],
+                Redirect::Dnat => vec![(QUERIES, query.dnat(self.to.server.into(), port))],
             };
             for (chain, expressions) in rules {
-                let comment = format!("weft {} {name}", chain.chain);
-                changes.push(rule::add_rule(chain, Place::Tail, &comment, expressions));
+                table.rule(chain, &format!("weft {chain} {name}"), expressions);
             }
         }
-        self.firewall.transact(|| "redirect DNS queries to the resolver".to_owned(), changes).await
+        table
     }
 
-    fn chain(&self, chain: &str) -> ChainId {
+    fn table_id(&self) -> TableId {
         let prefix = if self.expires() { EXPIRING_TABLE } else { TABLE };
-        let table = format!("{prefix}{}", self.to.udp);
-        ChainId { family: Family::Ip, table, chain: chain.to_owned() }
-    }
-
-    fn renewal(&self) -> [Change; 2] {
-        let table = self.chain("").table;
-        [
-            rule::flush_set(Family::Ip, &table, ALIVE),
-            rule::add_address(Family::Ip, &table, ALIVE, self.to.server, ALIVE_FOR),
-        ]
+        TableId { family: Family::Ip, name: format!("{prefix}{}", self.to.udp) }
     }
 
     /// Whether the redirect ends unless [`Self::renew`] is called.
@@ -264,8 +257,11 @@ impl DnsRedirect {
             return Ok(());
         }
         let mut changes = self.take_expired_tables().await?;
-        changes.extend(self.renewal());
-        self.firewall.transact(|| "renew a resolver's table".to_owned(), changes).await
+        let table = self.table_id();
+        let alive = Set::of(DataType::address(Family::Ip), vec![self.to.server.octets().to_vec()]);
+        changes.push(set::flush(&table, ALIVE));
+        changes.extend(alive.changes_since(&Set::default(), &table, ALIVE));
+        self.firewall.transact("renew a resolver's table", changes).await
     }
 
     /// Stops redirecting new queries. Responses to earlier queries still pass.
@@ -273,7 +269,9 @@ impl DnsRedirect {
     /// # Errors
     /// The kernel refuses: the table is gone.
     pub async fn end_queries(&mut self) -> Result<(), NetlinkError> {
-        let changes = vec![rule::flush_chain(&self.chain("queries"))];
-        self.firewall.transact(|| "stop redirecting DNS queries".to_owned(), changes).await
+        let TableId { family, name: table } = self.table_id();
+        let changes =
+            vec![rule::flush_chain(&ChainId { family, table, chain: QUERIES.to_owned() })];
+        self.firewall.transact("stop redirecting DNS queries", changes).await
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::message::{Attributes, Family};
+use super::set::{self, Set};
 
 /// An element of a list (NFTA_LIST_ELEM).
 const ELEMENT: u16 = 1;
@@ -20,6 +21,8 @@ pub(super) const PORT_REGISTER: u32 = 2;
 const VERDICT_REGISTER: u32 = 0;
 /// The verdict code of `jump` (NFT_JUMP).
 pub(super) const JUMP: u32 = (-3i32).cast_unsigned();
+/// The verdict code of `goto` (NFT_GOTO).
+pub(super) const GOTO: u32 = (-4i32).cast_unsigned();
 
 /// A connection's mark (NFT_CT_MARK).
 const CONNECTION_MARK: u32 = 3;
@@ -82,19 +85,40 @@ pub(crate) enum Verdict {
     Return = -5,
 }
 
+/// What must be created together with a rule.
+#[derive(Debug, Clone, Hash)]
+pub(super) enum Dependency {
+    /// The rule's own set, and where the expressions have the set's id in the transaction.
+    Set { set: Set, id_offset: usize },
+    /// A named object (enum nft_object_attributes, without the table).
+    Object(Attributes),
+}
+
 /// The expressions of one rule, in order.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Expressions(Attributes);
+#[derive(Debug, Clone, Default, Hash)]
+pub(crate) struct Expressions {
+    pub(super) encoded: Attributes,
+    pub(super) dependency: Option<Box<Dependency>>,
+}
 
 impl Expressions {
-    /// Returns the expressions, encoded as the content of a netlink attribute.
-    pub(crate) fn into_attributes(self) -> Attributes {
-        self.0
-    }
-
     pub(super) fn push(self, name: &str, data: Attributes) -> Self {
         let expression = Attributes::default().text(1, name).nest(2, data);
-        Self(self.0.nest(ELEMENT, expression))
+        Self { encoded: self.encoded.nest(ELEMENT, expression), ..self }
+    }
+
+    pub(super) fn depending_on(self, dependency: Dependency) -> Self {
+        debug_assert!(self.dependency.is_none(), "a rule has at most one dependency");
+        Self { dependency: Some(Box::new(dependency)), ..self }
+    }
+
+    /// Looks up the last loaded value in the rule's own set. A map replaces the loaded value.
+    pub(super) fn look_up(self, set: Set) -> Self {
+        let lookup = Attributes::default().text(1, set.template()).number(2, REGISTER);
+        let lookup = if set.is_map() { lookup.number(3, REGISTER) } else { lookup };
+        let rule = self.push("lookup", lookup.number(4, 0));
+        let id_offset = rule.encoded.len() - 4;
+        rule.depending_on(Dependency::Set { set, id_offset })
     }
 
     pub(super) fn compare(self, is: Is, value: &[u8]) -> Self {
@@ -139,22 +163,13 @@ impl Expressions {
 
     /// The address is, or is not, in a network: `ip saddr POOL`, with `meta nfproto` before it.
     pub(crate) fn address(self, side: Side, is: Is, network: IpNetwork) -> Self {
-        let family = if network.is_ipv4() { libc_family::IPV4 } else { libc_family::IPV6 };
-        self.load_meta(Meta::Protocol).compare(Is::Equal, &[family]).own_address(side, is, network)
+        self.version(Family::of(network.ip())).own_address(side, is, network)
     }
 
     /// Like `address`, for a table of one address family.
     pub(crate) fn own_address(self, side: Side, is: Is, network: IpNetwork) -> Self {
-        let (family, octets, mask) = match (network.network(), network.mask()) {
-            (IpAddr::V4(ip), IpAddr::V4(mask)) => {
-                (Family::Ip, ip.octets().to_vec(), mask.octets().to_vec())
-            }
-            (IpAddr::V6(ip), IpAddr::V6(mask)) => {
-                (Family::Ip6, ip.octets().to_vec(), mask.octets().to_vec())
-            }
-            _ => unreachable!("a network and its mask are of one family"),
-        };
-        let loaded = self.load_address(side, family);
+        let (octets, mask) = (set::octets(network.network()), set::octets(network.mask()));
+        let loaded = self.load_address(side, Family::of(network.ip()));
         let masked =
             if mask.iter().all(|octet| *octet == 0xff) { loaded } else { loaded.mask(&mask) };
         masked.compare(is, &octets)
@@ -338,13 +353,10 @@ impl Expressions {
     /// Applies DNAT: `dnat ip to ADDRESS:PORT`.
     pub(crate) fn dnat(self, to: IpAddr, port: u16) -> Self {
         const DESTINATION: u32 = 1;
-        let (family, octets) = match to {
-            IpAddr::V4(ip) => (libc_family::IPV4, ip.octets().to_vec()),
-            IpAddr::V6(ip) => (libc_family::IPV6, ip.octets().to_vec()),
-        };
+        let octets = set::octets(to);
         let change = Attributes::default()
             .number(1, DESTINATION)
-            .number(2, family.into())
+            .number(2, Family::of(to) as u32)
             .number(3, REGISTER)
             .number(5, PORT_REGISTER);
         self.load(REGISTER, &octets).load(PORT_REGISTER, &port.to_be_bytes()).push("nat", change)
@@ -363,8 +375,7 @@ impl Expressions {
 
     /// Calls another chain: `jump CHAIN`.
     pub(crate) fn jump(self, chain: &str) -> Self {
-        let code = Attributes::default().number(1, JUMP).text(2, chain);
-        let data = Attributes::default().nest(2, code);
+        let data = set::verdict(JUMP, chain);
         self.push("immediate", Attributes::default().number(1, VERDICT_REGISTER).nest(2, data))
     }
 
@@ -396,10 +407,4 @@ fn port_field(before: Attributes, side: Side) -> Attributes {
     // The attributes are 2 (payload base, where the value 2 selects the transport header), 3
     // (offset) and 4 (length, 2 bytes).
     before.number(2, 2).number(3, offset).number(4, 2)
-}
-
-/// The address family numbers that `meta nfproto` matches.
-mod libc_family {
-    pub(super) const IPV4: u8 = 2;
-    pub(super) const IPV6: u8 = 10;
 }

@@ -1,7 +1,11 @@
 //! nftables netlink messages and attributes. Unlike in rtnetlink, numbers are in network byte
 //! order.
 
-use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
+use std::net::IpAddr;
+
+use netlink_packet_core::{
+    DecodeError, NLM_F_CREATE, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
+};
 
 pub(crate) use crate::kernel::message::{each_attribute as each, find_attribute as find};
 
@@ -70,6 +74,10 @@ pub(crate) enum Family {
 }
 
 impl Family {
+    pub(super) const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::Ip } else { Self::Ip6 }
+    }
+
     pub(crate) fn from_octet(octet: u8) -> Option<Self> {
         [Self::Inet, Self::Ip, Self::Ip6].into_iter().find(|family| *family as u8 == octet)
     }
@@ -86,6 +94,9 @@ impl Family {
     }
 }
 
+/// One change in a transaction, with its netlink flags.
+pub(super) type Change = (NftMessage, u16);
+
 /// One message: type, header and attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NftMessage {
@@ -98,6 +109,11 @@ impl NftMessage {
         let mut bytes = vec![family as u8, 0, 0, 0];
         bytes.extend(attributes.0);
         Self { kind: verb.kind(), bytes }
+    }
+
+    /// A change that creates an object, unless it exists.
+    pub(super) fn creating(verb: Verb, family: Family, attributes: Attributes) -> Change {
+        (Self::new(verb, family, attributes), NLM_F_CREATE)
     }
 
     /// Creates a conntrack message.
@@ -130,6 +146,11 @@ impl NftMessage {
     /// Finds a top-level attribute.
     pub(crate) fn attribute(&self, kind: u16) -> Option<&[u8]> {
         find(self.bytes.get(HEADER_LEN..)?, kind)
+    }
+
+    /// Finds a 32-bit attribute.
+    pub(super) fn number(&self, kind: u16) -> Option<u32> {
+        find_number(self.bytes.get(HEADER_LEN..)?, kind)
     }
 
     /// Finds a string attribute.
@@ -171,10 +192,28 @@ pub(crate) fn find_number(attributes: &[u8], wanted: u16) -> Option<u32> {
 }
 
 /// A builder of attributes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
+    pub(super) const fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn join(mut self, more: &Self) -> Self {
+        self.0.extend(&more.0);
+        self
+    }
+
+    /// Replaces the value of the 32-bit attribute whose value starts at `offset`.
+    pub(super) fn overwrite(&mut self, offset: usize, value: u32) {
+        self.0[offset..offset + 4].copy_from_slice(&value.to_be_bytes());
+    }
+
     pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
         let length = u16::try_from(4 + value.len()).expect("Weft's attributes are below 64 KiB");
         self.0.extend(length.to_ne_bytes());

@@ -13,14 +13,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use nix::errno::Errno;
 use weft_collections::SortedMap;
 use weft_planner::mtu;
 
 use super::expression::{Expressions, Field, Side};
-use super::message::{Attributes, Family, NftMessage, Verb, each, find};
-use super::rule::{self, ChainId, Firewall, Hook, Place};
-use super::{INPUT_HOOK, OUTPUT_HOOK, maps};
+use super::message::{Family, find};
+use super::reconcile::{is_current, reconcile, recreate};
+use super::set::{self, Set};
+use super::table::{Hook, Table, TableId};
+use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, installed};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::probe;
 use crate::kernel::traffic::{ETHERNET_HEADER_BYTES, Flow, Traffic};
@@ -46,86 +47,72 @@ const IN: Direction =
 const OUT: Direction =
     Direction { hook: OUTPUT_HOOK, peer: Side::Destination, names: ["leaving", "left"] };
 
-fn chain(name: &str) -> ChainId {
-    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+/// The table for these hosts, which must be of one address family.
+fn table(hosts: &BTreeSet<IpAddr>, port: u16) -> Table {
+    let mut table = Table::new(Family::Inet, TABLE);
+    let Some(family) = hosts.first().map(|host| Family::of(*host)) else { return table };
+    for Direction { hook, peer, names } in [IN, OUT] {
+        for (name, priority) in names.into_iter().zip(PRIORITIES) {
+            let ours = Expressions::default().destination_port(UDP, port).version(family);
+            let ours = ours.other_field(VNI, &probe::VNI.to_be_bytes()[1..]);
+            let keys = hosts.iter().copied().map(set::octets).collect();
+            table.set(name, Set::counting(family, keys));
+            table.base_chain(name, Hook::filter(hook, priority));
+            table.rule(name, "weft peers", ours.load_address(peer, family).among(name));
+        }
+    }
+    table
 }
 
-impl Firewall {
-    /// Restarts counting from zero for exactly these hosts, which must be of one address family.
-    pub(crate) async fn count_peers(
-        &mut self,
-        hosts: &BTreeSet<IpAddr>,
-        port: u16,
-    ) -> Result<(), NetlinkError> {
-        let Some(first) = hosts.first() else { return self.count_no_peers().await };
-        let family = if first.is_ipv4() { Family::Ip } else { Family::Ip6 };
-        let keys: Vec<_> = hosts.iter().copied().map(maps::octets).collect();
-        let add = rule::add_table(Family::Inet, TABLE);
-        let mut changes = vec![add.clone(), rule::delete_table(Family::Inet, TABLE), add];
-        let mut sets = 0;
-        for Direction { hook, peer, names } in [IN, OUT] {
-            for (name, priority) in names.into_iter().zip(PRIORITIES) {
-                sets += 1;
-                let (set, chain) = ((Family::Inet, TABLE, name), chain(name));
-                let hook = Hook { kind: "filter", number: hook, priority };
-                let ours = Expressions::default().destination_port(UDP, port).version(family);
-                let ours = ours.other_field(VNI, &probe::VNI.to_be_bytes()[1..]);
-                let counted = ours.load_address(peer, family).among(name);
-                changes.push(maps::add_counting_set(family, TABLE, name, sets));
-                changes.extend(maps::members(set, Verb::NewElement, keys.clone()));
-                changes.push(rule::add_chain(&chain, hook));
-                changes.push(rule::add_rule(&chain, Place::Tail, "weft peers", counted));
-            }
-        }
-        self.transact(|| "add per-peer traffic counters".to_owned(), changes).await
+/// Counts the packets of exactly these hosts. The counters restart from zero if the table differs,
+/// or with `restart`. Returns whether they did.
+pub(crate) async fn count(
+    firewall: &mut Firewall,
+    (hosts, port): (&BTreeSet<IpAddr>, u16),
+    restart: bool,
+) -> Result<bool, NetlinkError> {
+    let table = table(hosts, port);
+    if !restart && is_current(&table, &*installed::read(firewall, &table.id).await?) {
+        return Ok(false);
     }
+    recreate(firewall, &table).await.map(|_| true)
+}
 
-    /// `nft delete table inet weft-peers`, if the table exists.
-    pub(crate) async fn count_no_peers(&mut self) -> Result<(), NetlinkError> {
-        // Check that the table exists first, because a failed deletion takes far longer.
-        if self.chains().await?.iter().all(|chain| chain.id.table != TABLE) {
-            return Ok(());
-        }
-        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        self.transact(|| "remove per-peer traffic counters".to_owned(), changes).await
-    }
+pub(crate) async fn remove(firewall: &mut Firewall) -> Result<(), NetlinkError> {
+    reconcile(firewall, &Table::new(Family::Inet, TABLE)).await.map(drop)
+}
 
-    /// Reads the counters. While packets flow, drops may be undercounted.
-    pub(crate) async fn counted_peers(
-        &mut self,
-    ) -> Result<BTreeMap<IpAddr, Traffic>, NetlinkError> {
-        let (received, sent) = (self.passed(&IN).await?, self.passed(&OUT).await?);
-        let both = |(host, received)| Some((host, Traffic { received, sent: *sent.get(&host)? }));
-        Ok(received.into_iter().filter_map(both).collect())
-    }
+/// Reads the counters. While packets flow, drops may be undercounted.
+pub(crate) async fn read(
+    firewall: &mut Firewall,
+) -> Result<BTreeMap<IpAddr, Traffic>, NetlinkError> {
+    let (received, sent) = (passed(firewall, &IN).await?, passed(firewall, &OUT).await?);
+    let both = |(host, received)| Some((host, Traffic { received, sent: *sent.get(&host)? }));
+    Ok(received.into_iter().filter_map(both).collect())
+}
 
-    async fn passed(&mut self, of: &Direction) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
-        // Drops are the packets counted before the firewall minus those counted after it. Read the
-        // counters in that order, so that a packet that passes between the two reads is not counted
-        // as dropped.
-        let before = self.counters(of.names[0]).await?;
-        let mut behind = self.counters(of.names[1]).await?;
-        for (host, flow) in &mut behind {
-            let all = before.get(host).map_or(0, |flow| flow.packets);
-            flow.dropped = all.saturating_sub(flow.packets);
-        }
-        Ok(behind)
+async fn passed(
+    firewall: &mut Firewall,
+    of: &Direction,
+) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
+    // Drops are the packets counted before the firewall minus those counted after it. Read the
+    // counters in that order, so that a packet that passes between the two reads is not counted as
+    // dropped.
+    let before = counters(firewall, of.names[0]).await?;
+    let mut behind = counters(firewall, of.names[1]).await?;
+    for (host, flow) in &mut behind {
+        let all = before.get(host).map_or(0, |flow| flow.packets);
+        flow.dropped = all.saturating_sub(flow.packets);
     }
+    Ok(behind)
+}
 
-    /// Reads the counter of each host in a set: `nft list set inet weft-peers NAME`. A missing set
-    /// gives an empty result.
-    async fn counters(&mut self, set: &str) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
-        const ELEMENTS: u16 = 3;
-        let named = Attributes::default().text(1, TABLE).text(2, set);
-        let request = NftMessage::new(Verb::GetElement, Family::Inet, named);
-        let found = match self.0.dump(|| "read per-peer traffic counters".to_owned(), request).await
-        {
-            Err(error) if error.is(Errno::ENOENT) => Vec::new(),
-            found => found?,
-        };
-        let elements = found.iter().filter_map(|one| one.attribute(ELEMENTS)).flat_map(each);
-        Ok(elements.filter_map(|(_, element)| decode(element)).collect())
-    }
+async fn counters(
+    firewall: &mut Firewall,
+    set: &str,
+) -> Result<SortedMap<IpAddr, Flow>, NetlinkError> {
+    let elements = installed::elements(firewall, &TableId::new(Family::Inet, TABLE), set).await?;
+    Ok(elements.iter().filter_map(|element| decode(element)).collect())
 }
 
 /// Decodes a set element into a host's address and its counters (`enum nft_set_elem_attributes`,

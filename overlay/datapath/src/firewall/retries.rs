@@ -15,10 +15,11 @@
 use weft_planner::publish::Protocol;
 
 use super::expression::{Expressions, Field, REGISTER, Verdict};
-use super::maps;
 use super::message::{Attributes, Family};
-use super::rule::Change;
+use super::set::{DataType, Set};
+use super::table::Table;
 
+pub(super) const RETRY: &str = "retry";
 const RETRIED: &str = "retried";
 const REFUSING: &str = "refusing";
 /// For how long a backend's resets are dropped. After that, clients see that its port is closed.
@@ -31,24 +32,19 @@ const ADD: u32 = 0;
 /// `NFT_DYNSET_OP_UPDATE`.
 const UPDATE: u32 = 1;
 
-/// Creates the sets, whose ids in the transaction follow `last_id`.
-pub(super) fn sets(family: Family, table: &str, last_id: &mut u32) -> [Change; 2] {
-    [(RETRIED, RETRIED_MS), (REFUSING, REFUSING_MS)].map(|set| {
-        *last_id += 1;
-        maps::add_expiring_set(family, table, set, *last_id)
-    })
-}
-
-/// Returns the rules of the chain `retry`.
-pub(super) fn rules(family: Family) -> [Expressions; 2] {
+/// Adds the chain [`RETRY`] and its sets.
+pub(super) fn add(table: &mut Table) {
+    let family = table.id.family;
+    for (name, timeout_ms) in [(RETRIED, RETRIED_MS), (REFUSING, REFUSING_MS)] {
+        table.set(name, Set::expiring(DataType::address(family).and(DataType::PORT), timeout_ms));
+    }
     let source = if family == Family::Ip6 { Field::network(8, 16) } else { Field::network(12, 4) };
     let key = [source, Field::transport(0, 2)];
     let backend = || Expressions::default().transport(Protocol::Tcp as u8).together(&key);
     let write = |set, how| Attributes::default().text(1, set).number(3, how).number(4, REGISTER);
     // If the set is full, the rule ends here, so the reset passes.
     let noted = backend().push("dynset", write(REFUSING, UPDATE));
-    [
-        backend().not_among(REFUSING).together(&key).push("dynset", write(RETRIED, ADD)),
-        noted.together(&key).among(RETRIED).verdict(Verdict::Drop),
-    ]
+    let first = backend().not_among(REFUSING).together(&key).push("dynset", write(RETRIED, ADD));
+    table.rule(RETRY, "weft retry", first);
+    table.rule(RETRY, "weft retry", noted.together(&key).among(RETRIED).verdict(Verdict::Drop));
 }

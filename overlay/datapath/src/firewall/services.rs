@@ -5,7 +5,7 @@
 //! table ip weft-services {
 //!   map services { type ipv4_addr : verdict; elements = { VIRTUAL : goto to-VIRTUAL }; }
 //!   chain to-VIRTUAL { dnat to numgen random mod 2 map { 0 : A, 1 : B } }
-//!   chain output { ip daddr vmap @services }    # at the hook output, see `nat_table`
+//!   chain output { ip daddr vmap @services }    # at the hook output, see `Table::nat_chain`
 //!   chain forwarded { the same, at the hook prerouting }
 //!   chain conntrack { ct status dnat }     # never evaluated
 //! }                                        # the same in a table ip6
@@ -17,21 +17,23 @@ mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::balancing::{self, Selection};
 use super::connections::Connections;
-use super::expression::{Expressions, Side};
+use super::expression::Expressions;
+use super::installed::{self, InstalledTable};
 use super::message::Family;
-use super::nat_table::{self, NatTable};
-use super::rule::{self, ChainId, Change, Place};
-use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
+use super::reconcile::{is_current, reconcile};
+use super::table::{Table, TableId};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK};
 #[cfg(not(weft_program_only))]
 pub use crate::compat::services::*;
 
 /// The table's name in each family.
 const TABLE: &str = "weft-services";
-/// The map from virtual addresses to their chains.
-const SERVICES: &str = "services";
+const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 /// The chain for the sandbox's own connections.
 const OUTPUT: &str = "output";
 /// The chain for connections that the sandbox forwards, for example as a VPN gateway.
@@ -52,6 +54,8 @@ pub struct Services {
     firewall: Firewall,
     namespace: Namespace,
     written: Option<ServiceBackends>,
+    /// The last listing of each family's table that had the written rules.
+    verified: [Arc<InstalledTable>; 2],
     /// Virtual addresses whose conntrack entries may point to a missing backend.
     moved: Vec<(Family, BTreeSet<IpAddr>)>,
 }
@@ -66,6 +70,7 @@ impl Services {
             firewall: Firewall::open(namespace).await?,
             namespace: namespace.try_clone()?,
             written: None,
+            verified: Default::default(),
             moved: Vec::new(),
         })
     }
@@ -75,20 +80,35 @@ impl Services {
     /// # Errors
     /// The kernel refuses.
     pub async fn is_installed(&mut self) -> Result<bool, NetlinkError> {
-        let mut stands = false;
-        for family in [Family::Ip, Family::Ip6] {
-            stands |= !self.firewall.rules(&chain(family, OUTPUT)).await?.is_empty();
+        let mut is_installed = false;
+        for family in FAMILIES {
+            is_installed |= self.read(family).await?.comments(OUTPUT).next().is_some();
         }
-        Ok(stands)
+        Ok(is_installed)
     }
 
-    /// Whether another program has deleted the load balancing rules that this value installed.
+    async fn read(&mut self, family: Family) -> Result<Arc<InstalledTable>, NetlinkError> {
+        installed::read(&mut self.firewall, &TableId::new(family, TABLE)).await
+    }
+
+    /// Whether another program has deleted or changed the rules that this value installed.
     ///
     /// # Errors
     /// The kernel refuses.
     pub async fn are_gone(&mut self) -> Result<bool, NetlinkError> {
-        let any_written = self.written.as_ref().is_some_and(|written| !written.is_empty());
-        Ok(any_written && !self.is_installed().await?)
+        for (index, family) in FAMILIES.into_iter().enumerate() {
+            let installed = self.read(family).await?;
+            if let Some(written) = &self.written
+                && !Arc::ptr_eq(&installed, &self.verified[index])
+            {
+                let backends = of_family(written, family);
+                if !backends.is_empty() && !is_current(&table(family, &backends), &installed) {
+                    return Ok(true);
+                }
+                self.verified[index] = installed;
+            }
+        }
+        Ok(false)
     }
 
     /// Removes all load balancing tables, which also breaks open load-balanced connections.
@@ -96,10 +116,11 @@ impl Services {
     /// # Errors
     /// The kernel refuses.
     pub async fn remove(&mut self) -> Result<(), NetlinkError> {
-        let remove = |family| [rule::add_table(family, TABLE), rule::delete_table(family, TABLE)];
-        let changes = [Family::Ip, Family::Ip6].into_iter().flat_map(remove).collect();
         self.written = None;
-        self.firewall.transact(|| "remove virtual addresses".to_owned(), changes).await
+        for family in FAMILIES {
+            reconcile(&mut self.firewall, &Table::new(family, TABLE)).await?;
+        }
+        Ok(())
     }
 
     /// Installs exactly these virtual addresses. Existing flows keep their backends until
@@ -116,29 +137,16 @@ impl Services {
             // `renew_connections` tries again and reports the error.
             let _ = timeouts::configure(&self.namespace);
         }
-        for family in [Family::Ip, Family::Ip6] {
+        for family in FAMILIES {
             let of = of_family(behind, family);
             let before = self.written.as_ref().map(|written| of_family(written, family));
             if before.as_ref() == Some(&of) {
                 continue;
             }
-            let existed = match &before {
-                Some(before) => !before.is_empty(),
-                None => !self.firewall.rules(&chain(family, OUTPUT)).await?.is_empty(),
-            };
-            if of.is_empty() && !existed {
+            if of.is_empty() && self.read(family).await?.flags.is_none() {
                 continue;
             }
-            let doing = || "set virtual addresses".to_owned();
-            let is_updated = match backend_changes(family, before.as_ref(), &of) {
-                // This fails if a process in the container has deleted the table.
-                Some(changes) => self.firewall.transact(doing, changes).await.is_ok(),
-                None => false,
-            };
-            if !is_updated {
-                let table = NatTable { family, table: TABLE };
-                table.replace(&mut self.firewall, contents(family, &of)).await?;
-            }
+            reconcile(&mut self.firewall, &table(family, &of)).await?;
             // If the rules were written before the agent restarted, their backends are unknown, so
             // every virtual address counts as changed.
             let before = before.unwrap_or_default();
@@ -199,72 +207,21 @@ fn of_family(behind: &ServiceBackends, family: Family) -> ServiceBackends {
     services.filter(|(_, all)| !all.is_empty()).collect()
 }
 
-fn chain(family: Family, chain: &str) -> ChainId {
-    ChainId { family, table: TABLE.to_owned(), chain: chain.to_owned() }
-}
-
-/// The changes that rewrite the chains with different backends, if the virtual addresses are
-/// unchanged.
-fn backend_changes(
-    family: Family,
-    before: Option<&ServiceBackends>,
-    now: &ServiceBackends,
-) -> Option<Vec<Change>> {
-    let before = before.filter(|before| !now.is_empty() && before.keys().eq(now.keys()))?;
-    let others = now.iter().filter(|(address, all)| before.get(address) != Some(all));
-    let changes = (maps::TO_CHAINS + 1..).zip(others).flat_map(|(number, (address, all))| {
-        let emptied = rule::flush_chain(&chain(family, &name(*address)));
-        [emptied].into_iter().chain(dnat_rule(family, number, *address, all))
-    });
-    Some(changes.collect())
-}
-
-/// The changes that fill the empty table. The table stays even without backends, because open
-/// connections need it: the kernel applies NAT only while a NAT chain exists, and tracks
-/// connections only while some rule uses conntrack.
-fn contents(family: Family, behind: &ServiceBackends) -> Vec<Change> {
-    let output = chain(family, OUTPUT);
-    let conntrack = chain(family, CONNTRACK);
-    let uses_conntrack = Expressions::default().redirected();
-    let mut changes = nat_table::add_chain(&output, OUTPUT_HOOK, BEFORE_ENGINES);
-    changes.extend([
-        rule::add_called_chain(&conntrack),
-        rule::add_rule(&conntrack, Place::Tail, "weft keeps conntrack enabled", uses_conntrack),
-    ]);
-    if behind.is_empty() {
-        return changes;
+/// The table stays even without backends, because open connections need it: the kernel applies NAT
+/// only while a NAT chain exists, and tracks connections only while some rule uses conntrack.
+fn table(family: Family, services: &ServiceBackends) -> Table {
+    let (mut table, new) = (Table::new(family, TABLE), Expressions::default);
+    table.rule(CONNTRACK, "weft keeps conntrack enabled", new().redirected());
+    for (chain, number) in [(OUTPUT, OUTPUT_HOOK), (FORWARDED, PREROUTING_HOOK)] {
+        table.nat_chain(chain, number, BEFORE_ENGINES);
+        if !services.is_empty() {
+            balancing::add_lookup(&mut table, chain);
+        }
     }
-    changes.push(maps::add_map_to_chains(family, TABLE, SERVICES));
-    for (number, (address, all)) in (maps::TO_CHAINS + 1..).zip(behind) {
-        changes.push(rule::add_called_chain(&chain(family, &name(*address))));
-        changes.extend(dnat_rule(family, number, *address, all));
+    for (address, backends) in services {
+        let backends: Vec<_> = backends.iter().copied().collect();
+        let dnat = new().balance(family, (Selection::Random, &backends), None);
+        balancing::add_virtual_ip(&mut table, *address, dnat);
     }
-    let names: Vec<(IpAddr, String)> =
-        behind.keys().map(|address| (*address, name(*address))).collect();
-    let names = names.iter().map(|(address, name)| (*address, name.as_str()));
-    changes.extend(maps::add_goto_elements(family, TABLE, SERVICES, names));
-    let forwarded = chain(family, FORWARDED);
-    changes.extend(nat_table::add_chain(&forwarded, PREROUTING_HOOK, BEFORE_ENGINES));
-    for chain in [output, forwarded] {
-        let expressions =
-            Expressions::default().load_address(Side::Destination, family).vmap(SERVICES);
-        changes.push(rule::add_rule(&chain, Place::Tail, "weft services", expressions));
-    }
-    changes
-}
-
-/// The changes that add a virtual address's DNAT rule and its map.
-fn dnat_rule(family: Family, number: u32, address: IpAddr, all: &BTreeSet<IpAddr>) -> Vec<Change> {
-    let count = u32::try_from(all.len()).unwrap_or(u32::MAX);
-    let mut changes = maps::map_to_addresses(family, TABLE, number, all.iter().copied());
-    let dnat = Expressions::default().random(count);
-    let dnat = dnat.dnat_by_map(family, (maps::ANONYMOUS_NAME, number), None);
-    let chain = chain(family, &name(address));
-    changes.push(rule::add_rule(&chain, Place::Tail, "weft service", dnat));
-    changes
-}
-
-/// The name of a virtual address's chain, in a form that `nft` can parse.
-fn name(address: IpAddr) -> String {
-    format!("to-{}", address.to_string().replace(':', "_"))
+    table
 }

@@ -17,7 +17,9 @@ use super::expression::{Expressions, Field, Is, Side, Verdict};
 use super::message::{
     Attributes, Family, HEADER_LEN, NftMessage, Tracked, find, find_number, find_text,
 };
-use super::rule::{self, ChainId, Hook, Place};
+use super::reconcile::reconcile;
+use super::rule::{self, ChainId};
+use super::table::{Hook, Table};
 use super::untracked::{has_legacy_rules, is_ours};
 use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::error::{NetlinkError, Tolerate};
@@ -84,14 +86,6 @@ impl Event {
     }
 }
 
-fn chain(name: &str) -> ChainId {
-    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
-}
-
-fn family(ip: IpAddr) -> Family {
-    if ip.is_ipv4() { Family::Ip } else { Family::Ip6 }
-}
-
 /// Appends an address as an attribute of the IPv4 type or the IPv6 type.
 fn with_address(attributes: Attributes, [v4, v6]: [u16; 2], ip: IpAddr) -> Attributes {
     match ip {
@@ -127,14 +121,14 @@ impl Tracer {
             return Ok(None);
         }
         let events = subscribe(host, NETLINK_NETFILTER, TRACE_GROUP)?;
-        let mut rules = Vec::new();
+        let mut table = Table::new(Family::Inet, TABLE);
         for (name, number, priority) in [
             ("prerouting", PREROUTING_HOOK, FIRST),
             ("input", INPUT_HOOK, FIRST),
             ("forward", FORWARD_HOOK, FIRST),
             ("postrouting", POSTROUTING_HOOK, BEFORE_SNAT),
         ] {
-            rules.push(rule::add_chain(&chain(name), Hook { kind: "filter", number, priority }));
+            table.base_chain(name, Hook::filter(number, priority));
         }
         let ends = addresses.iter().flat_map(|ip| [(Side::Source, *ip), (Side::Destination, *ip)]);
         for (side, address) in ends {
@@ -149,19 +143,15 @@ impl Tracer {
                 ("postrouting", probe().verdict(Verdict::Drop)),
                 ("postrouting", rejection.verdict(Verdict::Drop)),
             ] {
-                rules.push(rule::add_rule(&chain(name), Place::Tail, "weft probe", expressions));
+                table.rule(name, "weft probe", expressions);
             }
         }
-        let mut tracer = Self { firewall, events, has_legacy_rules };
-        tracer.stop().await?;
-        let doing = || format!("create table `{TABLE}`");
-        let changes = |table| [vec![table], rules.clone()].concat();
-        let owned = changes(rule::add_owned_table(Family::Inet, TABLE));
+        table.is_owned = true;
         // Before Linux 5.12 a table has no owner, so a killed agent leaves it to the next probe.
-        if tracer.firewall.transact(doing, owned).await.is_err() {
-            tracer.firewall.transact(doing, changes(rule::add_table(Family::Inet, TABLE))).await?;
+        if reconcile(&mut firewall, &table).await.is_err() {
+            reconcile(&mut firewall, &Table { is_owned: false, ..table }).await?;
         }
-        Ok(Some(tracer))
+        Ok(Some(Self { firewall, events, has_legacy_rules }))
     }
 
     /// Reads the events of the probe that was just sent. `None` if the probe has not arrived yet,
@@ -220,8 +210,9 @@ impl Tracer {
             .number(7, LIFETIME_SECONDS)
             .number(8, CONNECTION_MARK);
         self.remove_flow(outside, host).await?;
-        let request = (NftMessage::of_connections(Tracked::New, family(host), entry), NLM_F_CREATE);
-        self.firewall.0.change(|| "add a probe's conntrack entry".to_owned(), request).await
+        let request =
+            (NftMessage::of_connections(Tracked::New, Family::of(host), entry), NLM_F_CREATE);
+        self.firewall.socket.change(|| "add a probe's conntrack entry".to_owned(), request).await
     }
 
     /// Removes the entry of [`Self::add_flow`], if it exists.
@@ -231,15 +222,13 @@ impl Tracer {
         host: IpAddr,
     ) -> Result<(), NetlinkError> {
         let reply = Attributes::default().nest(2, tuple(outside, host));
-        let request = (NftMessage::of_connections(Tracked::Delete, family(host), reply), 0);
+        let request = (NftMessage::of_connections(Tracked::Delete, Family::of(host), reply), 0);
         let doing = || "remove a probe's conntrack entry".to_owned();
-        self.firewall.0.change(doing, request).await.tolerate(&[Errno::ENOENT])
+        self.firewall.socket.change(doing, request).await.tolerate(&[Errno::ENOENT])
     }
 
     /// Removes the table.
     pub(crate) async fn stop(&mut self) -> Result<(), NetlinkError> {
-        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        let removed = self.firewall.transact(|| format!("remove table `{TABLE}`"), changes).await;
-        removed.tolerate(&[Errno::ENOENT])
+        reconcile(&mut self.firewall, &Table::new(Family::Inet, TABLE)).await.map(drop)
     }
 }

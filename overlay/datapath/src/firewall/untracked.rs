@@ -18,12 +18,14 @@ use nix::errno::Errno;
 
 use super::expression::Expressions;
 use super::message::Family;
-use super::rule::{self, Chain, ChainId, Firewall, Hook, Place};
-use super::{INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
-use crate::kernel::error::{NetlinkError, Tolerate};
+use super::reconcile::reconcile;
+use super::rule::{self, Chain, ChainId};
+use super::table::{Hook, Table};
+use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 
-const TABLE: &str = "weft-tunnels";
+pub(super) const TABLE: &str = "weft-tunnels";
 /// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
 /// VXLAN port, but match only the VNIs of Docker's own encrypted networks.
 const DOCKER_OVERLAY_TABLE: &str = "docker-overlay";
@@ -41,60 +43,39 @@ const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
 pub(super) const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
-fn comment(port: u16) -> String {
-    format!("weft tunnel port {port}")
-}
-
-fn chain(name: &str) -> ChainId {
-    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+fn table(port: u16) -> Table {
+    let mut table = Table::new(Family::Inet, TABLE);
+    let all = || Expressions::default().destination_port(UDP, port);
+    // On input, exempt only packets for this host, because forwarded packets may need NAT.
+    for (chain, number, own) in
+        [("incoming", PREROUTING_HOOK, all().local_destination()), ("outgoing", OUTPUT_HOOK, all())]
+    {
+        table.base_chain(chain, Hook::filter(number, RAW));
+        table.rule(chain, &format!("weft tunnel port {port}"), own.untracked());
+    }
+    table
 }
 
 impl Firewall {
     /// Exempts the VXLAN port from conntrack if that is safe, and otherwise removes the exemption.
+    /// Returns whether the port is exempt.
     pub(crate) async fn ensure_notrack(
         &mut self,
         host: &Namespace,
         port: u16,
-    ) -> Result<(), NetlinkError> {
+    ) -> Result<bool, NetlinkError> {
         if has_legacy_rules(host)?
             || self.is_stateful().await?
             || self.watches_tunnels(port).await?
         {
-            return self.track().await;
+            return self.track().await.map(|()| false);
         }
-        if self.has_notrack(port).await? {
-            return Ok(());
-        }
-        let mut changes = vec![rule::add_table(Family::Inet, TABLE)];
-        for (name, number) in [("incoming", PREROUTING_HOOK), ("outgoing", OUTPUT_HOOK)] {
-            let chain = chain(name);
-            let all = Expressions::default().destination_port(UDP, port);
-            // On input, exempt only packets for this host, because forwarded packets may need NAT.
-            let own = if number == PREROUTING_HOOK { all.local_destination() } else { all };
-            let untracked = own.untracked();
-            changes.push(rule::add_chain(&chain, Hook { kind: "filter", number, priority: RAW }));
-            changes.push(rule::flush_chain(&chain));
-            changes.push(rule::add_rule(&chain, Place::Tail, &comment(port), untracked));
-        }
-        self.transact(|| "exempt VXLAN from conntrack".to_owned(), changes).await
-    }
-
-    /// Whether the exemption rules are installed.
-    pub(crate) async fn has_notrack(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        let mut whole = true;
-        for name in ["incoming", "outgoing"] {
-            let rules = self.rules(&chain(name)).await?;
-            whole &= rules.iter().any(|rule| rule.comment.as_ref() == Some(&comment(port)));
-        }
-        Ok(whole)
+        reconcile(self, &table(port)).await.map(|_| true)
     }
 
     /// Removes the exemption.
     pub(crate) async fn track(&mut self) -> Result<(), NetlinkError> {
-        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        let removed =
-            self.transact(|| "remove the conntrack exemption for VXLAN".to_owned(), changes).await;
-        removed.tolerate(&[Errno::ENOENT])
+        reconcile(self, &Table::new(Family::Inet, TABLE)).await.map(drop)
     }
 
     /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
@@ -161,7 +142,7 @@ impl Firewall {
 
     async fn expressions(&mut self, chain: &ChainId) -> Result<Vec<Vec<u8>>, NetlinkError> {
         let request = rule::list_rules(chain);
-        match self.0.dump(|| "list nftables rules".to_owned(), request).await {
+        match self.socket.dump(|| "list nftables rules".to_owned(), request).await {
             Err(error) if error.is(Errno::ENOENT) => Ok(Vec::new()),
             found => {
                 let found = found?;

@@ -18,7 +18,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_proto::ReplyExpectation;
 use netlink_proto::sys::{AsyncSocket, SocketAddr, protocols};
 use nix::errno::Errno;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 
 use super::cache::Cache;
 use super::codec::Codec;
@@ -63,6 +63,7 @@ where
     handle: netlink_proto::ConnectionHandle<T>,
     unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
     port_id: u32,
+    send_buffer: usize,
     /// Only the long-lived connections to networks' namespaces have a cache.
     pub(crate) cache: Option<Cache>,
 }
@@ -117,7 +118,21 @@ where
             tracing::debug!(fd = socket.as_raw_fd(), "cannot enlarge netlink buffers");
         }
         let port_id = socket.bind_auto().map_err(failed)?.port_number();
-        Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited), port_id, cache: None })
+        let send_buffer = getsockopt(&*socket, sockopt::SndBuf).map_err(|it| failed(it.into()))?;
+        let unsolicited = Box::pin(unsolicited);
+        Ok(Self { driver, handle, unsolicited, port_id, send_buffer, cache: None })
+    }
+
+    /// The size in bytes above which the kernel refuses a datagram.
+    pub(crate) const fn send_buffer(&self) -> usize {
+        self.send_buffer
+    }
+
+    #[cfg(test)]
+    pub(crate) fn shrink_send_buffer(&mut self, bytes: usize) {
+        let socket = self.driver.socket_mut().socket_mut();
+        setsockopt(&*socket, sockopt::SndBuf, &bytes).unwrap();
+        self.send_buffer = getsockopt(&*socket, sockopt::SndBuf).unwrap();
     }
 
     /// The ID that identifies this socket as the origin of a notification.

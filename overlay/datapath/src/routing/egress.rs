@@ -17,7 +17,6 @@ pub(crate) mod rules;
 pub mod unreachable;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -26,13 +25,14 @@ use weft_planner::access::{HOST_V4, HOST_V6};
 use weft_planner::op::{Egress, Neighbour, Route};
 
 use crate::firewall::Firewall;
+use crate::firewall::gateway::Gateway;
+use crate::firewall::guard::NetworkGuard;
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::endpoint::are_pair;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::DISCARD_TABLE;
 pub use crate::kernel::identifiers::{EGRESS_GROUP as GROUP, MARK, RULE_PRIORITY, TABLE};
 use crate::kernel::link::{self, Link};
-use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::route::{self, Entry, MAIN, Onlink, everything};
 use crate::kernel::rule::{self, Lookup};
 use crate::kernel::{address, neigh, sysctl, veth};
@@ -106,9 +106,6 @@ enum Family {
 }
 
 /// Creates or completes a network's egress. On failure, a newly created veth pair is removed.
-///
-/// Enables forwarding on the host. IPv6 forwarding makes interfaces ignore router advertisements,
-/// so interfaces that accept advertisements are first set to `accept_ra` 2.
 pub(crate) async fn ensure(
     mut host: Side<'_>,
     mut network: Side<'_>,
@@ -154,7 +151,7 @@ async fn ensure_rules(
     for egress in egresses {
         rules::add(host, &egress.pools).await?;
     }
-    firewall.ensure(egresses).await
+    Gateway::add_egresses(firewall, egresses).await
 }
 
 /// Checks that a link is one of Weft's egress links, so that another program's link of the same
@@ -179,7 +176,9 @@ async fn complete(
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
     // Add rules before routes. Otherwise packets could pass unfiltered, and a pool's route could
     // override one of the host's own routes.
-    Firewall::open(network.namespace).await?.guard_sources(&egress.pools).await?;
+    let inside = &mut Firewall::open(network.namespace).await?;
+    let guard = NetworkGuard { pools: egress.pools.clone(), ..NetworkGuard::read(inside).await? };
+    guard.apply(inside).await?;
     let restored = match host_rules {
         HostRules::Complete => Vec::new(),
         HostRules::Unknown => ensure_rules(host.connection, firewall, &[egress]).await?,
@@ -191,7 +190,6 @@ async fn complete(
     if host_rules == HostRules::Unknown {
         rules::remove_outdated(host.connection, &egress.pools).await?;
     }
-    forward(host.namespace, &egress.pools)?;
     Ok(restored)
 }
 
@@ -324,39 +322,10 @@ fn default_prefix_max(family_of: IpNetwork) -> u8 {
     if family_of.is_ipv4() { DEFAULT_V4_MAX } else { DEFAULT_V6_MAX }
 }
 
-/// Enables forwarding for the pools' address families.
-fn forward(host: &Namespace, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
-    if has_family(pools, Family::V4) {
-        sysctl::write_all(host, &[("ipv4/ip_forward".to_owned(), "1")])?;
-    }
-    let forwards_v6 = || sysctl::read(host, "ipv6/conf/all/forwarding");
-    if has_family(pools, Family::V6) && forwards_v6()?.as_deref() != Some("1") {
-        // With forwarding on, interfaces ignore router advertisements unless `accept_ra` is 2. The
-        // host would then lose its default route minutes later.
-        for name in interfaces_accepting_ra(host)? {
-            sysctl::write_all(host, &[(format!("ipv6/conf/{name}/accept_ra"), "2")])?;
-        }
-        sysctl::write_all(host, &[("ipv6/conf/all/forwarding".to_owned(), "1")])?;
-    }
-    Ok(())
-}
-
-/// Interfaces with `accept_ra` 1.
-fn interfaces_accepting_ra(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
-    run_in(host, || {
-        let names = fs::read_dir("/proc/sys/net/ipv6/conf").into_iter().flatten().flatten();
-        let listens = |name: &String| {
-            let value = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"));
-            name != "all" && value.is_ok_and(|value| value.trim() == "1")
-        };
-        names.filter_map(|entry| entry.file_name().into_string().ok()).filter(listens).collect()
-    })
-}
-
 /// Removes a network's egress: rules, routes, masquerading and the veth pair.
 ///
 /// `pools` may be empty, because the pools that are masqueraded for the link or routed to it are
-/// read from the kernel. Forwarding stays on, because other software may rely on it.
+/// read from the kernel.
 pub(crate) async fn remove(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -368,7 +337,7 @@ pub(crate) async fn remove(
         ours(outer)?;
     }
     let mut pools: BTreeSet<IpNetwork> = pools.iter().copied().collect();
-    let masqueraded = firewall.masqueraded().await?.into_iter();
+    let masqueraded = Gateway::read(firewall).await?.masquerades.into_iter();
     pools.extend(masqueraded.filter(|(link, _)| link == host_link).map(|(_, pool)| pool));
     let routes = route::list(host).await?.into_iter().filter(|entry| entry.table == TABLE);
     let of_link = |entry: &Entry| outer.as_ref().is_some_and(|outer| outer.index == entry.link);
@@ -381,5 +350,5 @@ pub(crate) async fn remove(
     let outcome = rules::remove(host, &pools, &kept).await;
     // Remove the nftables rules last. Their comments name the network's pools, so if this removal
     // is interrupted, the next attempt can still find out which pools to clean up.
-    outcome.and(firewall.remove(host_link).await)
+    outcome.and(Gateway::remove_egress(firewall, host_link).await)
 }

@@ -1,8 +1,9 @@
 //! The rules that a packet traverses do not grow with ports and networks.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
-use weft_tests::testbed::policy::Labelled;
+use weft_tests::testbed::policy::{Labelled, Sender, Sink};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Release, eventually, rule_count, weft_binary};
 
@@ -92,6 +93,13 @@ async fn roll_back_and_upgrade(release: Release) {
     let mut networks = vec![add_network(&fixture, 0).await];
     let fresh = cost(&mut fixture, &networks[0]);
     let pings = fixture.lan().addresses().map(|ip| fixture.blue.sandbox.stream_to(ip));
+    // The host's LAN and another network send to a container throughout.
+    route_by_default(fixture.lan(), fixture.host());
+    let mut sink = Sink::on(fixture.blue.sandbox.namespace(), PORT);
+    let intruders = [&fixture.lan().namespace, fixture.green.sandbox.namespace()].map(|from| {
+        let to = (fixture.blue.addresses[0], PORT).into();
+        Sender::start(from, to, ("intruder", Duration::from_millis(1)))
+    });
     for (number, program) in [(1, release.binary()), (2, weft_binary())] {
         let host = &mut fixture.testbed.hosts[0];
         host.stop();
@@ -106,6 +114,8 @@ async fn roll_back_and_upgrade(release: Release) {
     for stream in pings {
         stream.lost_nothing().await;
     }
+    assert!(intruders.map(Sender::end).iter().all(|sent| *sent > 0));
+    assert_eq!(sink.count("intruder"), 0);
     assert_eq!(fixture.problems(), [""; 0]);
     assert_eq!(cost(&mut fixture, &networks[1]), fresh, "rules of the other release remain");
 }

@@ -1,10 +1,12 @@
 //! Containers that keep running on the host of a forgotten node.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use weft_tests::testbed::policy::{Sender, Sink};
 use weft_tests::testbed::{Testbed, Underlay, addresses, eventually, knows};
 
-use super::fixture::{PORT, arrives, sh, stops, udp};
+use super::fixture::{PORT, arrives, never_arrives, sh, stops, udp};
 
 async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     let mut testbed = Testbed::cluster_on(underlay, 2).await;
@@ -18,15 +20,29 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     arrives(&sender, &to, &receiver).await;
 
     testbed.hosts[1].kill();
-    let (host, removed) = (&testbed.hosts[0], &testbed.hosts[1]);
+    let host = &testbed.hosts[0];
     let forget = async || (host.weft(&["forget", "--force", "h2"]).code == 0).then_some(());
     eventually("the node is forgotten", forget).await;
     stops(&sender, &to, &receiver).await;
     let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
-    for change in [reload, "nft flush ruleset"] {
+    let flush_set =
+        "nft flush set inet weft-guard removed4 || nft flush set inet weft-guard removed6";
+    let dormant = "nft add table inet weft-guard '{ flags dormant; }'";
+    for change in [reload, "nft flush ruleset", flush_set, dormant] {
         sh(&host.namespace, change);
         stops(&sender, &to, &receiver).await;
     }
+
+    // The block has no gap while the agent restarts.
+    let mut sink = Sink::on(server.namespace(), PORT + 1);
+    let pause = ("removed", Duration::from_millis(1));
+    let flood = Sender::start(client.namespace(), (to[0], PORT + 1).into(), pause);
+    testbed.hosts[0].kill();
+    testbed.hosts[0].start(&[]);
+    testbed.hosts[0].is_one_of(1).await;
+    never_arrives(&sender, &to, &receiver).await;
+    assert!(flood.end() > 0 && sink.count("removed") == 0);
+    let (host, removed) = (&testbed.hosts[0], &testbed.hosts[1]);
 
     // Another program's tunnel on the same port, such as Docker's overlay, keeps working.
     for (number, local, remote) in [(1, host, removed.address()), (2, removed, host.address())] {

@@ -12,8 +12,8 @@ use nix::errno::Errno;
 use weft_collections::SortedSet;
 
 use super::ServiceBackends;
+use crate::firewall::Firewall;
 use crate::firewall::message::{Attributes, Family, NftMessage, Tracked, find};
-use crate::firewall::rule::Firewall;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::sysctl;
@@ -78,7 +78,7 @@ pub(super) async fn renew(
     // conntrack also applies it while a receive window is zero.
     let mut interval = Duration::from_secs((idle_seconds.min(RETRANSMITTING_SECONDS) / 3).into());
     let list = NftMessage::of_connections(Tracked::Get, Family::Any, Attributes::default());
-    let listed = firewall.0.dump(|| "list conntrack entries".to_owned(), list).await?;
+    let listed = firewall.socket.dump(|| "list conntrack entries".to_owned(), list).await?;
     let entries: Vec<Entry<'_>> = listed.iter().filter_map(Entry::decode).collect();
     if entries.is_empty() {
         return Ok(interval);
@@ -137,7 +137,7 @@ impl<'m> Entry<'m> {
         let attributes =
             Attributes::default().nested(TUPLE_ORIGINAL, self.tuple).number(TIMEOUT, seconds);
         let update = NftMessage::of_connections(Tracked::New, family, attributes);
-        match firewall.0.change(|| "set a conntrack timeout".to_owned(), (update, 0)).await {
+        match firewall.socket.change(|| "set a conntrack timeout".to_owned(), (update, 0)).await {
             Err(error) if error.is(Errno::ENOENT) => Ok(()),
             result => result,
         }

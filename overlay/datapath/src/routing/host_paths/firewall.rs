@@ -16,6 +16,7 @@ use weft_planner::publish::Protocol;
 
 use super::{Outcome, Pool, middle, pools};
 use crate::firewall::Firewall;
+use crate::firewall::gateway::Gateway;
 use crate::firewall::trace::{LINK, SOURCE_PORT, Tracer};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
@@ -83,7 +84,7 @@ pub async fn probe_firewall(host: &Namespace, own: IpAddr) -> Result<Vec<Probe>,
 async fn plan(host: &Namespace, pools: &[Pool]) -> Result<Vec<Probe>, NetlinkError> {
     let mut firewall = Firewall::open(host).await?;
     let mut ports = firewall.service_ports().await?;
-    let published = firewall.published().await?.into_values().flatten();
+    let published = Gateway::read(&mut firewall).await?.ports.into_iter().map(|(_, port)| port);
     ports.extend(published.map(|port| ((port.host, port.host_port).into(), port.protocol)));
     ports.retain(|(to, protocol)| !to.ip().is_loopback() && *protocol != Protocol::Sctp);
     let mut probes = Vec::new();

@@ -1,0 +1,117 @@
+//! A Docker host forwards no traffic between its own interfaces because of Weft.
+
+use std::net::{IpAddr, UdpSocket};
+
+use weft_tests::testbed::policy::Labelled;
+use weft_tests::testbed::{Sandbox, Testbed, eventually};
+
+use super::fixture::{PORT, arrives, never_arrives, route_by_default, sh, stops, udp};
+
+const SYSCTLS: &str = "sysctl -n net.ipv4.ip_forward net.ipv6.conf.all.forwarding";
+const SERVER: [&str; 2] = ["192.168.77.2", "fd00:77::2"];
+
+/// A host with a neighbour on its uplink, and a server on a private LAN.
+struct Fixture {
+    sender: UdpSocket,
+    receiver: UdpSocket,
+    server: Sandbox,
+    testbed: Testbed,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let mut testbed = Testbed::new(weft_tests::testbed::Underlay::V4).await;
+        testbed.add_host().await;
+        testbed.add_host().await;
+        weft_tests::callers::start(&mut testbed, 0, "local");
+        testbed.hosts[0].answers().await;
+        testbed.hosts[0].client.init(&Default::default()).await.expect("init");
+        let (host, neighbour) = (&testbed.hosts[0], &testbed.hosts[1]);
+        // Under socket activation, the socket exists before the engine has started.
+        std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
+        drop(
+            std::os::unix::net::UnixListener::bind(testbed.path("h1/docker/docker.sock")).unwrap(),
+        );
+        let server = testbed.sandbox("server");
+        let lan = format!(
+            "sysctl -qw net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0
+             ip link add br-lan up type bridge
+             ip link add lan up master br-lan type veth peer eth0 netns {}
+             ip address add 192.168.77.1/24 dev br-lan; ip address add fd00:77::1/64 dev br-lan nodad",
+            server.text()
+        );
+        sh(&host.namespace, &lan);
+        sh(server.namespace(), &configure(2));
+        route_by_default(neighbour, host);
+        let (sender, receiver) =
+            (udp(&neighbour.namespace, "::", 0), udp(server.namespace(), "::", PORT));
+        Self { sender, receiver, server, testbed }
+    }
+
+    async fn start_container(&self) -> Labelled {
+        self.testbed.hosts[0].weft(&["network", "create", "blue", "--ipv6"]).done();
+        let container = self.testbed.container(0, "web", "blue");
+        container.sandbox.reaches(&self.testbed.hosts[1].addresses()).await;
+        container.sandbox.reaches(&server()).await;
+        container
+    }
+
+    fn sh(&self, script: &str) -> String {
+        sh(&self.testbed.hosts[0].namespace, script)
+    }
+}
+
+fn server() -> [IpAddr; 2] {
+    SERVER.map(|ip| ip.parse().unwrap())
+}
+
+fn configure(number: u8) -> String {
+    format!(
+        "ip link set eth0 up; ip address add 192.168.77.{number}/24 dev eth0
+         ip address add fd00:77::{number}/64 dev eth0 nodad
+         ip route add default via 192.168.77.1; ip route add default via fd00:77::1"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lan_stays_closed_from_the_first_network_until_after_the_last() {
+    let fixture = Fixture::new().await;
+    let _container = fixture.start_container().await;
+    never_arrives(&fixture.sender, &server(), &fixture.receiver).await;
+    fixture.sh("nft flush ruleset");
+    stops(&fixture.sender, &server(), &fixture.receiver).await;
+
+    // Frames that the host only bridges pass the same hook.
+    let guest = fixture.testbed.sandbox("guest");
+    fixture
+        .sh(&format!("ip link add vm up master br-lan type veth peer eth0 netns {}", guest.text()));
+    sh(guest.namespace(), &configure(3));
+    guest.reaches(&server()).await;
+    fixture.server.reaches(&["192.168.77.3".parse().unwrap()]).await;
+
+    let host = &fixture.testbed.hosts[0];
+    host.weft(&["detach", "web"]).done();
+    host.weft(&["network", "rm", "blue"]).done();
+    eventually("forwarding is off", async || (fixture.sh(SYSCTLS) == "0\n0\n").then_some(())).await;
+    never_arrives(&fixture.sender, &server(), &fixture.receiver).await;
+    assert_eq!(fixture.sh("sysctl -n net.ipv4.conf.all.accept_redirects"), "0\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administrator_can_enable_forwarding_before_and_after_weft() {
+    let fixture = Fixture::new().await;
+    fixture.sh("sysctl -qw net.ipv6.conf.all.forwarding=1");
+    let _container = fixture.start_container().await;
+    let [ipv4, ipv6] = server();
+    arrives(&fixture.sender, &[ipv6], &fixture.receiver).await;
+    stops(&fixture.sender, &[ipv4], &fixture.receiver).await;
+    fixture.sh("sysctl -qw net.ipv4.ip_forward=1");
+    arrives(&fixture.sender, &[ipv4], &fixture.receiver).await;
+    let host = &fixture.testbed.hosts[0];
+    host.weft(&["detach", "web"]).done();
+    host.weft(&["network", "rm", "blue"]).done();
+    let is_removed =
+        async || (!fixture.sh("nft list tables").contains("inet weft\n")).then_some(());
+    eventually("Weft's table is removed", is_removed).await;
+    arrives(&fixture.sender, &server(), &fixture.receiver).await;
+}
