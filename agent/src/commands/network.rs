@@ -105,8 +105,8 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     engines::report_creation(&network, engines)
 }
 
-/// Prints a warning if this host cannot use the new network, or if the network's name differs from
-/// another network's name only in case.
+/// Prints a warning if this host cannot use the new network, if the network lacks IPv6 egress, or
+/// if its name differs from another network's name only in case.
 async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     let name = &network.name;
     if network.driver == Definition::ENCRYPTED_OVERLAY
@@ -114,6 +114,16 @@ async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
         && !status.ready
     {
         output::say(&format!("warning: this host cannot attach to `{name}`: {}", status.reason));
+    }
+    if is_provisioned(&network.options)
+        && network.options.get(GATEWAY_OPTION).is_none_or(|gateway| gateway != "weft")
+        && network.subnets.iter().any(|subnet| subnet.pool.is_ipv6())
+        && !network.internal
+    {
+        output::say(&format!(
+            "warning: the egress of `{name}` uses `docker_gwbridge`, which has no IPv6 by default; \
+             for IPv6 egress, create the network with `-o gateway=weft`"
+        ));
     }
     let networks = client.networks(&ListFilter::default()).await.unwrap_or_default();
     let mut others = networks.iter().map(|other| &other.name).filter(|other| *other != name);

@@ -3,6 +3,7 @@
 mod administrator;
 mod docker_host;
 mod fixture;
+mod forwarding;
 mod growth;
 mod isolation;
 mod removed_hosts;

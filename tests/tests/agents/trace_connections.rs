@@ -58,6 +58,21 @@ async fn a_traces_dns_queries_are_judged_but_leave_no_flows() {
     assert!(!flows.contains("app"), "{flows}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_lookup_of_an_outside_name_points_to_the_upstream_server() {
+    let testbed = Testbed::configured(1, "name_servers = \"127.0.0.1\"").await;
+    let host = &testbed.hosts[0];
+    let server = name_server(&host.namespace, [127, 0, 0, 1].into());
+    host.weft(&["network", "create", "blue"]).done();
+    let app = testbed.container(0, "app", "blue");
+    assert!(resolve(app.namespace(), "first.test").is_some());
+    drop(server);
+    assert_eq!(resolve(app.namespace(), "example.test"), None);
+    let fault = host.trace("app", "example.test:80").report.fault.expect("a fault");
+    let hint = fault.hint.as_deref().unwrap_or_default();
+    assert!(hint.contains("upstream DNS servers") && !hint.contains("weft ps"), "{fault:?}");
+}
+
 mod tier_ci {
     use super::*;
 
@@ -151,7 +166,53 @@ mod tier_ci {
 }
 
 mod tier_long {
+    use weft_agent::lab::ping::Probe;
+    use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_qdisc_that_drops_full_size_packets_is_located() {
+        let (testbed, app, db) = fixture("").await;
+        let (host, _server) = (&testbed.hosts[0], Server::udp(db.namespace(), "[::]:7", true));
+        let to = host.trace("app", "db:7/udp").backends[0].address;
+        let shape = |burst| {
+            let line =
+                format!("tc qdisc replace dev eth0 root tbf rate 1gbit burst {burst} limit 99999");
+            host.run("nsenter", &[&format!("--net={}", db.text()), "sh", "-c", &line]);
+        };
+        shape(50_000);
+        app.reaches_in_full(&[to], 1400).await;
+        assert_eq!(host.trace("app", "db").status, TraceStatus::Ok);
+        shape(1000);
+        assert_eq!(app.silent(&[Probe::small(to)]).await, [to; 0]);
+        assert_eq!(app.silent(&[Probe::full(to, 1400)]).await, [to]);
+        for destination in ["db", "db:7/udp"] {
+            let trace = host.trace("app", destination);
+            let fault = trace.report.fault.as_ref().expect("a fault");
+            assert_eq!((&*fault.host, &*fault.hop), ("h2", "qdisc"), "{trace:#?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_ipsec_policy_that_captures_the_peer_is_named() {
+        let (testbed, app, db) = fixture("shortcut = false\n").await;
+        let (host, _server) = (&testbed.hosts[0], Reporter::start(db.namespace(), "db", 80));
+        let to = (host.trace("app", "db:80").backends[0].address, 80).into();
+        let selector = format!("dst {} dir out", testbed.hosts[1].address());
+        for action in ["tmpl proto esp mode transport", "action block"] {
+            host.run("sh", &["-c", &format!("ip xfrm policy add {selector} {action}")]);
+            assert!(reporter::tcp(app.namespace(), to, ATTEMPT).is_err());
+            for destination in ["db", "db:80"] {
+                let trace = host.trace("app", destination);
+                let fault = trace.report.fault.as_ref().expect("a fault");
+                assert_eq!((&*fault.host, &*fault.hop), ("h1", "ipsec"), "{trace:#?}");
+            }
+            host.run("ip", &["xfrm", "policy", "flush"]);
+            reporter::reaches(app.namespace(), to).await;
+            settles(&testbed, "db:80", TraceStatus::Ok).await;
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn unanswered_udp_is_delivered_only_if_the_server_read_it() {

@@ -4,6 +4,7 @@ mod access;
 mod another_ipam;
 mod compose;
 mod connections;
+mod gateway_bridge;
 mod names;
 mod networks;
 mod options;

@@ -23,12 +23,14 @@ use weft_datapath::kernel::neighbour_tables;
 use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
 
+pub(super) use self::engine::ENGINE_TIMEOUT;
 pub(super) use self::host_paths::HostPaths;
 use super::directory::Directory;
 use super::monitor::pool_usage;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::{monitored, without_pending_tasks};
+use crate::startup::{Membership, next_start_failure};
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
@@ -43,10 +45,19 @@ impl Diagnostics {
         let address = self.settings.local_address;
         checks
             .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
+        let (name, advertise) = (self.settings.name.clone(), self.settings.advertise);
+        let membership = Membership { name, address: advertise };
+        let membership = self.core.is_member().await.then_some(membership);
+        checks.extend(next_start_failure(membership, &self.settings).map(|cause| {
+            let detail = format!("the agent would not start again: {cause}");
+            Check::warn("next start", detail, cause.hint().unwrap_or_default())
+        }));
         checks.extend(self.ports().await?);
         // A node outside a cluster has no networks.
         let networks = self.networks.list(ListFilter::default()).await.unwrap_or_default();
-        checks.extend(self.host_paths.checks(address, &networks, depth).await);
+        let clients = self.core.with_core(|core, _| core.node().map(host_paths::Clients::of));
+        let clients = clients.await?.unwrap_or_default();
+        checks.extend(self.host_paths.checks(&self.settings, clients, &networks, depth).await);
         checks.extend(neighbour_tables());
         checks.push(doctor::disk(&self.settings.data_dir, free(&self.settings.data_dir)));
         let lateness = lateness().await;
@@ -56,7 +67,8 @@ impl Diagnostics {
         let failure = path.last_failure.as_deref();
         checks.extend(doctor::data_path(path.failed_operations, failure, &conflicts));
         let repaired = path.repaired_at.map(|at| at.elapsed());
-        checks.push(doctor::repairs(&path.repairs, repaired));
+        let repairs = doctor::repairs(&path.repairs, repaired);
+        checks.push(doctor::gateway_bridge::qualify_repairs(repairs, &checks));
         checks.push(doctor::announcements(
             path.failed_announcements,
             path.last_announcement_failure.as_deref(),

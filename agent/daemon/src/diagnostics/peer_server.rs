@@ -19,6 +19,7 @@ use weft_api::control::{ControlError, EventQuery};
 use weft_collections::{SortedMap, SortedSet};
 
 use super::peer_client::Reply;
+use super::trace::sidecar;
 use super::{Diagnostics, locked};
 use crate::control::Answer;
 
@@ -170,6 +171,7 @@ impl Diagnostics {
                 Call::Flows(query) => json(Ok(self.enforcer.flows(&query).await)),
                 Call::AwaitEngine(change) => json(self.await_engine(change).await),
                 Call::PrefersLocal(network, name) => json(self.prefers_local(network, name).await),
+                Call::SharedEndpoints(name) => json(sidecar::local_endpoints(self, &name).await),
                 Call::CheckAccess(ports) => json(self.overlay.check_access(ports).await),
             }
         })

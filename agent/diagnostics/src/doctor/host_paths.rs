@@ -7,7 +7,22 @@ use weft_api::control::{Check, NetworkResource};
 use weft_collections::SortedMap;
 use weft_datapath::routing::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
 
+use super::gateway_bridge::missing_rules;
+
 const LISTED_MAX: usize = 6;
+pub(super) const UNMANAGED_HINT: &str = "\
+    make the host's network manager (systemd-networkd, NetworkManager, ConnMan) ignore the \
+    interfaces `docker*`, `veth*`, `weft-*`, `ws*`, `wh*` and `wx*`";
+
+/// Reports that the host's default route uses a link that leads only to containers.
+pub fn misplaced_default_route(link: &str) -> Check {
+    let detail = format!(
+        "the host's default route uses `{link}`, which leads only to containers, so the host and \
+         its containers have no egress"
+    );
+    let hint = format!("{UNMANAGED_HINT}; then delete that route, which `ip route` shows");
+    Check::fail("routing", detail, hint)
+}
 
 /// Returns one warning for each routing rule.
 pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
@@ -34,18 +49,22 @@ pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Ch
     checks.collect()
 }
 
-/// Returns one warning for each firewall rule or policy that dropped a probe.
+/// Returns one warning for each firewall rule or policy that dropped a probe of container traffic,
+/// and a failure if Docker's rules are missing.
 pub fn firewall(probes: &[Probe], networks: &[NetworkResource]) -> Vec<Check> {
     let mut rules = SortedMap::<_, Vec<&Probe>>::new();
-    for probe in probes {
+    let missing = probes.iter().find_map(missing_rules);
+    for probe in probes.iter().filter(|probe| !(probe.uses_bridge && missing.is_some())) {
         let rule = match &probe.outcome {
-            Outcome::Forwarded | Outcome::Unknown => continue,
+            _ if matches!(probe.subject, Subject::Between(..)) => continue,
+            Outcome::Forwarded | Outcome::NotMasqueraded | Outcome::Unknown => continue,
             Outcome::Dropped { chain, handle } => Some((chain.as_str(), *handle)),
             Outcome::DroppedByLegacyRules => None,
         };
         rules.entry(rule).or_default().push(probe);
     }
-    rules.into_iter().map(|(rule, probes)| dropped(rule, &probes, networks)).collect()
+    let dropped = rules.into_iter().map(|(rule, probes)| dropped(rule, &probes, networks));
+    missing.into_iter().chain(dropped).collect()
 }
 
 fn dropped(
@@ -53,7 +72,10 @@ fn dropped(
     probes: &[&Probe],
     networks: &[NetworkResource],
 ) -> Check {
-    let describe = |Probe { subject, from, to, protocol, .. }: &&Probe| match subject {
+    let describe = |Probe { subject, from, to, protocol, uses_bridge, .. }: &&Probe| match subject {
+        Subject::Egress(_) if *uses_bridge => format!("egress from `docker_gwbridge` to {to}"),
+        Subject::Reply(_) if *uses_bridge => "UDP replies to `docker_gwbridge`".to_owned(),
+        Subject::Between(input, output) => format!("from `{input}` to `{output}`"),
         Subject::Egress(pool) => format!("egress from {} to {to}", network(*pool, networks)),
         Subject::Reply(pool) => format!("UDP replies to {}", network(*pool, networks)),
         Subject::PublishedPort => format!("published port {}/{protocol} from {from}", to.port()),
@@ -64,23 +86,41 @@ fn dropped(
         .iter()
         .filter(|probe| !(blocks_egress && matches!(probe.subject, Subject::Reply(_))));
     let traffic = listed(&shown.map(describe).collect());
+    let uses_bridge = |wanted| probes.iter().any(|probe| probe.uses_bridge == wanted);
+    let links = |wefts: &str| match (uses_bridge(false), uses_bridge(true)) {
+        (true, true) => format!("`{wefts}` and `docker_gwbridge`"),
+        (false, true) => "`docker_gwbridge`".to_owned(),
+        (_, false) => format!("`{wefts}`"),
+    };
+    let restart =
+        if uses_bridge(true) { "; if Docker's rules are gone, restart Docker" } else { "" };
     let Some((chain, handle)) = rule else {
         return Check::warn(
             "firewall iptables-legacy",
             format!("a rule outside nftables blocked these probes: {traffic}"),
-            "`iptables-legacy -S` and `ip6tables-legacy -S` show the rules; unless this is \
-             intended, accept packets from and to `weft-+` ahead of the rule that blocks them",
+            format!(
+                "`iptables-legacy -S` and `ip6tables-legacy -S` show the rules; unless this is \
+                 intended, accept packets from and to {} ahead of the rule that blocks \
+                 them{restart}",
+                links("weft-+")
+            ),
         );
     };
     let cause = handle.map_or("the policy".to_owned(), |one| format!("the rule with handle {one}"));
     let detail = format!("{cause} of chain `{chain}` blocked these probes: {traffic}");
     if !chain.starts_with("inet firewalld ") {
-        let hint = "`nft --handle list ruleset` shows the chain; unless this is intended, accept \
-                    packets from and to the interfaces `weft-*` there";
+        let hint = format!(
+            "`nft --handle list ruleset` shows the chain; unless this is intended, accept packets \
+             from and to the interfaces {} there",
+            links("weft-*")
+        );
         return Check::warn(format!("firewall {chain}"), detail, hint);
     }
     let hint = if chain.contains("PREROUTING") {
         "unless this is intended, check `IPv6_rpfilter` in /etc/firewalld/firewalld.conf"
+    } else if uses_bridge(true) {
+        "unless this is intended, restart Docker, which assigns `docker_gwbridge` to the zone \
+         `docker`, and check `firewall-cmd --list-all-policies`"
     } else if probes.iter().any(|probe| probe.subject != Subject::PublishedPort) {
         "unless this is intended, run `firewall-cmd --permanent --zone=trusted \
          --change-interface=weft-+ && firewall-cmd --reload`; containers then also reach all \
@@ -97,7 +137,7 @@ fn network(pool: IpNetwork, networks: &[NetworkResource]) -> String {
     owner.map_or(pool.to_string(), |network| format!("`{}`", network.name))
 }
 
-fn listed(items: &BTreeSet<String>) -> String {
+pub(super) fn listed(items: &BTreeSet<String>) -> String {
     let mut shown: Vec<_> = items.iter().take(LISTED_MAX).cloned().collect();
     let more = items.len() - shown.len();
     shown.extend((more > 0).then(|| format!("and {more} more")));

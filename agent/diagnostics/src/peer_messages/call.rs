@@ -63,6 +63,9 @@ pub enum Call {
     AwaitEngine(NetworkChange),
     /// Asks whether a service's virtual IP prefers local backends. The response is a `bool`.
     PrefersLocal(NetworkId, String),
+    /// Lists the endpoints whose namespace a Docker container on the receiver's host shares through
+    /// `--network container:`. The response is a `Vec<ContainerResource>`.
+    SharedEndpoints(String),
 }
 
 /// The creation or deletion of a network with `--docker`.

@@ -306,6 +306,10 @@ impl Evidence {
         if let Some(hop) = self.wrong_source().filter(|_| outcome == Outcome::Dropped) {
             return (outcome, self.cause_inside(&self.client).unwrap_or(hop));
         }
+        // A request without masquerading can reach a node's host, which then cannot reply.
+        if let Some(hop) = self.cause_inside(&self.client).filter(|hop| hop.hop == "way out") {
+            return (outcome, hop);
+        }
         match self.server.seen.filter(|seen| seen.request_in) {
             Some(seen) => self.reached_server(seen, outcome),
             None => self.stopped_on_the_way(outcome, error),

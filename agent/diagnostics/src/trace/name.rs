@@ -57,6 +57,19 @@ pub fn of_node(host: &str, name: &str) -> TraceHop {
     Hops { host }.unknown(NAME, detail, "the application must use the node's address")
 }
 
+/// The hint for a name outside the cluster, for which no DNS server gave an answer.
+fn upstream_hint(name: &str, asks_weft: bool) -> String {
+    let servers = if asks_weft {
+        "check that the upstream DNS servers respond: those of `--dns` or `name_servers`, or else \
+         the host's; a Docker container keeps the servers from its start, so restart it if the \
+         host's have changed"
+    } else {
+        "check the servers in the client's /etc/resolv.conf, and the firewalls on the way to them"
+    };
+    let typo = "; if you meant a container, `weft ps` lists the names";
+    format!("{servers}{}", if name.contains('.') { "" } else { typo })
+}
+
 /// Compares what a DNS name resolved to with the expected addresses, and returns the result as a
 /// trace hop. `host` is the client's host.
 pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
@@ -82,6 +95,7 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
         let hint = match (expected.addresses.is_empty(), asks_weft) {
             (false, false) => use_weft,
             (false, true) => "check the container's firewall, and run `weft doctor`".to_owned(),
+            (true, _) if found.server.is_none() => upstream_hint(name, asks_weft),
             (true, _) => "no container or service in the client's networks has this name; \
                           `weft ps` lists the containers"
                 .to_owned(),

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use tokio::time::{Instant, timeout_at};
 use weft_planner::publish::Protocol;
 
-use super::expression::{Expressions, Field, Is, Side, Verdict};
+use super::expression::{Expressions, Field, Is, Meta, Side, Verdict};
 use super::message::{
     Attributes, Family, HEADER_LEN, NftMessage, Tracked, find, find_number, find_text,
 };
@@ -22,6 +22,7 @@ use super::rule::{self, ChainId};
 use super::table::{Hook, Table};
 use super::untracked::{has_legacy_rules, is_ours};
 use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use crate::filters::GATEWAY_BRIDGE;
 use crate::kernel::error::{NetlinkError, Tolerate};
 use crate::kernel::identifiers::CONNECTION_MARK;
 use crate::kernel::message::{messages, subscribe};
@@ -38,6 +39,7 @@ const TRACE_GROUP: u32 = 1 << 8;
 const FIRST: i32 = -500;
 /// A chain priority that runs after the filter chains, while the source address is unchanged.
 const BEFORE_SNAT: i32 = 80;
+const AFTER_SNAT: i32 = 110;
 /// How long to wait for the next event. The kernel usually queues all of them during the send.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The maximum time for one probe, even if another program traces other packets.
@@ -48,6 +50,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Outcome {
     /// The host forwarded the probe.
     Forwarded,
+    /// The host forwarded a probe from Docker's gateway bridge, but kept its source address.
+    NotMasqueraded,
     /// A chain dropped or rejected the probe.
     Dropped {
         /// The chain in `nft` notation: `ip filter FORWARD`.
@@ -110,14 +114,16 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     /// Traces the packets from [`SOURCE_PORT`] that have one of these addresses. Returns `None` if
-    /// the host has no firewall.
+    /// the host has no firewall, unless `always` is set.
     pub(crate) async fn start(
         host: &Namespace,
         addresses: &[IpAddr],
+        always: bool,
     ) -> Result<Option<Self>, NetlinkError> {
         let (mut firewall, has_legacy_rules) =
             (Firewall::open(host).await?, has_legacy_rules(host)?);
-        if !has_legacy_rules && firewall.chains().await?.iter().all(|one| is_ours(&one.id.table)) {
+        let has_only_ours = firewall.chains().await?.iter().all(|one| is_ours(&one.id.table));
+        if has_only_ours && !has_legacy_rules && !always {
             return Ok(None);
         }
         let events = subscribe(host, NETLINK_NETFILTER, TRACE_GROUP)?;
@@ -127,6 +133,8 @@ impl Tracer {
             ("input", INPUT_HOOK, FIRST),
             ("forward", FORWARD_HOOK, FIRST),
             ("postrouting", POSTROUTING_HOOK, BEFORE_SNAT),
+            ("masqueraded", POSTROUTING_HOOK, AFTER_SNAT),
+            ("unmasqueraded", POSTROUTING_HOOK, AFTER_SNAT + 1),
         ] {
             table.base_chain(name, Hook::filter(number, priority));
         }
@@ -134,14 +142,21 @@ impl Tracer {
         for (side, address) in ends {
             let has_address = || Expressions::default().address(side, Is::Equal, address.into());
             let probe = || has_address().field(Field::transport(0, 2), &SOURCE_PORT.to_be_bytes());
-            let rejection = has_address()
-                .load_original_port(Side::Source)
-                .compare(Is::Equal, &SOURCE_PORT.to_be_bytes());
+            let tracked = || {
+                let port = has_address().load_original_port(Side::Source);
+                port.compare(Is::Equal, &SOURCE_PORT.to_be_bytes())
+            };
+            // Only requests from Docker's gateway bridge continue through source NAT.
+            let request = || probe().address(Side::Destination, Is::Equal, address.into());
+            let from_docker = request().link(Meta::InName, GATEWAY_BRIDGE);
             for (name, expressions) in [
                 ("prerouting", probe().trace()),
                 ("input", probe().verdict(Verdict::Drop)),
+                ("postrouting", from_docker.verdict(Verdict::Accept)),
                 ("postrouting", probe().verdict(Verdict::Drop)),
-                ("postrouting", rejection.verdict(Verdict::Drop)),
+                ("postrouting", tracked().verdict(Verdict::Drop)),
+                ("masqueraded", tracked().translated_connection().verdict(Verdict::Drop)),
+                ("unmasqueraded", request().verdict(Verdict::Drop)),
             ] {
                 table.rule(name, "weft probe", expressions);
             }
@@ -178,7 +193,10 @@ impl Tracer {
                     Some("forward") if self.has_legacy_rules => {
                         outcome = Some(Outcome::DroppedByLegacyRules);
                     }
+                    Some("postrouting") if event.handle.is_some() && !is_drop => {}
                     Some("postrouting") => return Some(Outcome::Forwarded),
+                    Some("masqueraded") if is_drop => return Some(Outcome::Forwarded),
+                    Some("unmasqueraded") => return Some(Outcome::NotMasqueraded),
                     Some("input") => return Some(Outcome::Unknown),
                     None if is_drop => {
                         let chain = event.chain.to_string();

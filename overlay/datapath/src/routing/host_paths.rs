@@ -1,13 +1,16 @@
 //! Asks the kernel what the host's routing rules and firewall do with each network's traffic.
 
 mod firewall;
+mod forwarding;
+mod gateway_bridge;
 mod routing;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use firewall::{Probe, Subject, probe_firewall};
+pub use firewall::{Probe, Subject, probe_firewall, probe_gateway};
+pub use gateway_bridge::{BridgeFault, GatewayBridge, inspect_gateway};
 use ipnetwork::IpNetwork;
-pub use routing::{Diversion, Traffic, check_routing};
+pub use routing::{Diversion, Traffic, check_routing, misplaced_default_route};
 
 use super::egress::GROUP;
 use super::uplink;
@@ -19,14 +22,28 @@ use crate::kernel::link::{self, Link};
 use crate::kernel::route;
 
 /// Addresses that stand for the internet. They are reserved for documentation.
-const INTERNET: [IpAddr; 2] = [
+pub const INTERNET: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(198, 51, 100, 119)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x7765, 0, 0, 0, 0, 1)),
 ];
 
-/// A pool with egress on this host.
+/// How this host's containers reach the outside.
+#[derive(Debug, Clone)]
+pub struct EgressUse {
+    /// The host's address on the underlay.
+    pub own: IpAddr,
+    /// The pools in which a container can use Weft's gateway.
+    pub pools: Vec<IpNetwork>,
+    /// Docker's gateway bridge, if a container's default route uses it.
+    pub bridge: Option<GatewayBridge>,
+}
+
+/// A pool with an egress link on this host, or the subnet of Docker's gateway bridge.
 struct Pool {
     subnet: IpNetwork,
+    /// Containers send their egress through the link. Otherwise it only serves published ports.
+    has_egress: bool,
+    is_dockers: bool,
     /// The index of the egress link.
     link: u32,
     /// `None` if the host has no connectivity in the pool's address family.
@@ -42,9 +59,8 @@ struct Outside {
     host: IpAddr,
 }
 
-/// Reads the pools. `own` is the host's address on the underlay.
-async fn pools(host: &mut Connection, own: IpAddr) -> Result<Vec<Pool>, NetlinkError> {
-    let links = link::list(host).await?;
+async fn pools(host: &mut Connection, used: &EgressUse) -> Result<Vec<Pool>, NetlinkError> {
+    let (links, own) = (link::list(host).await?, used.own);
     // Without a route to the internet, use the subnet of the underlay.
     let lan = uplink::addresses(host).await?.into_iter().filter(|subnet| subnet.ip() == own);
     let mut outsides = Vec::new();
@@ -59,10 +75,12 @@ async fn pools(host: &mut Connection, own: IpAddr) -> Result<Vec<Pool>, NetlinkE
         }));
     }
     let routes = route::list(host).await?.into_iter().filter(|entry| entry.table == TABLE);
-    let pools = routes.map(|entry| {
-        let subnet = entry.route.to;
+    let wefts = routes.map(|entry| (entry.route.to, entry.link, false));
+    let dockers = used.bridge.map(|bridge| (bridge.subnet, bridge.link, true));
+    let pools = wefts.chain(dockers).map(|(subnet, link, is_dockers)| {
+        let has_egress = is_dockers || used.pools.contains(&subnet);
         let outside = outsides.iter().find(|one| one.address.is_ipv4() == subnet.is_ipv4());
-        Pool { subnet, link: entry.link, outside: outside.cloned() }
+        Pool { subnet, has_egress, is_dockers, link, outside: outside.cloned() }
     });
     Ok(pools.collect())
 }

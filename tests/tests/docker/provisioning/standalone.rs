@@ -39,7 +39,26 @@ async fn one_command_and_one_compose_file_connect_two_hosts() {
 }
 
 mod tier_long {
+    use weft_tests::testbed::caller::SERVER;
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_real_time_stop_signal_drains_a_backend() {
+        let docker = Docker::cluster(1).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        weft(host, CREATE).done();
+        // Without an init process, the server is PID 1 and ignores the signal.
+        let flags = "--network=shop --network-alias=web --label=weft.service=web --init=false \
+                     --stop-signal=SIGRTMIN+3";
+        let flags = Vec::from_iter(flags.split(' '));
+        let [stopping, other] = [(); 2].map(|()| engine.run_program(&flags, &["sh", "-c", SERVER]));
+        let client = engine.run(&["--network=shop"]);
+        balances(host, "web", &client, &[&stopping, &other]).await;
+        cli(engine, &format!("kill --signal=SIGRTMIN+3 {}", stopping.id)).done();
+        balances(host, "web", &client, &[&other]).await;
+        assert!(stopping.runs());
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn older_peer_is_named_and_gets_the_network_with_its_upgrade() {

@@ -11,6 +11,26 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_in_another_containers_namespace_is_traced_from_any_node() {
+        let docker = Docker::cluster(2).await;
+        docker.engines.iter().for_each(|engine| engine.create_network("blue", &[]));
+        docker.engines[0].run(&["--name=app", "--network=blue"]);
+        let side = docker.engines[0].run(&["--name=side", "--network=container:app"]);
+        let db = docker.engines[1].run(&["--name=db", "--network=blue"]).sandbox();
+        let _server = Reporter::start(db.namespace(), "db", 80);
+        let connects =
+            |port| docker.engines[0].docker(&["exec", "side", "nc", "db", port]).code == 0;
+        eventually("the client connects", async || connects("80").then_some(())).await;
+        assert!(!connects("81"));
+        for host in &docker.testbed.hosts {
+            assert_eq!(host.trace("side", "db:80").status, TraceStatus::Ok);
+            assert_eq!(host.trace(&side.id[..12], "db:81").status, TraceStatus::Failed);
+            assert_eq!(host.trace("db", "side").status, TraceStatus::Ok);
+            host.weft(&["trace", "typo", "db:80"]).refuses(&["no container named `typo`"]);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn trace_follows_the_path_between_named_containers() {
         let mut docker = Docker::cluster(2).await;
         for engine in &docker.engines {

@@ -2,6 +2,7 @@
 //! the engine uses.
 
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -16,7 +17,7 @@ use crate::diagnostics::Diagnostics;
 
 /// Timeout for the engine's API. An engine does not respond while it starts, or while it is a Swarm
 /// manager without a quorum.
-pub(super) const ENGINE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+pub(in crate::diagnostics) const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Diagnostics {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {

@@ -1,60 +1,120 @@
 //! Checks what the host's routing rules and firewall do with the networks' traffic.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnetwork::IpNetwork;
+use serde_json::Value;
 use tokio::sync::Mutex;
-use weft_agent_diagnostics::doctor::{self, host_paths};
+use tokio::time::timeout;
+use weft_agent_client::engine::Engine;
+use weft_agent_diagnostics::doctor::{self, forwarding, gateway_bridge, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{Check, NetworkResource};
+use weft_collections::SortedMap;
 use weft_datapath::firewall::{Handled, forward_policy};
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
-use weft_datapath::routing::host_paths::{Probe, check_routing, probe_firewall};
+use weft_datapath::routing::host_paths::{
+    EgressUse, INTERNET, Outcome, Probe, check_routing, inspect_gateway, misplaced_default_route,
+    probe_firewall, probe_gateway,
+};
 use weft_datapath::routing::uplink;
+use weft_node::Node;
+use weft_node::endpoints::EgressProvider;
+
+use super::engine::ENGINE_TIMEOUT;
+use crate::settings::Settings;
 
 /// How long quick checks, which the web UI repeats, reuse the results of the firewall probes.
 const PROBES_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The local senders of egress traffic.
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    /// The pools in which a container can use Weft's gateway.
+    pools: Vec<IpNetwork>,
+    /// The names of Docker's containers, by the path of their namespace.
+    containers: SortedMap<String, String>,
+}
+
+impl Clients {
+    pub(super) fn of(node: &Node) -> Self {
+        let holds = node.endpoints().holds().filter(|hold| hold.way_out == EgressProvider::Weft);
+        let attached = node.endpoints().all().filter(|endpoint| endpoint.engine.is_none());
+        let ids = holds.map(|hold| hold.network).chain(attached.map(|endpoint| endpoint.network));
+        let subnets = ids.filter_map(|id| node.db().definition(id)).flat_map(|it| &it.subnets);
+        let dockers = node.endpoints().all().filter(|endpoint| endpoint.engine.is_some());
+        let named = dockers.filter_map(|it| Some((it.sandbox.as_ref()?.key.clone(), it.called())));
+        Self { pools: subnets.map(|subnet| subnet.pool).collect(), containers: named.collect() }
+    }
+}
 
 /// The last firewall probes. The lock also keeps two runs from overlapping.
 #[derive(Debug, Default)]
 pub(in crate::diagnostics) struct HostPaths(Mutex<Option<(Instant, Vec<Probe>)>>);
 
 impl HostPaths {
-    /// `own` is the host's address on the underlay.
     pub(super) async fn checks(
         &self,
-        own: IpAddr,
+        settings: &Settings,
+        Clients { pools, containers }: Clients,
         networks: &[NetworkResource],
         depth: DoctorDepth,
     ) -> Vec<Check> {
-        let mut checks = self.firewall(own, networks, depth).await.unwrap_or_else(|error| {
-            let hint = "run `modprobe nf_tables`; networks with egress need nftables";
-            vec![Check::warn(
-                "firewall",
-                format!("cannot read the nftables ruleset: {error}"),
-                hint,
-            )]
-        });
-        match async { check_routing(&Namespace::current()?, own).await }.await {
-            Ok(diversions) => checks.extend(host_paths::routing(&diversions, networks)),
-            Err(error) => {
-                checks.push(Check::warn("routing", error.to_string(), "run `weft doctor` again"));
-            }
-        }
+        let retry = |check, error: NetlinkError| {
+            vec![Check::warn(check, error.to_string(), "run `weft doctor` again")]
+        };
+        let mut used = EgressUse { own: settings.local_address, pools, bridge: None };
+        let bridge = bridge_checks(&containers, &mut used).await;
+        let mut checks = bridge.unwrap_or_else(|error| retry(gateway_bridge::CHECK, error));
+        checks.extend(self.firewall(settings, &used, networks, depth).await.unwrap_or_else(
+            |error| {
+                let hint = "run `modprobe nf_tables`; networks with egress need nftables";
+                let detail = format!("cannot read the nftables ruleset: {error}");
+                vec![Check::warn("firewall", detail, hint)]
+            },
+        ));
+        checks.extend(routing(&used, networks).await.unwrap_or_else(|it| retry("routing", it)));
         checks
+    }
+
+    /// Returns the fault, if there is one, of a sandbox's path through Docker's gateway bridge to
+    /// an IPv4 address. The outer `None` means that the path does not use the bridge.
+    pub(in crate::diagnostics) async fn gateway_fault(
+        &self,
+        settings: &Settings,
+        (sandbox, name): (&str, String),
+        to: IpAddr,
+    ) -> Result<Option<Option<Check>>, NetlinkError> {
+        let host = Namespace::current()?;
+        let bridge = match inspect_gateway(&host, &[sandbox], to).await?.pop().flatten() {
+            None => return Ok(None),
+            Some(Err(fault)) => {
+                return Ok(Some(Some(gateway_bridge::broken(fault, &[name].into()))));
+            }
+            Some(Ok(bridge)) => bridge,
+        };
+        let _exclusive = self.0.lock().await;
+        let probes = excuse_routed_bridge(settings, probe_gateway(&host, bridge, to).await?).await;
+        // If Docker's rules masquerade the other probe, the administrator has exempted `to`.
+        let has_rules = probes.iter().any(|probe| probe.outcome == Outcome::Forwarded);
+        Ok(Some(probes.first().filter(|_| !has_rules).and_then(gateway_bridge::missing_rules)))
     }
 
     async fn firewall(
         &self,
-        own: IpAddr,
+        settings: &Settings,
+        used: &EgressUse,
         networks: &[NetworkResource],
         depth: DoctorDepth,
     ) -> Result<Vec<Check>, NetlinkError> {
         let host = Namespace::current()?;
         let mut handled = uplink::obstacles(&host).await?;
-        let mut checks = match self.probes(&host, own, depth).await {
-            Ok(probes) => host_paths::firewall(&probes, networks),
+        let probes = self.probes(&host, settings, used, depth).await;
+        let mut checks = match &probes {
+            Ok(probes) => host_paths::firewall(probes, networks),
             Err(error) => vec![Check::warn(
                 "firewall",
                 format!("cannot probe the host's firewall: {error}"),
@@ -63,6 +123,7 @@ impl HostPaths {
         };
         handled.retain(|obstacle| checks.is_empty() && obstacle.handled == Handled::ByUs);
         checks.extend(handled.iter().map(|obstacle| doctor::obstacle(&obstacle.chain, true)));
+        checks.extend(probes.ok().as_deref().and_then(forwarding::check));
         checks.extend(
             forward_policy::is_open_with_docker(&host).await?.then(doctor::open_forwarding),
         );
@@ -72,7 +133,8 @@ impl HostPaths {
     async fn probes(
         &self,
         host: &Namespace,
-        own: IpAddr,
+        settings: &Settings,
+        used: &EgressUse,
         depth: DoctorDepth,
     ) -> Result<Vec<Probe>, NetlinkError> {
         let mut last = self.0.lock().await;
@@ -83,8 +145,54 @@ impl HostPaths {
         {
             return Ok(probes.clone());
         }
-        let probes = probe_firewall(host, own).await?;
+        let probes = excuse_routed_bridge(settings, probe_firewall(host, used).await?).await;
         *last = Some((Instant::now(), probes.clone()));
         Ok(probes)
     }
+}
+
+/// Reports the containers that cannot reach Docker's gateway bridge. Adds the bridge to `used` if
+/// any container can.
+async fn bridge_checks(
+    containers: &SortedMap<String, String>,
+    used: &mut EgressUse,
+) -> Result<Vec<Check>, NetlinkError> {
+    let sandboxes: Vec<_> = containers.keys().map(String::as_str).collect();
+    let paths = inspect_gateway(&Namespace::current()?, &sandboxes, INTERNET[0]).await?;
+    let mut faults = SortedMap::<_, BTreeSet<String>>::new();
+    for (path, name) in paths.into_iter().zip(containers.values()) {
+        match path {
+            Some(Ok(bridge)) => used.bridge = Some(bridge),
+            Some(Err(fault)) => faults.entry(fault).or_default().extend([name.clone()]),
+            None => {}
+        }
+    }
+    Ok(faults.iter().map(|(fault, names)| gateway_bridge::broken(*fault, names)).collect())
+}
+
+async fn routing(
+    used: &EgressUse,
+    networks: &[NetworkResource],
+) -> Result<Vec<Check>, NetlinkError> {
+    let host = Namespace::current()?;
+    let mut checks = host_paths::routing(&check_routing(&host, used).await?, networks);
+    let misplaced = misplaced_default_route(&host).await?;
+    checks.extend(misplaced.as_deref().map(host_paths::misplaced_default_route));
+    Ok(checks)
+}
+
+/// Accepts probes without masquerading if the administrator created the gateway bridge that way.
+async fn excuse_routed_bridge(settings: &Settings, mut probes: Vec<Probe>) -> Vec<Probe> {
+    let unmasqueraded = probes.iter_mut().find(|probe| probe.outcome == Outcome::NotMasqueraded);
+    if let Some((probe, docker)) = unmasqueraded.zip(settings.docker.as_ref())
+        && let engine = Engine::new(&docker.engine)
+        && let read = engine.read::<Value>("/networks/docker_gwbridge")
+        && let Ok(Ok(bridge)) = timeout(ENGINE_TIMEOUT, read).await
+    {
+        let option = |name| &bridge["Options"][format!("com.docker.network.bridge.{name}")];
+        if option("enable_ip_masquerade") == "false" || option("gateway_mode_ipv4") == "routed" {
+            probe.outcome = Outcome::Forwarded;
+        }
+    }
+    probes
 }

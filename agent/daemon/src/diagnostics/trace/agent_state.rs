@@ -24,6 +24,7 @@ use weft_node::Node;
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
+use super::{gateway_bridge, ipsec};
 use crate::containers::containers;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
@@ -152,8 +153,13 @@ impl Diagnostics {
             far
         };
         let watches = self.ping_watches(&plan).await?;
+        let ipsec = ipsec::Drops::read();
         let (mut side, _) =
             self.watched(watches, Box::pin(plan.walk.take(context, far, lookup))).await;
+        side.hops.extend(ipsec.explain(&side.hops));
+        if matches!(plan.far, Location::Outside) {
+            Box::pin(gateway_bridge::explain(self, &plan.walk, &mut side)).await?;
+        }
         let own = self.settings.local_address;
         let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
         let lost = is_lost.then(|| lost_address(own));

@@ -11,6 +11,7 @@ use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::link::{self, Link};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::{address, neigh, route};
+use weft_datapath::routing::uplink;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
 /// Identifies an endpoint's interface in its namespace.
@@ -66,6 +67,13 @@ pub(super) async fn unresolved(namespace: &Namespace, to: IpAddr) -> Option<IpAd
     let next = way.via.unwrap_or(to);
     let neighbours = neigh::remembered(&mut connection, way.link).await.ok()?;
     neighbours.iter().any(|one| one.ip == next && one.mac.is_none()).then_some(next)
+}
+
+/// Reads the drop counter of the root qdisc of a container's interface, if that is possible.
+pub(super) async fn qdisc_drops(namespace: Option<&Namespace>, of: &ContainerState) -> Option<u32> {
+    let ContainerState::Interface(interface) = of else { return None };
+    let mut connection = Connection::open(namespace?).await.ok()?;
+    Some(uplink::queue(&mut connection, interface.index).await.ok()?.drops)
 }
 
 /// Opens the namespace of a container.

@@ -10,6 +10,7 @@ use weft_api::definition::Subnet;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
+use super::sidecar;
 use crate::containers::is_called;
 use crate::control::{Answer, EndpointRef, ErrorKind};
 use crate::diagnostics::Diagnostics;
@@ -100,15 +101,24 @@ impl Diagnostics {
             });
         }
         // An endpoint without a container is in no replicated table, so search the local ones.
-        let unknown = || {
-            let error = format!("no container named `{text}` was found on any host");
-            unknown(error).with_hint(NOT_FOUND_HINT)
+        let find_sidecar = async || {
+            let mut error = format!("no container named `{text}` was found on any host");
+            if self.find_member(text).await.is_err() {
+                let (found, failed) = sidecar::find(self, text).await?;
+                if !found.is_empty() {
+                    return Ok(Resolved::Containers(found));
+                }
+                error.extend(failed.map(|node| {
+                    format!("; `{node}` was not searched for `--network container:` containers")
+                }));
+            }
+            Err(unknown(error).with_hint(NOT_FOUND_HINT))
         };
         if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
             let name = text.to_owned();
             let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
             if !self.core.with_endpoints(move |all| all.all().any(is_called)).await? {
-                return Err(unknown());
+                return find_sidecar().await;
             }
         }
         match self.endpoints.find(None, &EndpointRef::new(text)).await {
@@ -117,7 +127,7 @@ impl Diagnostics {
                     .with_node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
                     .await
             }
-            Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
+            Err(error) if error.kind == ErrorKind::NotFound => find_sidecar().await,
             Err(error) => Err(error),
         }
     }

@@ -22,6 +22,7 @@ use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
 use weft_planner::names;
 
+use super::access::fault;
 use super::container::{self, InterfaceId};
 
 /// Ping timing for a trace's first attempt.
@@ -102,6 +103,7 @@ impl Walk {
             Ok(namespace) => container::inspect(namespace, &placed, &self.to).await,
             Err(inside) => (inside.clone(), None),
         };
+        let drops = container::qdisc_drops(opened.as_ref().ok(), &before).await;
         let sent = self.send(&context, opened.as_ref().ok(), &before);
         let (sent, far, lookup) = tokio::join!(sent, far, lookup);
         let mut seen = HostObservation {
@@ -128,6 +130,7 @@ impl Walk {
         }
         let changed = mac.zip(self.endpoint.mac).filter(|(actual, expected)| actual != expected);
         let mut hops = judge_with_macs(&seen, &Macs { owners: self.owners.clone(), changed });
+        hops.extend(self.qdisc_fault(opened.as_ref().ok(), &seen.inside, drops, &sent).await);
         self.verify_firewalls(&mut hops, opened.ok().filter(|_| sent.answers_here == Some(false)))
             .await;
         let is_silent =
@@ -141,6 +144,26 @@ impl Walk {
             | ContainerState::Bare => None,
         };
         Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
+    }
+
+    /// Blames the container's qdisc if it dropped packets while some pings passed and others were
+    /// lost. A busy qdisc always drops packets, so its counter does not explain a total loss.
+    async fn qdisc_fault(
+        &self,
+        namespace: Option<&Namespace>,
+        inside: &ContainerState,
+        drops_before: Option<u32>,
+        sent: &ProbeResults,
+    ) -> Option<TraceHop> {
+        let loses_large = sent.pings.iter().any(|ping| ping.time_us.is_some() && !ping.is_well());
+        let before = drops_before.filter(|_| loses_large || sent.loss.is_some())?;
+        let drops = container::qdisc_drops(namespace, inside).await?.wrapping_sub(before);
+        let name = self.endpoint.called();
+        let lost = if loses_large { "full-size pings" } else { "some pings" };
+        let detail = format!("{lost} were lost, and the qdisc in `{name}` dropped {drops} packets");
+        let hint = "check `tc -s qdisc` in the container; a `tbf` drops packets that exceed its \
+                    `burst`";
+        (drops > 0).then(|| fault(&self.host, "qdisc", detail, hint.to_owned()))
     }
 
     /// Keeps lost pings from being blamed on a firewall that does not exist. `silent` is the

@@ -1,5 +1,5 @@
-//! Sends packets through the host's firewall: a request and a reply for each pool's egress, and a
-//! request for each published port. No probe leaves the host.
+//! Sends packets through the host's firewall: a request and a reply for each pool's egress, a
+//! request for each published port, and requests between interfaces. No probe leaves the host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -14,7 +14,7 @@ use weft_api::Mac;
 use weft_collections::SortedSet;
 use weft_planner::publish::Protocol;
 
-use super::{Outcome, Pool, middle, pools};
+use super::{EgressUse, GatewayBridge, INTERNET, Outcome, Pool, forwarding, middle, pools};
 use crate::firewall::Firewall;
 use crate::firewall::gateway::Gateway;
 use crate::firewall::trace::{LINK, SOURCE_PORT, Tracer};
@@ -33,7 +33,7 @@ const PORTS_MAX: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The traffic for which a probe stands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// A new connection from this pool.
     Egress(IpNetwork),
@@ -41,6 +41,8 @@ pub enum Subject {
     Reply(IpNetwork),
     /// A new connection to a published port.
     PublishedPort,
+    /// A new connection from the first of the host's own interfaces to the second.
+    Between(String, String),
 }
 
 /// A packet, and what the firewall did with it.
@@ -56,26 +58,70 @@ pub struct Probe {
     pub protocol: Protocol,
     /// The result.
     pub outcome: Outcome,
+    /// The pool is the subnet of Docker's gateway bridge.
+    pub uses_bridge: bool,
     /// The index of the link on which the packet arrives.
     link: u32,
 }
 
-/// Returns the traced probes, or none if the host has no firewall. `own` is the host's address on
-/// the underlay. Calls must not overlap.
+impl Probe {
+    /// The first packet of a TCP connection, which arrives on `link`.
+    pub(super) fn request(subject: Subject, link: u32, from: IpAddr, to: IpAddr) -> Self {
+        let (to, protocol, outcome) = ((to, EGRESS_PORT).into(), Protocol::Tcp, Outcome::Unknown);
+        Self { subject, from, to, protocol, outcome, uses_bridge: false, link }
+    }
+}
+
+/// Returns the traced probes, or none if no rule can affect them. Calls must not overlap.
 ///
 /// # Errors
 /// Without `CAP_NET_RAW`, or if the kernel lacks `cls_u32` or `act_mirred`.
-pub async fn probe_firewall(host: &Namespace, own: IpAddr) -> Result<Vec<Probe>, NetlinkError> {
+pub async fn probe_firewall(
+    host: &Namespace,
+    used: &EgressUse,
+) -> Result<Vec<Probe>, NetlinkError> {
     let connection = &mut Connection::open(host).await?;
-    let mut probes = plan(host, &pools(connection, own).await?).await?;
-    let egress = probes.iter().filter(|probe| matches!(probe.subject, Subject::Egress(_)));
-    let outside = Vec::from_iter(egress.map(|probe| probe.to.ip()).collect::<SortedSet<_>>());
-    if outside.is_empty() {
+    let mut probes = plan(host, &pools(connection, used).await?).await?;
+    probes.extend(forwarding::plan(host, connection, used.own).await?);
+    run(host, probes).await
+}
+
+/// Like [`probe_firewall`], with requests from Docker's gateway bridge to an IPv4 address and to
+/// the internet.
+///
+/// # Errors
+/// As for [`probe_firewall`].
+pub async fn probe_gateway(
+    host: &Namespace,
+    GatewayBridge { subnet, link }: GatewayBridge,
+    to: IpAddr,
+) -> Result<Vec<Probe>, NetlinkError> {
+    let request = |to| Probe::request(Subject::Egress(subnet), link, middle(subnet), to);
+    run(host, [to, INTERNET[0]].map(|to| Probe { uses_bridge: true, ..request(to) }).into()).await
+}
+
+async fn run(host: &Namespace, mut probes: Vec<Probe>) -> Result<Vec<Probe>, NetlinkError> {
+    let outside = probes.iter().map(|probe| match probe.subject {
+        Subject::Egress(_) => probe.to.ip(),
+        Subject::Reply(_) | Subject::PublishedPort | Subject::Between(..) => probe.from,
+    });
+    let mut addresses = Vec::from_iter(outside.collect::<SortedSet<_>>());
+    if addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let Some(mut tracer) = Tracer::start(host, &outside).await? else { return Ok(Vec::new()) };
+    // After DNAT, only the source identifies a request. The source comes last, because its rules
+    // would otherwise drop every request before source NAT.
+    let request =
+        probes.iter().find(|it| it.uses_bridge && matches!(it.subject, Subject::Egress(_)));
+    addresses.extend(request.map(|request| request.from));
+    // For these probes, the absence of a firewall is a finding.
+    let always =
+        probes.iter().any(|it| it.uses_bridge || matches!(it.subject, Subject::Between(..)));
+    let Some(mut tracer) = Tracer::start(host, &addresses, always).await? else {
+        return Ok(Vec::new());
+    };
     // The kernel deletes the pair with this namespace, even if the agent is killed.
-    let sender = make_anonymous()?;
+    let (connection, sender) = (&mut Connection::open(host).await?, make_anonymous()?);
     let sent = send(connection, &sender, &mut tracer, &mut probes).await;
     let removed = link::remove(connection, LINK).await;
     sent.and(removed).and(tracer.stop().await).map(|()| probes)
@@ -90,28 +136,17 @@ async fn plan(host: &Namespace, pools: &[Pool]) -> Result<Vec<Probe>, NetlinkErr
     let mut probes = Vec::new();
     for pool in pools {
         let Some(outside) = &pool.outside else { continue };
-        let (from, to) = (middle(pool.subnet), (outside.address, EGRESS_PORT).into());
-        let (protocol, outcome, link) = (Protocol::Tcp, Outcome::Unknown, pool.link);
-        probes.push(Probe {
-            subject: Subject::Egress(pool.subnet),
-            from,
-            to,
-            protocol,
-            outcome,
-            link,
-        });
         let inbound = |subject, port, protocol| {
-            let (from, to) = (outside.address, SocketAddr::new(outside.host, port));
-            Probe {
-                subject,
-                from,
-                to,
-                protocol,
-                outcome: Outcome::Unknown,
-                link: outside.link.index,
-            }
+            let request =
+                Probe::request(subject, outside.link.index, outside.address, outside.host);
+            Probe { to: (outside.host, port).into(), protocol, ..request }
         };
-        probes.push(inbound(Subject::Reply(pool.subnet), SOURCE_PORT, Protocol::Udp));
+        if pool.has_egress {
+            let (subject, from) = (Subject::Egress(pool.subnet), middle(pool.subnet));
+            let request = Probe::request(subject, pool.link, from, outside.address);
+            let reply = inbound(Subject::Reply(pool.subnet), SOURCE_PORT, Protocol::Udp);
+            probes.extend([request, reply].map(|it| Probe { uses_bridge: pool.is_dockers, ..it }));
+        }
         // A port on another address is for clients that arrive on another interface.
         let is_public = |ip: IpAddr| {
             ip == outside.host || ip.is_unspecified() && ip.is_ipv4() == outside.host.is_ipv4()

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use netlink_packet_route::rule::RuleAction;
 
-use super::{middle, pools};
+use super::{EgressUse, INTERNET, middle, pools};
+use crate::filters::GATEWAY_BRIDGE;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::identifiers::{MARK, RULE_PRIORITY};
+use crate::kernel::identifiers::{EGRESS_GROUP, MARK, RULE_PRIORITY, TRANSIT_GROUP};
+use crate::kernel::link;
 use crate::kernel::namespace::Namespace;
 use crate::kernel::route::{self, Arrival, Destination, Resolved, everything};
 use crate::kernel::rule::{self, ThirdPartyRule};
@@ -37,17 +39,19 @@ pub struct Diversion {
     pub action: String,
 }
 
-/// Looks up the routes of each pool's traffic: `ip route get`. `own` is the host's address on the
-/// underlay.
+/// Looks up the routes of each pool's traffic: `ip route get`.
 ///
 /// # Errors
 /// When a kernel query fails.
-pub async fn check_routing(host: &Namespace, own: IpAddr) -> Result<Vec<Diversion>, NetlinkError> {
+pub async fn check_routing(
+    host: &Namespace,
+    used: &EgressUse,
+) -> Result<Vec<Diversion>, NetlinkError> {
     let host = &mut Connection::open(host).await?;
     let (_, rules) = rule::with_third_party(host).await?;
     let routes = route::of_others(host).await?;
     let mut found = Vec::new();
-    for pool in pools(host, own).await? {
+    for pool in pools(host, used).await? {
         let container = middle(pool.subnet);
         let mut lookups = vec![(Traffic::FromHost, container, "lo", None)];
         if let Some(outside) = &pool.outside {
@@ -56,6 +60,10 @@ pub async fn check_routing(host: &Namespace, own: IpAddr) -> Result<Vec<Diversio
             lookups.push((Traffic::FromOutside, container, &outside.link.name, Some(reply)));
             lookups.push((Traffic::Egress, outside.address, "", Some(request)));
         }
+        lookups.retain(|(traffic, ..)| match traffic {
+            Traffic::Egress => pool.has_egress,
+            Traffic::FromHost | Traffic::FromOutside => !pool.is_dockers,
+        });
         for (traffic, to, input, arrival) in lookups {
             let result = route::resolve(host, to, arrival).await?;
             let is_egress = traffic == Traffic::Egress;
@@ -75,6 +83,25 @@ pub async fn check_routing(host: &Namespace, own: IpAddr) -> Result<Vec<Diversio
         }
     }
     Ok(found)
+}
+
+/// Names the link of Weft or of Docker's gateway bridge that has the host's preferred IPv4 default
+/// route. Network managers add such routes to links on which DHCP fails.
+///
+/// # Errors
+/// When a kernel query fails.
+pub async fn misplaced_default_route(host: &Namespace) -> Result<Option<String>, NetlinkError> {
+    let host = &mut Connection::open(host).await?;
+    let Some(found) = route::resolve(host, INTERNET[0], None).await? else { return Ok(None) };
+    let Some(link) = link::find_by_index(host, found.link).await? else { return Ok(None) };
+    let bridge = link::find(host, GATEWAY_BRIDGE).await?.map(|bridge| bridge.index);
+    let is_internal = [EGRESS_GROUP, TRANSIT_GROUP].contains(&link.group)
+        || bridge == Some(link.master.unwrap_or(link.index));
+    let is_default =
+        |entry: &route::Entry| entry.table == found.table && entry.route.to.prefix() == 0;
+    let is_misplaced =
+        is_internal && route::list_on(host, link.index).await?.iter().any(is_default);
+    Ok(is_misplaced.then_some(link.name))
 }
 
 /// Whether a matching rule gives the result of a lookup. The kernel returns only the table,

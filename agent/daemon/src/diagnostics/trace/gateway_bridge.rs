@@ -1,0 +1,56 @@
+//! Explains lost pings from a Docker container whose egress uses `docker_gwbridge`.
+
+use weft_agent_diagnostics::trace::Side;
+use weft_api::control::{HopState, TraceHop};
+use weft_node::endpoints::EgressProvider;
+
+use super::access::fault;
+use super::walk::Walk;
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+
+const EGRESS: &str = "way out";
+const IPV6_HINT: &str = "\
+    this network's egress uses `docker_gwbridge`, which has no IPv6 by default; for IPv6 egress, \
+    create the network with `-o gateway=weft`";
+
+/// Adds the bridge's faults to the hops of a path to the outside, and corrects their hints.
+pub(super) async fn explain(this: &Diagnostics, walk: &Walk, side: &mut Side) -> Answer<()> {
+    let (Some(engine), Some(sandbox)) = (&walk.endpoint.engine, &walk.endpoint.sandbox) else {
+        return Ok(());
+    };
+    let network = engine.engine_network.clone();
+    let provider = this.core.with_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
+    if provider == Some(EgressProvider::Engine) && walk.to.iter().all(|ip| ip.is_ipv6()) {
+        set_hint(side, "route", IPV6_HINT);
+    }
+    let Some(lost) = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none())
+    else {
+        return Ok(());
+    };
+    let container = (&*sandbox.key, walk.endpoint.called());
+    match this.host_paths.gateway_fault(&this.settings, container, lost.to).await {
+        Ok(None) => {}
+        Ok(Some(None)) => {
+            let hint = "run `weft doctor` on that host, which names a rule that blocks \
+                        `docker_gwbridge`";
+            set_hint(side, "firewall", hint);
+        }
+        Ok(Some(Some(check))) => {
+            side.hops.retain(|hop| !["firewall", "outside"].contains(&&*hop.hop));
+            side.hops.push(fault(&walk.host, EGRESS, check.detail, check.hint.unwrap_or_default()));
+        }
+        Err(error) => {
+            let detail = format!("`docker_gwbridge` was not inspected: {error}");
+            let hop =
+                fault(&walk.host, EGRESS, detail, "run `weft doctor` on that host".to_owned());
+            side.hops.push(TraceHop { state: HopState::Unknown, ..hop });
+        }
+    }
+    Ok(())
+}
+
+fn set_hint(side: &mut Side, name: &str, hint: &str) {
+    let faults = side.hops.iter_mut().filter(|hop| hop.hop == name && hop.state == HopState::Fault);
+    faults.for_each(|hop| hop.hint = Some(hint.to_owned()));
+}

@@ -1,0 +1,91 @@
+//! Inspects the path from containers to `docker_gwbridge`, which carries their egress by default.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::filters::GATEWAY_BRIDGE;
+use crate::kernel::connection::Connection;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::namespace::Namespace;
+use crate::kernel::{address, link, route};
+
+/// Docker's gateway bridge, which is up and has the containers' gateway address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GatewayBridge {
+    /// The bridge's IPv4 subnet.
+    pub subnet: IpNetwork,
+    pub(super) link: u32,
+}
+
+/// Why a container's packets do not reach the host through Docker's gateway bridge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BridgeFault {
+    /// The bridge is down or missing.
+    Down,
+    /// The bridge lacks this gateway address.
+    NoAddress(IpAddr),
+    /// The host end of the container's veth is down, or is attached to no bridge.
+    Detached,
+}
+
+/// Follows each sandbox's route to the IPv4 address `to`. A sandbox's result is `None` if the route
+/// does not use the bridge, or if the sandbox no longer exists.
+///
+/// # Errors
+/// When a kernel query fails.
+pub async fn inspect_gateway(
+    host: &Namespace,
+    sandboxes: &[&str],
+    to: IpAddr,
+) -> Result<Vec<Option<Result<GatewayBridge, BridgeFault>>>, NetlinkError> {
+    let host = &mut Connection::open(host).await?;
+    let (links, addresses) = (link::list(host).await?, address::list(host).await?);
+    let bridge = links.iter().find(|link| link.name == GATEWAY_BRIDGE);
+    let index = bridge.map(|bridge| bridge.index);
+    let subnets =
+        addresses.iter().filter(|(link, subnet)| Some(*link) == index && subnet.is_ipv4());
+    let mut found = Vec::new();
+    for sandbox in sandboxes {
+        let hop = first_hop(host, sandbox, to).await?;
+        found.push(hop.and_then(|(namespace, interface, gateway)| {
+            let is_peer = |port: &&link::Link| {
+                (port.peer_namespace, port.peer) == (Some(namespace), Some(interface))
+            };
+            let port = links.iter().find(is_peer).filter(|port| port.name.starts_with("veth"))?;
+            let owner = addresses.iter().find(|(_, subnet)| subnet.ip() == gateway);
+            // The container's route uses another of Docker's bridges.
+            if port.master.or(owner.map(|(link, _)| *link)).is_some_and(|it| Some(it) != index) {
+                return None;
+            }
+            let subnet = subnets.clone().find(|(_, subnet)| subnet.ip() == gateway);
+            Some(match subnet {
+                _ if bridge.is_none_or(|bridge| !bridge.up) => Err(BridgeFault::Down),
+                None => Err(BridgeFault::NoAddress(gateway)),
+                Some(_) if port.master.is_none() || !port.up => Err(BridgeFault::Detached),
+                Some(&(link, own)) => {
+                    let subnet = IpNetwork::new(own.network(), own.prefix()).unwrap_or(own);
+                    Ok(GatewayBridge { subnet, link })
+                }
+            })
+        }));
+    }
+    Ok(found)
+}
+
+/// Returns the sandbox's nsid on the host, and the interface and gateway of its route to `to`.
+async fn first_hop(
+    host: &mut Connection,
+    sandbox: &str,
+    to: IpAddr,
+) -> Result<Option<(i32, u32, IpAddr)>, NetlinkError> {
+    let sandbox = match Namespace::open(sandbox) {
+        Err(NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_)) => return Ok(None),
+        opened => opened?,
+    };
+    let route = route::route_to(&mut Connection::open(&sandbox).await?, to).await?;
+    let namespace = link::number_of(host, &sandbox).await?;
+    Ok(namespace
+        .zip(route)
+        .and_then(|(namespace, route)| Some((namespace, route.link, route.via?))))
+}
