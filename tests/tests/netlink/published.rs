@@ -364,7 +364,7 @@ async fn lost_rules_of_published_ports_are_detected_and_restored() {
     let ensure = || vec![KernelOp::EnsurePublished { endpoint: ID, ports: all.clone() }];
     let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     for (disturbance, left) in [
-        ("flush chain inet weft published", Some(BTreeSet::new())),
+        ("flush chain inet weft published", None),
         ("add element inet weft ports { 9 : accept }", Some(BTreeSet::new())),
         ("flush chain inet weft prerouting", Some(BTreeSet::new())),
         ("flush chain inet weft ports-8080", Some(BTreeSet::new())),
@@ -382,6 +382,12 @@ async fn lost_rules_of_published_ports_are_detected_and_restored() {
     let rules = listed(&host, "list chain inet weft published");
     assert!(rules.contains("dnat ip to 10.77.1.10:80"), "{rules}");
     assert!(rules.contains("dnat ip6 to [fd77::1:a]:80"), "{rules}");
+
+    // A port that nothing publishes closes, although the list no longer has it.
+    assert!(nft(&host, "flush chain inet weft published").status.success());
+    let observed = fixture.host().executor.observe().await.unwrap();
+    fixture.host().executor.restore_rules(&observed, Vec::new()).await;
+    assert!(!listed(&host, "list table inet weft").contains("8080"));
 }
 
 #[tokio::test]

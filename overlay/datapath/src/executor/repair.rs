@@ -85,7 +85,7 @@ impl Executor {
         match self.restore_together(&egresses, &published).await {
             Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
             Err(error) if error.lost_responses() => self.connections.reset(),
-            Err(error) => tracing::debug!(%error, "falling back to restoring rules individually"),
+            Err(error) => tracing::warn!(%error, "cannot restore the host's rules in one step"),
         }
         ops
     }
@@ -101,7 +101,7 @@ impl Executor {
             self.adapt_to_host().await;
         }
         if published.is_empty() {
-            return Ok(());
+            return Gateway::repair(self.connections.outside().await?.1).await;
         }
         for (endpoint, ports) in published {
             self.ports.hold(&self.connections.host, *endpoint, ports)?;

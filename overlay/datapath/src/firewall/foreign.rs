@@ -22,7 +22,7 @@ use crate::kernel::link::Link;
 const CHAIN: &str = "foreign";
 
 /// The kind and the argument of each rule, which are also its comment.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ForeignTraffic(Vec<(String, String)>);
 
 impl ForeignTraffic {

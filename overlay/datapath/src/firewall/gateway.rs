@@ -125,6 +125,12 @@ impl Gateway {
         }
     }
 
+    /// Removes what other programs have added to the table, and replaces the rules that they wrote.
+    pub(crate) async fn repair(firewall: &mut Firewall) -> Result<(), NetlinkError> {
+        let gateway = Self::read(firewall).await?;
+        if gateway.masquerades.is_empty() { Ok(()) } else { gateway.apply(firewall).await }
+    }
+
     /// Adds the rules of these egress links. Returns the pools whose masquerade rule was missing.
     pub(crate) async fn add_egresses(
         firewall: &mut Firewall,

@@ -19,7 +19,7 @@ use crate::kernel::{link, sysctl};
 /// The sysctls of IPv4 and IPv6.
 const KEYS: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 const OFF: &str = "0";
-const FOR_WEFT: &str = "2";
+pub(super) const FOR_WEFT: &str = "2";
 
 /// Whether any of these pools is IPv4, and whether any is IPv6.
 pub(crate) fn families(pools: impl Iterator<Item = IpNetwork>) -> [bool; 2] {
@@ -72,9 +72,8 @@ impl Forwarding {
     }
 
     /// On a Docker host, drops foreign traffic in the address families that only Weft forwards.
-    /// This also repairs the rest of Weft's table.
     pub(crate) async fn restrict(&self, sockets: &mut Connections) -> Result<(), NetlinkError> {
-        let mut gateway = Gateway::read(sockets.outside().await?.1).await?;
+        let gateway = Gateway::read(sockets.outside().await?.1).await?;
         if gateway.masquerades.is_empty() {
             return Ok(());
         }
@@ -88,11 +87,15 @@ impl Forwarding {
         let is_restricted = dropped != [false; 2]
             && (self.engine_socket.as_ref().is_some_and(has_socket)
                 || link::find(host, "docker0").await?.is_some());
-        gateway.foreign = ForeignTraffic::default();
+        let mut foreign = ForeignTraffic::default();
         if is_restricted {
-            gateway.foreign = ForeignTraffic::dropped(dropped, &link::list(host).await?);
+            foreign = ForeignTraffic::dropped(dropped, &link::list(host).await?);
         }
-        gateway.apply(firewall).await
+        // Leave other differences to the scan, which reports them and deletes stale flows.
+        if foreign == gateway.foreign {
+            return Ok(());
+        }
+        Gateway { foreign, ..gateway }.apply(firewall).await
     }
 
     /// Disables the forwarding that Weft enabled, unless another egress link needs it. Call it
