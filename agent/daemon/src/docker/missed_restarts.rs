@@ -55,6 +55,10 @@ struct RestartPolicy {
 }
 
 impl Container {
+    fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
     fn lacked_driver(&self, driver: &str) -> bool {
         let error = &self.state.error;
         error.contains(driver) && (error.contains("driver") || error.contains("plugin"))
@@ -62,8 +66,8 @@ impl Container {
 
     /// Returns whether the start failed for lack of `other`, as with `--network container:OTHER`.
     fn lacked(&self, other: &Self) -> bool {
-        let error = &self.state.error;
-        error.contains(&other.id) || error.contains(&format!("{} AS ", other.name))
+        let mut words = self.state.error.split_whitespace();
+        words.any(|word| word == other.id || word.trim_start_matches('/') == other.name())
     }
 }
 
@@ -100,7 +104,7 @@ impl Plugin {
                 }
                 Err(error) => (Severity::Warning, format!("cannot be started: {error}")),
             };
-            let subject = format!("container {}", container.name.trim_start_matches('/'));
+            let subject = format!("container {}", container.name());
             tracing::info!("{subject} {text}");
             self.journal.record((severity, Topic::Endpoint), None, &subject, &text);
         }

@@ -27,7 +27,9 @@ const FUNCTIONS: &str = r#"
     server() {
       docker run --detach --restart always --name "$1" "${@:2}" busybox nc -ll -p 80 -e echo ok
     }
-    runs() { for name; do [[ $(docker inspect -f '{{.State.Running}}' "$name") == true ]]; done; }
+    runs() {
+      for name; do [[ $(docker inspect -f '{{.State.Running}}' "$name") == true ]] || return; done
+    }
     reaches() { [[ $(docker exec "$1" nc -w 2 "$2" "$3") == ok ]]; }
     green() {
       docker network create --driver weft --ipam-driver weft --ipam-opt network=green \
@@ -77,6 +79,11 @@ impl Site {
         self.sh(HOST, "green; weft expose green; server near-green --network green");
         self.await_script(HOST, "docker network inspect blue", TIMEOUT).expect("the network");
         self.sh(HOST, "server near-blue --network blue");
+        let others = "docker run -d --restart always --name sidecar --network container:near-blue \
+              busybox sleep 1000000
+            docker run -d --restart unless-stopped --name stopped --network blue busybox sleep 1000
+            docker stop stopped";
+        self.sh(HOST, others);
     }
 
     /// Turns the host off, changes it, and boots it. Returns once the bridge's container runs.
@@ -96,7 +103,12 @@ impl Site {
         }
         let awaited = boot.overdue.map_or(Ok(()), |event| self.goes_on_without(event));
         self.apply(boot, boot.overdue, &mut happened, &mut port);
-        awaited.and(self.await_script(HOST, "runs plain", ENGINE_TIMEOUT))
+        awaited.and(self.await_script(HOST, "runs plain", ENGINE_TIMEOUT))?;
+        // Otherwise Docker starts the sidecar, and some engines do so before its network's owner.
+        if boot.overdue == Some(Event::Agent) {
+            self.await_script(HOST, "runs near-blue near-green sidecar", TIMEOUT)?;
+        }
+        Ok(())
     }
 
     /// Waits until the Weft containers reach their peers and the outside, like the bridge's.
@@ -110,7 +122,7 @@ impl Site {
         }
         let member = format!("weft members | grep -F {}: | grep alive", self.addresses[0]);
         self.await_script(PEER, &member, TIMEOUT)?;
-        self.await_script(HOST, "systemctl is-active weft; weft ping h2", TIMEOUT)
+        self.await_script(HOST, "systemctl is-active weft; weft ping h2; ! runs stopped", TIMEOUT)
     }
 
     /// Waits longer for a host that should forward, so that a slow machine cannot fail the test.
@@ -134,7 +146,7 @@ impl Site {
     pub(super) fn state(&self) -> String {
         let script = "set +e; exec 2>&1; systemctl status weft | head -n 12; weft members
             timeout 10 docker inspect -f '{{.Name}} {{.State.Status}} {{.State.Error}}' \
-              plain near-blue near-green
+              plain near-blue near-green sidecar stopped
             weft doctor | grep -v ^ok; weft events | tail -n 12";
         self.machines.sh(HOST, script).stdout
     }
