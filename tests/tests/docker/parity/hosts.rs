@@ -149,6 +149,10 @@ impl Site {
         ] {
             add("weft", (name, client, command.to_owned(), expected));
         }
+        // This backend accepts every packet in `nat PREROUTING`, ahead of Docker's own DNAT rules.
+        if has("firewalld-iptables") {
+            paths.retain(|path| path.client == HOST || !path.name.starts_with("bridge"));
+        }
         paths
     }
 

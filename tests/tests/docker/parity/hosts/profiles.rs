@@ -25,7 +25,7 @@ pub(super) struct Fault {
 pub(super) const COMBINED: &str = "ipv6+vpn+firewalld+bans+resolved";
 /// The combinations that `WEFT_HOSTS=all` runs.
 pub(super) const ALL: &str = "ipv6 ipv6+firewalld firewalld+zones ipv6+ufw+bans ufw+reject \
-    ipv6+vpn resolved resolved-link iptables-backend+firewalld";
+    ipv6+vpn resolved resolved-link firewalld-iptables";
 
 pub(super) fn named(name: &str) -> Profile {
     let mut all = firewalls().into_iter().chain(routes()).chain(resolvers());
@@ -34,10 +34,14 @@ pub(super) fn named(name: &str) -> Profile {
 
 fn firewalls() -> [Profile; 6] {
     [
-        // It must precede `firewalld`.
         Profile {
-            name: "iptables-backend",
-            setup: "sed -i '/^FirewallBackend/s/=.*/=iptables/' /etc/firewalld/firewalld.conf",
+            name: "firewalld-iptables",
+            setup: "sed -i '/^FirewallBackend/s/=.*/=iptables/' /etc/firewalld/firewalld.conf
+                firewall-offline-cmd --add-port={7950/tcp,7950/udp,4789/udp}
+                systemctl start dbus firewalld
+                timeout 60 sh -c 'until firewall-cmd --state; do sleep 0.2; done'",
+            reload: "systemctl restart firewalld
+                timeout 60 sh -c 'until firewall-cmd --state; do sleep 0.2; done'",
             ..Profile::default()
         },
         Profile {
