@@ -9,7 +9,6 @@ pub mod encryption;
 pub mod endpoints;
 pub mod engine;
 pub mod fast_path;
-pub mod forwarding;
 pub mod gateway_bridge;
 pub mod host;
 pub mod host_paths;

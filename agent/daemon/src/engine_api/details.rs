@@ -96,17 +96,12 @@ pub(super) fn weft_labels(mut labels: Labels) -> Labels {
     labels
 }
 
-/// Parses the forms that Docker accepts, such as `15`, `TERM`, `SIGTERM` and `SIGRTMIN+3`.
+/// Parses forms such as `15`, `TERM`, `SIGTERM` and `SIGRTMIN+3`.
 fn signal_number(text: &str) -> Option<i32> {
     // Docker uses glibc's range of real-time signals, whereas musl's starts at 35.
     const REAL_TIME: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
     let name = text.to_ascii_uppercase();
-    let name = match name.trim_start_matches("SIG") {
-        "CLD" => "CHLD",
-        "IOT" => "ABRT",
-        "POLL" => "IO",
-        name => name,
-    };
+    let name = name.trim_start_matches("SIG");
     let real_time =
         REAL_TIME.iter().find_map(|(prefix, base)| match name.strip_prefix(prefix)? {
             "" => Some(*base),
@@ -122,7 +117,7 @@ mod tests {
 
     #[test]
     fn signal_names_have_dockers_numbers() {
-        let names = ["15", "term", "SIGIOT", "RTMIN", "SIGRTMIN+3", "sigrtmax-1", "RTMINX"];
+        let names = ["15", "term", "SIGABRT", "RTMIN", "SIGRTMIN+3", "sigrtmax-1", "RTMINX"];
         let numbers = [Some(15), Some(15), Some(6), Some(34), Some(37), Some(63), None];
         assert_eq!(names.map(signal_number), numbers);
     }

@@ -1,18 +1,15 @@
 //! Reports faults of the egress through `docker_gwbridge`, which Weft cannot repair.
 
-use std::collections::BTreeSet;
-
 use weft_api::control::Check;
+use weft_collections::SortedSet;
 use weft_datapath::routing::host_paths::{BridgeFault, Outcome, Probe, Subject};
 
 use super::host_paths::{UNMANAGED_HINT, listed};
 
-/// The check's ID.
-pub const CHECK: &str = "docker gateway";
 const RESTART: &str = "restart Docker (`systemctl restart docker`)";
 
 /// Reports a fault that cuts these containers off from the bridge.
-pub fn broken(fault: BridgeFault, containers: &BTreeSet<String>) -> Check {
+pub fn broken(fault: BridgeFault, containers: &SortedSet<String>) -> Check {
     let cause = match fault {
         BridgeFault::Down => "`docker_gwbridge` is down or missing".to_owned(),
         BridgeFault::NoAddress(gateway) => format!("`docker_gwbridge` lacks its address {gateway}"),
@@ -20,7 +17,8 @@ pub fn broken(fault: BridgeFault, containers: &BTreeSet<String>) -> Check {
     };
     let containers = listed(&containers.iter().map(|name| format!("`{name}`")).collect());
     let detail = format!("{cause}, so there is no egress from {containers}");
-    Check::fail(CHECK, detail, format!("{UNMANAGED_HINT}; then {RESTART} and the containers"))
+    let hint = format!("{UNMANAGED_HINT}; then {RESTART} and the containers");
+    Check::fail("docker gateway", detail, hint)
 }
 
 /// Reports a probe that shows that Docker's rules for the bridge are missing.
@@ -46,12 +44,12 @@ pub fn missing_rules(probe: &Probe) -> Option<Check> {
          firewall reload; if /etc/docker/daemon.json has `\"iptables\": false`, first remove that \
          setting, or accept and masquerade {subnet} in your own rules"
     );
-    probe.uses_bridge.then(|| Check::fail(CHECK, detail, hint))
+    probe.uses_bridge.then(|| Check::fail("docker gateway", detail, hint))
 }
 
 /// Keeps the check `repairs` from suggesting that egress works again while `checks` show otherwise.
 pub fn qualify_repairs(mut repairs: Check, checks: &[Check]) -> Check {
-    if repairs.hint.is_some() && checks.iter().any(|check| check.check == CHECK) {
+    if repairs.hint.is_some() && checks.iter().any(|check| check.check == "docker gateway") {
         repairs.detail += "; Weft repairs only its own objects, so see also `docker gateway`";
     }
     repairs

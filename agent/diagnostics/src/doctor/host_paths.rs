@@ -1,10 +1,8 @@
-//! Reports the routing rules and firewall rules that cut off a network's traffic.
-
-use std::collections::BTreeSet;
+//! Reports the routing rules and firewall rules that cut off a network's traffic, or pass too much.
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{Check, NetworkResource};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::host_paths::{Diversion, Outcome, Probe, Subject, Traffic};
 
 use super::gateway_bridge::missing_rules;
@@ -26,7 +24,7 @@ pub fn misplaced_default_route(link: &str) -> Check {
 
 /// Returns one warning for each routing rule.
 pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
-    let mut rules = SortedMap::<_, BTreeSet<String>>::new();
+    let mut rules = SortedMap::<_, SortedSet<String>>::new();
     for Diversion { pool, traffic, priority, action } in diversions {
         let network = network(*pool, networks);
         let family = if pool.is_ipv4() { 4 } else { 6 };
@@ -92,17 +90,15 @@ fn dropped(
         (false, true) => "`docker_gwbridge`".to_owned(),
         (_, false) => format!("`{wefts}`"),
     };
-    let restart =
-        if uses_bridge(true) { "; if Docker's rules are gone, restart Docker" } else { "" };
     let Some((chain, handle)) = rule else {
         return Check::warn(
             "firewall iptables-legacy",
             format!("a rule outside nftables blocked these probes: {traffic}"),
             format!(
                 "`iptables-legacy -S` and `ip6tables-legacy -S` show the rules; unless this is \
-                 intended, accept packets from and to {} ahead of the rule that blocks \
-                 them{restart}",
-                links("weft-+")
+                 intended, accept packets from and to {} ahead of the rule that blocks them{}",
+                links("weft-+"),
+                if uses_bridge(true) { "; if Docker's rules are gone, restart Docker" } else { "" }
             ),
         );
     };
@@ -137,9 +133,48 @@ fn network(pool: IpNetwork, networks: &[NetworkResource]) -> String {
     owner.map_or(pool.to_string(), |network| format!("`{}`", network.name))
 }
 
-pub(super) fn listed(items: &BTreeSet<String>) -> String {
+pub(super) fn listed(items: &SortedSet<String>) -> String {
     let mut shown: Vec<_> = items.iter().take(LISTED_MAX).cloned().collect();
     let more = items.len() - shown.len();
     shown.extend((more > 0).then(|| format!("and {more} more")));
     shown.join(", ")
+}
+
+/// Warns if the host forwarded a probe between two of its own interfaces.
+pub fn forwarding(probes: &[Probe]) -> Option<Check> {
+    let [mut paths, mut pairs, mut settings] = [(); 3].map(|()| SortedSet::new());
+    for probe in probes.iter().filter(|probe| probe.outcome == Outcome::Forwarded) {
+        let Subject::Between(input, output) = &probe.subject else { continue };
+        paths.insert(format!("from `{input}` to `{output}`"));
+        pairs.insert(format!("\"{}\" . \"{}\"", in_command(input), in_command(output)));
+        let key = if probe.from.is_ipv4() { "ipv4.ip_forward" } else { "ipv6.conf.all.forwarding" };
+        settings.insert(format!("net.{key}=1"));
+    }
+    let (pairs, settings) = (Vec::from_iter(pairs).join(", "), Vec::from_iter(settings).join(" "));
+    let hint = format!(
+        "to block it, run `nft 'table inet no-routing {{ chain forward {{ type filter hook forward \
+         priority 0; iifname . oifname {{ {pairs} }} drop; }}; }}'`, and add that table to \
+         /etc/nftables.conf; if this host is a router, accept it with `sysctl -w {settings}`, and \
+         add that setting to /etc/sysctl.d"
+    );
+    let summary = "Weft enabled IP forwarding, so this host also routes other machines' traffic";
+    let detail = format!("{summary}: {}", listed(&paths));
+    (!paths.is_empty()).then(|| Check::warn("forwarding", detail, hint))
+}
+
+/// Replaces a name that the shell or `nft` would interpret with a placeholder.
+fn in_command(name: &str) -> &str {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if is_plain { name } else { "INTERFACE" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_interface_names_appear_in_the_command() {
+        let names = ["enp1s0.10", "a';reboot;'", "a\"b", "eth*"].map(in_command);
+        assert_eq!(names, ["enp1s0.10", "INTERFACE", "INTERFACE", "INTERFACE"]);
+    }
 }

@@ -1,6 +1,5 @@
 //! Checks what the host's routing rules and firewall do with the networks' traffic.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -9,10 +8,10 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use weft_agent_client::engine::Engine;
-use weft_agent_diagnostics::doctor::{self, forwarding, gateway_bridge, host_paths};
+use weft_agent_diagnostics::doctor::{self, gateway_bridge, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{Check, NetworkResource};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::firewall::{Handled, forward_policy};
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
@@ -68,31 +67,36 @@ impl HostPaths {
         };
         let mut used = EgressUse { own: settings.local_address, pools, bridge: None };
         let bridge = bridge_checks(&containers, &mut used).await;
-        let mut checks = bridge.unwrap_or_else(|error| retry(gateway_bridge::CHECK, error));
-        checks.extend(self.firewall(settings, &used, networks, depth).await.unwrap_or_else(
-            |error| {
-                let hint = "run `modprobe nf_tables`; networks with egress need nftables";
-                let detail = format!("cannot read the nftables ruleset: {error}");
-                vec![Check::warn("firewall", detail, hint)]
-            },
-        ));
-        checks.extend(routing(&used, networks).await.unwrap_or_else(|it| retry("routing", it)));
+        let mut checks = bridge.unwrap_or_else(|error| retry("docker gateway", error));
+        let firewall = self.firewall(settings, &used, networks, depth).await;
+        checks.extend(firewall.unwrap_or_else(|error| {
+            let hint = "run `modprobe nf_tables`; networks with egress need nftables";
+            let detail = format!("cannot read the nftables ruleset: {error}");
+            vec![Check::warn("firewall", detail, hint)]
+        }));
+        let routing = async {
+            let host = Namespace::current()?;
+            let mut checks = host_paths::routing(&check_routing(&host, &used).await?, networks);
+            let misplaced = misplaced_default_route(&host).await?;
+            checks.extend(misplaced.as_deref().map(host_paths::misplaced_default_route));
+            Ok(checks)
+        };
+        checks.extend(routing.await.unwrap_or_else(|error| retry("routing", error)));
         checks
     }
 
-    /// Returns the fault, if there is one, of a sandbox's path through Docker's gateway bridge to
-    /// an IPv4 address. The outer `None` means that the path does not use the bridge.
+    /// Checks a sandbox's path to an IPv4 address, if that path uses Docker's gateway bridge.
     pub(in crate::diagnostics) async fn gateway_fault(
         &self,
         settings: &Settings,
         (sandbox, name): (&str, String),
         to: IpAddr,
-    ) -> Result<Option<Option<Check>>, NetlinkError> {
+    ) -> Result<Option<Check>, NetlinkError> {
         let host = Namespace::current()?;
         let bridge = match inspect_gateway(&host, &[sandbox], to).await?.pop().flatten() {
             None => return Ok(None),
             Some(Err(fault)) => {
-                return Ok(Some(Some(gateway_bridge::broken(fault, &[name].into()))));
+                return Ok(Some(gateway_bridge::broken(fault, &SortedSet::from([name]))));
             }
             Some(Ok(bridge)) => bridge,
         };
@@ -100,7 +104,7 @@ impl HostPaths {
         let probes = excuse_routed_bridge(settings, probe_gateway(&host, bridge, to).await?).await;
         // If Docker's rules masquerade the other probe, the administrator has exempted `to`.
         let has_rules = probes.iter().any(|probe| probe.outcome == Outcome::Forwarded);
-        Ok(Some(probes.first().filter(|_| !has_rules).and_then(gateway_bridge::missing_rules)))
+        Ok(probes.first().filter(|_| !has_rules).and_then(gateway_bridge::missing_rules))
     }
 
     async fn firewall(
@@ -123,7 +127,7 @@ impl HostPaths {
         };
         handled.retain(|obstacle| checks.is_empty() && obstacle.handled == Handled::ByUs);
         checks.extend(handled.iter().map(|obstacle| doctor::obstacle(&obstacle.chain, true)));
-        checks.extend(probes.ok().as_deref().and_then(forwarding::check));
+        checks.extend(probes.ok().as_deref().and_then(host_paths::forwarding));
         checks.extend(
             forward_policy::is_open_with_docker(&host).await?.then(doctor::open_forwarding),
         );
@@ -159,7 +163,7 @@ async fn bridge_checks(
 ) -> Result<Vec<Check>, NetlinkError> {
     let sandboxes: Vec<_> = containers.keys().map(String::as_str).collect();
     let paths = inspect_gateway(&Namespace::current()?, &sandboxes, INTERNET[0]).await?;
-    let mut faults = SortedMap::<_, BTreeSet<String>>::new();
+    let mut faults = SortedMap::<_, SortedSet<String>>::new();
     for (path, name) in paths.into_iter().zip(containers.values()) {
         match path {
             Some(Ok(bridge)) => used.bridge = Some(bridge),
@@ -168,17 +172,6 @@ async fn bridge_checks(
         }
     }
     Ok(faults.iter().map(|(fault, names)| gateway_bridge::broken(*fault, names)).collect())
-}
-
-async fn routing(
-    used: &EgressUse,
-    networks: &[NetworkResource],
-) -> Result<Vec<Check>, NetlinkError> {
-    let host = Namespace::current()?;
-    let mut checks = host_paths::routing(&check_routing(&host, used).await?, networks);
-    let misplaced = misplaced_default_route(&host).await?;
-    checks.extend(misplaced.as_deref().map(host_paths::misplaced_default_route));
-    Ok(checks)
 }
 
 /// Accepts probes without masquerading if the administrator created the gateway bridge that way.

@@ -4,12 +4,11 @@ use weft_agent_diagnostics::trace::Side;
 use weft_api::control::{HopState, TraceHop};
 use weft_node::endpoints::EgressProvider;
 
-use super::access::fault;
 use super::walk::Walk;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
-const EGRESS: &str = "way out";
+const FIREWALL_HINT: &str = "run `weft doctor` on that host to probe `docker_gwbridge`";
 const IPV6_HINT: &str = "\
     this network's egress uses `docker_gwbridge`, which has no IPv6 by default; for IPv6 egress, \
     create the network with `-o gateway=weft`";
@@ -21,32 +20,24 @@ pub(super) async fn explain(this: &Diagnostics, walk: &Walk, side: &mut Side) ->
     };
     let network = engine.engine_network.clone();
     let provider = this.core.with_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
-    if provider == Some(EgressProvider::Engine) && walk.to.iter().all(|ip| ip.is_ipv6()) {
-        set_hint(side, "route", IPV6_HINT);
+    if provider == Some(EgressProvider::Engine) {
+        set_hint(side, "firewall", FIREWALL_HINT);
+        if walk.to.iter().all(|ip| ip.is_ipv6()) {
+            set_hint(side, "route", IPV6_HINT);
+        }
     }
-    let Some(lost) = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none())
-    else {
-        return Ok(());
-    };
+    let lost = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none());
+    let Some(lost) = lost else { return Ok(()) };
     let container = (&*sandbox.key, walk.endpoint.called());
-    match this.host_paths.gateway_fault(&this.settings, container, lost.to).await {
-        Ok(None) => {}
-        Ok(Some(None)) => {
-            let hint = "run `weft doctor` on that host, which names a rule that blocks \
-                        `docker_gwbridge`";
-            set_hint(side, "firewall", hint);
-        }
-        Ok(Some(Some(check))) => {
-            side.hops.retain(|hop| !["firewall", "outside"].contains(&&*hop.hop));
-            side.hops.push(fault(&walk.host, EGRESS, check.detail, check.hint.unwrap_or_default()));
-        }
-        Err(error) => {
-            let detail = format!("`docker_gwbridge` was not inspected: {error}");
-            let hop =
-                fault(&walk.host, EGRESS, detail, "run `weft doctor` on that host".to_owned());
-            side.hops.push(TraceHop { state: HopState::Unknown, ..hop });
-        }
-    }
+    let found = this.host_paths.gateway_fault(&this.settings, container, lost.to).await;
+    let (state, detail, hint) = match found {
+        Ok(None) => return Ok(()),
+        Ok(Some(check)) => (HopState::Fault, check.detail, check.hint),
+        Err(why) => (HopState::Unknown, format!("cannot inspect `docker_gwbridge`: {why}"), None),
+    };
+    side.hops.retain(|hop| state != HopState::Fault || hop.hop != "firewall");
+    let (host, hop) = (walk.host.clone(), "way out".to_owned());
+    side.hops.push(TraceHop { host, hop, state, detail, hint });
     Ok(())
 }
 

@@ -30,13 +30,9 @@ impl Drops {
         };
         let host = &hops.iter().find(is_failed_tunnel)?.host;
         let mut all = COUNTERS.into_iter().zip(self.0.into_iter().zip(Self::read().0));
-        let ((name, cause), increase) = all.find_map(|(counter, (before, after))| {
-            Some((counter, after?.checked_sub(before?).filter(|increase| *increase > 0)?))
-        })?;
-        let detail = format!(
-            "the tunnel probes failed while an IPsec policy on `{host}` {cause} (`{name}` rose by \
-             {increase})"
-        );
+        let ((name, cause), _) =
+            all.find(|(_, (before, after))| before.is_some() && after > before)?;
+        let detail = format!("the tunnel fails while an IPsec policy {cause} (`{name}` rose)");
         let hint = "if a policy in `ip xfrm policy` covers the peer's address, restore its tunnel \
                     or exempt the peer; otherwise check that the peer is up";
         Some(fault(host, "ipsec", detail, hint.to_owned()))

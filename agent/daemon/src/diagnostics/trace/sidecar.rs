@@ -17,8 +17,6 @@ use crate::diagnostics::doctor::ENGINE_TIMEOUT;
 use crate::diagnostics::peer_client::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 4000);
-/// The maximum number of containers in a chain of `--network container:` references.
-const CHAIN_MAX: usize = 4;
 
 /// Asks all live nodes for the endpoints that the container `name` shares. Also returns the name of
 /// a node that could not be asked, if there is one.
@@ -68,18 +66,11 @@ pub(in crate::diagnostics) async fn local_endpoints(
 /// running, or has its own namespace.
 async fn namespace_owner(engine: &Engine, name: &str) -> Result<Value, EngineError> {
     let path = |name: &str| format!("/containers/{}/json", segment(name));
-    let mut container: Value = engine.find(&path(name)).await?.unwrap_or_default();
+    let container: Value = engine.find(&path(name)).await?.unwrap_or_default();
     // The engine also accepts short prefixes of ids, which a name such as `db` can match.
     let is_meant = container["Name"] == format!("/{name}") || name.len() >= SHORT_ID_LENGTH;
-    if !is_meant || container["State"]["Running"] != true {
-        return Ok(Value::Null);
-    }
-    for depth in 0..CHAIN_MAX {
-        let mode = container["HostConfig"]["NetworkMode"].as_str().unwrap_or_default();
-        let Some(owner) = mode.strip_prefix("container:").map(path) else {
-            return Ok(if depth == 0 { Value::Null } else { container });
-        };
-        container = engine.find(&owner).await?.unwrap_or_default();
-    }
-    Ok(Value::Null)
+    let mode = container["HostConfig"]["NetworkMode"].as_str().unwrap_or_default();
+    let owner = mode.strip_prefix("container:").filter(|_| container["State"]["Running"] == true);
+    let Some(owner) = owner.filter(|_| is_meant) else { return Ok(Value::Null) };
+    Ok(engine.find(&path(owner)).await?.unwrap_or_default())
 }

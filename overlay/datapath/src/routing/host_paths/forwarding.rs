@@ -10,10 +10,9 @@ use crate::kernel::identifiers::{EGRESS_GROUP, TRANSIT_GROUP};
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::Namespace;
 use crate::kernel::{address, route, sysctl};
+use crate::routing::forwarding::FOR_WEFT;
 use crate::routing::uplink;
 
-/// The value of a forwarding sysctl that Weft enabled. Other programs write 1.
-const ENABLED_BY_WEFT: &str = "2";
 /// The maximum number of interfaces that are probed in each address family.
 const INTERFACES_MAX: usize = 8;
 
@@ -26,7 +25,7 @@ pub(super) async fn plan(
 ) -> Result<Vec<Probe>, NetlinkError> {
     let mut probes = Vec::new();
     for (key, is_ipv4) in [("ipv4/ip_forward", true), ("ipv6/conf/all/forwarding", false)] {
-        if sysctl::read(host, key)?.as_deref() != Some(ENABLED_BY_WEFT) {
+        if sysctl::read(host, key)?.as_deref() != Some(FOR_WEFT) {
             continue;
         }
         let all = neighbours(connection, own, is_ipv4).await?;

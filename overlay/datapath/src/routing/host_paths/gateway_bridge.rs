@@ -43,49 +43,32 @@ pub async fn inspect_gateway(
     let (links, addresses) = (link::list(host).await?, address::list(host).await?);
     let bridge = links.iter().find(|link| link.name == GATEWAY_BRIDGE);
     let index = bridge.map(|bridge| bridge.index);
-    let subnets =
-        addresses.iter().filter(|(link, subnet)| Some(*link) == index && subnet.is_ipv4());
+    let follow = |namespace: Option<i32>, route: route::RouteLookup| {
+        let (peer, gateway) = ((Some(namespace?), Some(route.link)), route.via?);
+        let port = links.iter().find(|port| (port.peer_namespace, port.peer) == peer)?;
+        let owner = addresses.iter().find(|(_, subnet)| subnet.ip() == gateway);
+        let is_other = port.master.or(owner.map(|it| it.0)).is_some_and(|it| Some(it) != index);
+        (port.name.starts_with("veth") && !is_other).then(|| match owner {
+            _ if bridge.is_none_or(|bridge| !bridge.up) => Err(BridgeFault::Down),
+            None => Err(BridgeFault::NoAddress(gateway)),
+            Some(_) if port.master.is_none() || !port.up => Err(BridgeFault::Detached),
+            Some(&(link, own)) => {
+                let subnet = IpNetwork::new(own.network(), own.prefix()).unwrap_or(own);
+                Ok(GatewayBridge { subnet, link: index.unwrap_or(link) })
+            }
+        })
+    };
     let mut found = Vec::new();
     for sandbox in sandboxes {
-        let hop = first_hop(host, sandbox, to).await?;
-        found.push(hop.and_then(|(namespace, interface, gateway)| {
-            let is_peer = |port: &&link::Link| {
-                (port.peer_namespace, port.peer) == (Some(namespace), Some(interface))
-            };
-            let port = links.iter().find(is_peer).filter(|port| port.name.starts_with("veth"))?;
-            let owner = addresses.iter().find(|(_, subnet)| subnet.ip() == gateway);
-            // The container's route uses another of Docker's bridges.
-            if port.master.or(owner.map(|(link, _)| *link)).is_some_and(|it| Some(it) != index) {
-                return None;
+        found.push(match Namespace::open(sandbox) {
+            Err(NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_)) => None,
+            opened => {
+                let sandbox = opened?;
+                let route = route::route_to(&mut Connection::open(&sandbox).await?, to).await?;
+                let namespace = link::number_of(host, &sandbox).await?;
+                route.and_then(|route| follow(namespace, route))
             }
-            let subnet = subnets.clone().find(|(_, subnet)| subnet.ip() == gateway);
-            Some(match subnet {
-                _ if bridge.is_none_or(|bridge| !bridge.up) => Err(BridgeFault::Down),
-                None => Err(BridgeFault::NoAddress(gateway)),
-                Some(_) if port.master.is_none() || !port.up => Err(BridgeFault::Detached),
-                Some(&(link, own)) => {
-                    let subnet = IpNetwork::new(own.network(), own.prefix()).unwrap_or(own);
-                    Ok(GatewayBridge { subnet, link })
-                }
-            })
-        }));
+        });
     }
     Ok(found)
-}
-
-/// Returns the sandbox's nsid on the host, and the interface and gateway of its route to `to`.
-async fn first_hop(
-    host: &mut Connection,
-    sandbox: &str,
-    to: IpAddr,
-) -> Result<Option<(i32, u32, IpAddr)>, NetlinkError> {
-    let sandbox = match Namespace::open(sandbox) {
-        Err(NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_)) => return Ok(None),
-        opened => opened?,
-    };
-    let route = route::route_to(&mut Connection::open(&sandbox).await?, to).await?;
-    let namespace = link::number_of(host, &sandbox).await?;
-    Ok(namespace
-        .zip(route)
-        .and_then(|(namespace, route)| Some((namespace, route.link, route.via?))))
 }
