@@ -98,6 +98,20 @@ async fn the_lan_stays_closed_from_the_first_network_until_after_the_last() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn doctor_is_silent_about_the_traffic_that_wefts_own_table_drops() {
+    let fixture = Fixture::new().await;
+    // Doctor does not probe a bridge that has only veth ports.
+    fixture.sh("ip link delete br-lan; ip address add 192.168.77.1/24 dev lan
+        ip address add fd00:77::1/64 dev lan nodad");
+    let _container = fixture.start_container().await;
+    never_arrives(&fixture.sender, &server(), &fixture.receiver).await;
+    assert_eq!(fixture.sh(SYSCTLS), "2\n2\n");
+    let mut checks = fixture.testbed.hosts[0].doctor().checks;
+    checks.retain(|it| it.check == "forwarding" || it.check.starts_with("firewall"));
+    assert_eq!(checks, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_can_enable_forwarding_before_and_after_weft() {
     let fixture = Fixture::new().await;
     fixture.sh("sysctl -qw net.ipv6.conf.all.forwarding=1");
