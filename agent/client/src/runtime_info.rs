@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::failure::Failure;
 use crate::spool::target;
 
 /// Appended to the control socket's path to name the runtime info file.
@@ -87,9 +86,9 @@ impl WaitNotice {
     }
 
     /// Replaces the cause. A failure is ignored, because the agent's log also has the cause.
-    pub fn publish(&mut self, cause: &Failure) {
+    pub fn publish(&mut self, cause: &str, hint: &str) {
         let _ = self.path.parent().map(fs::create_dir_all);
-        let text = format!("{cause}\n{}", cause.hint().unwrap_or_default());
+        let text = format!("{cause}\n{hint}");
         // Lock before the rename, so that no client sees the file unlocked or holds the lock.
         let new = self.path.with_extension("waits");
         write_atomically(&new, text.as_bytes());
@@ -97,12 +96,12 @@ impl WaitNotice {
         self.locked = locked.filter(|_| fs::rename(&new, &self.path).is_ok());
     }
 
-    /// Returns the cause, if an agent is waiting.
-    pub fn read(socket: &Path) -> Option<Failure> {
+    /// Returns the cause and its hint, if an agent is waiting.
+    pub fn read(socket: &Path) -> Option<(String, String)> {
         let file = File::open(beside(socket, WAITING_SUFFIX)).ok()?;
         let Err(TryLockError::WouldBlock) = file.try_lock_shared() else { return None };
         let text = io::read_to_string(file.take(INFO_BYTES_MAX)).ok()?;
-        text.split_once('\n').map(|(cause, hint)| Failure::failed(cause).with_hint(hint))
+        text.split_once('\n').map(|(cause, hint)| (cause.to_owned(), hint.to_owned()))
     }
 }
 

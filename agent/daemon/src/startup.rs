@@ -164,7 +164,7 @@ pub async fn wait(sources: &Sources, stop: &CancellationToken) -> Result<Option<
         if reported.as_ref() != Some(&cause) {
             tracing::warn!(%cause, hint = cause.hint(), "waiting to start");
             notify(NotifyState::Status(&format!("waiting to start: {cause}")));
-            notice.publish(&cause);
+            notice.publish(&cause.to_string(), cause.hint().unwrap_or_default());
             reported = Some(cause);
         }
         // Containers on other networks must not wait for Weft any longer.

@@ -35,9 +35,9 @@ impl ClientError {
     /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
         if let Self::Socket { path, .. } = self
-            && let Some(cause) = WaitNotice::read(path)
+            && let Some((_, hint)) = WaitNotice::read(path)
         {
-            return cause.hint().map(|hint| format!("if this does not pass, {hint}"));
+            return Some(format!("if this does not pass, {hint}"));
         }
         match self {
             Self::Socket { source, .. } => Some(
@@ -107,7 +107,7 @@ impl ConnectFailure {
 }
 
 fn explain(path: &std::path::Path, error: &io::Error) -> String {
-    if let Some(cause) = WaitNotice::read(path) {
+    if let Some((cause, _)) = WaitNotice::read(path) {
         return format!("the agent is waiting to start: {cause}");
     }
     let path = path.display();
