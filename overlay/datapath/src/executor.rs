@@ -244,7 +244,7 @@ impl Executor {
                 ensured.inspect_err(|_| *batch = Batch::default())
             }
             KernelOp::RemoveWayOut { way: egress, .. } => {
-                Forwarding::release(&mut self.connections, &egress.host_link).await?;
+                Forwarding::release(&mut self.connections, Some(&egress.host_link)).await?;
                 let (host, firewall) = self.connections.outside().await?;
                 egress::remove(host, firewall, &egress.host_link, &egress.pools).await
             }
@@ -438,7 +438,11 @@ impl Executor {
         let network =
             Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
         let filters = self.filters.for_link(namespace);
-        egress::ensure(host, network, both.firewall, egress, rules, filters).await?;
+        let ensured = egress::ensure(host, network, both.firewall, egress, rules, filters).await;
+        if ensured.is_err() {
+            // The cleanup may have removed the last egress link. Report the original error.
+            return ensured.and(Forwarding::release(&mut self.connections, None).await);
+        }
         self.forwarding.enable(&mut self.connections, &egress.pools).await
     }
 
@@ -450,7 +454,7 @@ impl Executor {
                 let host = self.connections.host().await?;
                 match link::find(host, name).await? {
                     Some(found) if found.group == egress::GROUP => {
-                        Forwarding::release(&mut self.connections, name).await?;
+                        Forwarding::release(&mut self.connections, Some(name)).await?;
                         let (host, firewall) = self.connections.outside().await?;
                         egress::remove(host, firewall, name, &[]).await
                     }

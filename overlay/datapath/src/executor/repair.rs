@@ -82,7 +82,12 @@ impl Executor {
                 _ => {}
             }
         }
-        match self.restore_together(&egresses, &published).await {
+        let restored = self.restore_together(&egresses, &published).await;
+        let repaired = async {
+            let (host, firewall) = self.connections.outside().await?;
+            Gateway::repair(firewall, host).await
+        };
+        match restored.and(repaired.await) {
             Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
             Err(error) if error.lost_responses() => self.connections.reset(),
             Err(error) => tracing::warn!(%error, "cannot restore the host's rules in one step"),
@@ -101,7 +106,7 @@ impl Executor {
             self.adapt_to_host().await;
         }
         if published.is_empty() {
-            return Gateway::repair(self.connections.outside().await?.1).await;
+            return Ok(());
         }
         for (endpoint, ports) in published {
             self.ports.hold(&self.connections.host, *endpoint, ports)?;

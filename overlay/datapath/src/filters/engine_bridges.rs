@@ -8,12 +8,11 @@ use weft_policy::Via;
 
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
+pub use crate::kernel::identifiers::GATEWAY_BRIDGE;
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::Namespace;
 use crate::programs::policy::EngineBridge;
 
-/// The bridge through which Docker provides egress and published ports.
-pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The bridge in the namespace of each of Docker's overlay networks.
 const OVERLAY_BRIDGE: &str = "br0";
 /// The namespace of the routing mesh's load balancer.

@@ -64,7 +64,7 @@ impl Firewall {
         &mut self,
         host: &mut Connection,
     ) -> Result<BTreeSet<String>, NetlinkError> {
-        let masquerades = Gateway::read(self).await?.masquerades;
+        let masquerades = Gateway::masquerades(self).await?;
         let links = BTreeSet::from_iter(masquerades.into_iter().map(|(link, _)| link));
         let is_foreign = |link: &link::Link| {
             let is_wefts = link.group == EGRESS_GROUP || link.name == trace::LINK;

@@ -1,10 +1,11 @@
 //! Drops forwarded traffic that does not involve Weft, while forwarding is on only for Weft.
 //!
 //! ```text
-//! chain forward { …; iifgroup != OURS jump foreign }
+//! chain forward { iifgroup != OURS oifgroup != OURS jump foreign; … }
 //! chain foreign {
 //!   iifname "docker*" return; oifname "docker*" return    # the same for other engines' bridges
 //!   iifname BRIDGE oifname BRIDGE return                  # `br_netfilter` passes bridged packets
+//!   iifname LINK meta nfproto ipv4 return                 # the administrator routes from LINK
 //!   meta nfproto ipv4 drop
 //! }
 //! ```
@@ -13,21 +14,20 @@
 
 use super::expression::{Expressions, Is, Meta, Verdict};
 use super::guard::{ENGINE_BRIDGES, is_exempt};
-use super::installed::InstalledTable;
 use super::message::Family;
 use super::table::Table;
 use crate::kernel::identifiers::EGRESS_GROUP;
 use crate::kernel::link::Link;
 
-const CHAIN: &str = "foreign";
+pub(super) const CHAIN: &str = "foreign";
 
 /// The kind and the argument of each rule, which are also its comment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ForeignTraffic(Vec<(String, String)>);
 
 impl ForeignTraffic {
-    /// Drops IPv4, IPv6 or both on a host with these links.
-    pub(crate) fn dropped([ipv4, ipv6]: [bool; 2], links: &[Link]) -> Self {
+    /// Drops IPv4, IPv6 or both on a host with these links, except IPv4 from the `routed` links.
+    pub(crate) fn dropped([ipv4, ipv6]: [bool; 2], links: &[Link], routed: &[String]) -> Self {
         let mut rules = Vec::new();
         let bridges = || links.iter().filter(|it| it.kind == "bridge").map(|it| it.name.as_str());
         for prefix in ENGINE_BRIDGES {
@@ -40,13 +40,14 @@ impl ForeignTraffic {
             }
         }
         rules.extend(bridges().map(|name| ("within", name)));
+        rules.extend(routed.iter().map(|name| ("routed", name.as_str())));
         rules.extend(ipv4.then_some(("drop", "ipv4")));
         rules.extend(ipv6.then_some(("drop", "ipv6")));
         Self(rules.into_iter().map(|(kind, name)| (kind.to_owned(), name.to_owned())).collect())
     }
 
-    pub(super) fn decode(installed: &InstalledTable) -> Self {
-        let rules = installed.comments(CHAIN).filter_map(|comment| {
+    pub(super) fn decode<'a>(comments: impl Iterator<Item = &'a str>) -> Self {
+        let rules = comments.filter_map(|comment| {
             let (kind, name) = comment.strip_prefix("weft ")?.split_once(' ')?;
             Some((kind.to_owned(), name.to_owned()))
         });
@@ -62,6 +63,9 @@ impl ForeignTraffic {
                 ("within", _) => {
                     (new().link(Meta::InName, name).link(Meta::OutName, name), Verdict::Return)
                 }
+                ("routed", _) => {
+                    (new().link(Meta::InName, name).version(Family::Ip), Verdict::Return)
+                }
                 ("drop", "ipv4") => (new().version(Family::Ip).counter(), Verdict::Drop),
                 ("drop", "ipv6") => (new().version(Family::Ip6).counter(), Verdict::Drop),
                 _ => continue,
@@ -69,7 +73,8 @@ impl ForeignTraffic {
             table.rule(CHAIN, &format!("weft {kind} {name}"), matching.verdict(verdict));
         }
         if table.chains.contains_key(CHAIN) {
-            let foreign = new().group(Meta::InGroup, Is::Other, EGRESS_GROUP);
+            let from = new().group(Meta::InGroup, Is::Other, EGRESS_GROUP);
+            let foreign = from.group(Meta::OutGroup, Is::Other, EGRESS_GROUP);
             table.rule("forward", "weft foreign", foreign.jump(CHAIN));
         }
     }

@@ -1,6 +1,6 @@
 //! Checks the policy of Docker's FORWARD chain. Docker sets the policy to drop only if Docker
-//! itself enabled IP forwarding. If another program, such as Weft, enabled forwarding first, the
-//! policy stays accept.
+//! itself enabled IP forwarding. If the administrator or another program enabled forwarding first,
+//! the policy stays accept.
 
 use super::message::Family;
 use super::{DOCKER_USER, FORWARD, FORWARD_HOOK, Firewall};

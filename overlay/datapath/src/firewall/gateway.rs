@@ -41,21 +41,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
+use nix::errno::Errno;
 use weft_api::EndpointId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::op::Egress;
 use weft_planner::publish::PublishedPort;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
-use super::foreign::ForeignTraffic;
+use super::foreign::{self, ForeignTraffic};
 use super::installed::{self, InstalledTable};
 use super::message::Family;
 use super::reconcile::{damaged, reconcile};
+use super::rule::ChainId;
 use super::table::{Hook, Table, TableId};
 use super::{
     FORWARD_HOOK, Firewall, LINK_PREFIX, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK,
     PREROUTING_HOOK, TABLE, pool_index, published,
 };
+use crate::kernel::connection::Connection;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
 pub(super) const POSTROUTING: &str = "postrouting";
@@ -64,20 +67,22 @@ const MANGLE: i32 = -150;
 /// A chain priority that runs after DNAT and after the usual filter chains.
 const BEFORE_ROUTING: i32 = 200;
 
+/// Each masqueraded pool with its egress link, which may no longer exist.
+type Masquerades = SortedSet<(String, IpNetwork)>;
+
 /// Everything that determines the table. The rules' comments store these values, so that an agent
 /// of any release can continue with the table of its predecessor.
 #[derive(Debug, Default)]
 pub(crate) struct Gateway {
-    /// Each masqueraded pool with its egress link, which may no longer exist.
-    pub(crate) masquerades: SortedSet<(String, IpNetwork)>,
+    pub(crate) masquerades: Masquerades,
     pub(crate) ports: SortedSet<(EndpointId, PublishedPort)>,
-    pub(crate) foreign: ForeignTraffic,
+    foreign: ForeignTraffic,
 }
 
 /// The installed table, for the planner's comparison.
 #[derive(Debug, Default)]
 pub(crate) struct ObservedGateway {
-    pub(crate) masquerades: SortedSet<(String, IpNetwork)>,
+    pub(crate) masquerades: Masquerades,
     /// Whether the rules that all networks share are intact.
     pub(crate) is_intact: bool,
     /// If the rules for published ports are damaged, each endpoint has no ports.
@@ -90,12 +95,16 @@ impl Gateway {
     }
 
     fn decode(installed: &InstalledTable) -> Self {
-        let masquerades = installed.comments(POSTROUTING).filter_map(|comment| {
-            let (link, pool) = comment.strip_prefix("weft ")?.split_once(' ')?;
-            Some((link.to_owned(), pool.parse().ok()?))
-        });
-        let (ports, foreign) = (published::decode(installed), ForeignTraffic::decode(installed));
-        Self { masquerades: masquerades.collect(), ports, foreign }
+        Self {
+            masquerades: decode_masquerades(installed.comments(POSTROUTING)),
+            ports: published::decode(installed),
+            foreign: ForeignTraffic::decode(installed.comments(foreign::CHAIN)),
+        }
+    }
+
+    /// Reads only the masquerades, at a cost that does not depend on the published ports.
+    pub(crate) async fn masquerades(firewall: &mut Firewall) -> Result<Masquerades, NetlinkError> {
+        Ok(decode_masquerades(comments(firewall, POSTROUTING).await?.iter().map(String::as_str)))
     }
 
     pub(crate) async fn observe(firewall: &mut Firewall) -> Result<ObservedGateway, NetlinkError> {
@@ -112,23 +121,48 @@ impl Gateway {
         Ok(ObservedGateway { masquerades, is_intact, published })
     }
 
-    /// Installs or repairs the table. Without pools and ports, the table is removed.
-    pub(crate) async fn apply(&self, firewall: &mut Firewall) -> Result<(), NetlinkError> {
+    /// Installs or repairs the table, and returns whether it differed. Without pools and ports, the
+    /// table is removed.
+    async fn apply(&self, firewall: &mut Firewall) -> Result<bool, NetlinkError> {
+        let is_unknown = |it: &NetlinkError| it.is(Errno::ENOENT) || it.is(Errno::EOPNOTSUPP);
         match reconcile(firewall, &self.table(!firewall.lacks_timeouts)).await {
-            Err(error @ NetlinkError::Refused { .. }) if !firewall.lacks_timeouts => {
-                reconcile(firewall, &self.table(false)).await?;
+            Err(error) if is_unknown(&error) && !firewall.lacks_timeouts => {
+                let differed = reconcile(firewall, &self.table(false)).await?;
                 tracing::info!(%error, "published ports use the host's conntrack timeouts");
                 firewall.lacks_timeouts = true;
-                Ok(())
+                Ok(differed)
             }
-            outcome => outcome.map(drop),
+            outcome => outcome,
         }
     }
 
-    /// Removes what other programs have added to the table, and replaces the rules that they wrote.
-    pub(crate) async fn repair(firewall: &mut Firewall) -> Result<(), NetlinkError> {
+    /// Repairs the changes that [`Self::observe`] does not report: additions to the table, and
+    /// rules that another program has rewritten with their comments.
+    pub(crate) async fn repair(
+        firewall: &mut Firewall,
+        host: &mut Connection,
+    ) -> Result<(), NetlinkError> {
         let gateway = Self::read(firewall).await?;
-        if gateway.masquerades.is_empty() { Ok(()) } else { gateway.apply(firewall).await }
+        if !gateway.masquerades.is_empty() && gateway.apply(firewall).await? {
+            tracing::warn!("rewrote table `inet weft`, which another program had changed");
+            let pools: Vec<_> = gateway.masquerades.iter().map(|(_, pool)| *pool).collect();
+            firewall.forget_unmasqueraded(host, &pools).await;
+            firewall.redirect_flows(host, &gateway.ports.iter().map(|it| it.1).collect()).await;
+        }
+        Ok(())
+    }
+
+    /// Sets the rules for foreign traffic. If they are installed, other differences are left to the
+    /// scan, which reports them.
+    pub(crate) async fn restrict(
+        firewall: &mut Firewall,
+        foreign: ForeignTraffic,
+    ) -> Result<(), NetlinkError> {
+        let comments = comments(firewall, foreign::CHAIN).await?;
+        if foreign == ForeignTraffic::decode(comments.iter().map(String::as_str)) {
+            return Ok(());
+        }
+        Self { foreign, ..Self::read(firewall).await? }.apply(firewall).await.map(drop)
     }
 
     /// Adds the rules of these egress links. Returns the pools whose masquerade rule was missing.
@@ -141,7 +175,7 @@ impl Gateway {
             let is_new = |pool: &&_| gateway.masquerades.insert((host_link.clone(), **pool));
             added.extend(pools.iter().filter(is_new));
         }
-        gateway.apply(firewall).await.map(|()| added)
+        gateway.apply(firewall).await.map(|_| added)
     }
 
     /// Removes the rules of an egress link. The last link takes the whole table with it.
@@ -154,7 +188,7 @@ impl Gateway {
         if gateway.masquerades.is_empty() {
             gateway.ports.clear();
         }
-        gateway.apply(firewall).await
+        gateway.apply(firewall).await.map(drop)
     }
 
     /// Gives these endpoints exactly these published ports.
@@ -183,8 +217,9 @@ impl Gateway {
         if self.masquerades.is_empty() && self.ports.is_empty() {
             return table;
         }
-        add_isolation(&mut table);
+        // This comes first, so that it also ends connections that began without it.
         self.foreign.add_to(&mut table);
+        add_isolation(&mut table);
         add_marking(&mut table);
         table.base_chain(POSTROUTING, Hook::nat(POSTROUTING_HOOK, 100));
         pool_index::add(&mut table, &self.masquerades);
@@ -201,6 +236,19 @@ impl Gateway {
         }
         table
     }
+}
+
+async fn comments(firewall: &mut Firewall, chain: &str) -> Result<Vec<String>, NetlinkError> {
+    let chain = ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: chain.to_owned() };
+    Ok(firewall.rules(&chain).await?.into_iter().filter_map(|rule| rule.comment).collect())
+}
+
+fn decode_masquerades<'a>(comments: impl Iterator<Item = &'a str>) -> Masquerades {
+    let masquerades = comments.filter_map(|comment| {
+        let (link, pool) = comment.strip_prefix("weft ")?.split_once(' ')?;
+        Some((link.to_owned(), pool.parse().ok()?))
+    });
+    masquerades.collect()
 }
 
 fn from(is: Is) -> Expressions {

@@ -65,20 +65,20 @@ pub(super) async fn read(
         return Ok(Arc::clone(listing));
     }
     firewall.listings.remove(table);
-    let mut listing = Arc::default();
+    let mut last = None;
     for _ in 0..LISTINGS_MAX {
-        listing = Arc::new(list(firewall, table).await?);
+        last = list(firewall, table).await?.map(Arc::new);
         let after = generation(firewall).await?;
-        if std::mem::replace(&mut before, after) == after {
+        let is_stable = std::mem::replace(&mut before, after) == after;
+        if let Some(listing) = last.as_ref().filter(|_| is_stable) {
             // A table vanishes with its owner, and a chain with its link, without a commit.
             if listing.flags.is_none_or(|flags| flags == 0 && table.family != Family::Netdev) {
-                let entry = (after, Instant::now(), Arc::clone(&listing));
-                firewall.listings.insert(table.clone(), entry);
+                firewall.listings.insert(table.clone(), (after, Instant::now(), listing.clone()));
             }
             break;
         }
     }
-    Ok(listing)
+    last.ok_or_else(|| NetlinkError::Overrun { doing: format!("list table `{table}`") })
 }
 
 async fn generation(firewall: &mut Firewall) -> Result<u32, NetlinkError> {
@@ -89,12 +89,16 @@ async fn generation(firewall: &mut Firewall) -> Result<u32, NetlinkError> {
     found.ok_or_else(|| NetlinkError::Overrun { doing: doing() })
 }
 
-async fn list(firewall: &mut Firewall, table: &TableId) -> Result<InstalledTable, NetlinkError> {
+/// `None` if a commit to another table made the kernel skip a chain.
+async fn list(
+    firewall: &mut Firewall,
+    table: &TableId,
+) -> Result<Option<InstalledTable>, NetlinkError> {
     let found = dump(firewall, Verb::GetTable, table, Attributes::default()).await?;
     let flags = found.first().map(|message| message.number(2).unwrap_or(0));
     let mut installed = InstalledTable { flags, ..InstalledTable::default() };
     if flags != Some(0) {
-        return Ok(installed);
+        return Ok(Some(installed));
     }
     for chain in dump(firewall, Verb::GetChain, table, table.attribute()).await? {
         let found =
@@ -103,11 +107,11 @@ async fn list(firewall: &mut Firewall, table: &TableId) -> Result<InstalledTable
     }
     for message in dump(firewall, Verb::GetRule, table, table.attribute()).await? {
         let chain = message.text(2).and_then(|name| installed.chains.get_mut(name));
-        if let Some((chain, handle)) = chain.zip(message.attribute(3).and_then(rule::handle)) {
-            let data = message.attribute(7).unwrap_or_default();
-            let (comment, tag) = (rule::comment(data).unwrap_or_default(), rule::tag(data));
-            chain.rules.push(InstalledRule { handle, comment, tag });
-        }
+        let handle = message.attribute(3).and_then(rule::handle);
+        let Some((chain, handle)) = chain.zip(handle) else { return Ok(None) };
+        let data = message.attribute(7).unwrap_or_default();
+        let (comment, tag) = (rule::comment(data).unwrap_or_default(), rule::tag(data));
+        chain.rules.push(InstalledRule { handle, comment, tag });
     }
     for message in dump(firewall, Verb::GetSet, table, table.attribute()).await? {
         let Some((name, mut set)) = message.text(2).zip(Set::decode(&message)) else { continue };
@@ -122,7 +126,7 @@ async fn list(firewall: &mut Firewall, table: &TableId) -> Result<InstalledTable
         }
         installed.sets.insert(name.to_owned(), set);
     }
-    Ok(installed)
+    Ok(Some(installed))
 }
 
 /// Lists the encoded elements of a set. A missing set has none.

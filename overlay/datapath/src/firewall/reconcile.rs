@@ -1,8 +1,8 @@
 //! Makes an installed table equal to its desired value (ADR 66).
 //!
 //! An update leaves equal chains, rules and elements in place, because a packet can miss a base
-//! chain that a transaction replaces (ADR 63). It also adds rules before it deletes any, in case it
-//! is too large for one transaction.
+//! chain that a transaction replaces (ADR 63). It adds a chain's rules before it deletes any, in
+//! case it is too large for one transaction.
 
 use weft_collections::SortedMap;
 
@@ -36,28 +36,37 @@ pub(super) async fn reconcile(
         }
         firewall.listings.remove(&table.id);
     }
-    let differs = recreate(firewall, table).await?;
-    if let Some(error) = refusal {
-        tracing::warn!(%error, "recreated an nftables table, because its update was refused");
+    let Some(error) = refusal else { return recreate(firewall, table).await };
+    let changes = [Vec::from(removal(&table.id)), creation(table)].concat();
+    // Another refusal must not leave a part of the table.
+    if !firewall.is_atomic(&changes) {
+        return Err(error);
     }
-    Ok(differs)
+    firewall.transact(&doing(table), changes).await?;
+    tracing::warn!(%error, "recreated an nftables table, because its update was refused");
+    Ok(true)
 }
 
 /// Replaces a table, which resets its counters. Returns `false` if the table is neither desired nor
 /// installed.
 pub(super) async fn recreate(firewall: &mut Firewall, table: &Table) -> Result<bool, NetlinkError> {
-    const OWNER: u32 = 2;
-    let (id, mut changes) = (&table.id, Vec::new());
-    if installed::read(firewall, id).await?.flags.is_some() {
-        changes.extend(removal(id));
+    let mut changes = Vec::new();
+    if installed::read(firewall, &table.id).await?.flags.is_some() {
+        changes.extend(removal(&table.id));
     }
     if !table.chains.is_empty() {
-        let flags = id.attribute().number(2, if table.is_owned { OWNER } else { 0 });
-        changes.push(NftMessage::creating(Verb::NewTable, id.family, flags));
-        changes.extend(updates(table, &InstalledTable::default()));
+        changes.extend(creation(table));
     }
     let differs = !changes.is_empty();
     firewall.transact(&doing(table), changes).await.map(|()| differs)
+}
+
+fn creation(table: &Table) -> Vec<Change> {
+    const OWNER: u32 = 2;
+    let flags = table.id.attribute().number(2, if table.is_owned { OWNER } else { 0 });
+    let mut changes = vec![NftMessage::creating(Verb::NewTable, table.id.family, flags)];
+    changes.extend(updates(table, &InstalledTable::default()));
+    changes
 }
 
 /// Deletes a table. Adding it first avoids an error if another program has just deleted it.

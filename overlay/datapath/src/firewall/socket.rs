@@ -28,6 +28,16 @@ impl Firewall {
         self.socket.port_id()
     }
 
+    /// The other half of the send buffer is for the changes that must stay with their predecessor.
+    const fn transaction_max(&self) -> usize {
+        self.socket.send_buffer() / 2
+    }
+
+    /// Whether [`Self::transact`] commits these changes together.
+    pub(super) fn is_atomic(&self, changes: &[Change]) -> bool {
+        changes.iter().map(|(message, _)| length(message)).sum::<usize>() <= self.transaction_max()
+    }
+
     /// Applies changes in order: `nft -f`. They take several transactions only if they exceed the
     /// send buffer, which an agent in a user namespace cannot enlarge.
     pub(super) async fn transact(
@@ -35,16 +45,14 @@ impl Firewall {
         doing: &str,
         changes: Vec<Change>,
     ) -> Result<(), NetlinkError> {
-        const NETLINK_HEADER: usize = 16;
         let (mut transaction, mut size) = (Vec::new(), 0);
         for (message, flags) in changes {
-            size += NETLINK_HEADER + message.buffer_len();
+            size += length(&message);
             // A rule's own set needs the rule, and a changed element needs its new value.
             let needs_next = message.text(2).is_some_and(|set| set.starts_with("__"))
                 || message.message_type() == Verb::DelElement.kind();
             transaction.push((message, flags));
-            // The other half of the buffer is for the changes that must follow.
-            if size > self.socket.send_buffer() / 2 && !needs_next {
+            if size > self.transaction_max() && !needs_next {
                 self.commit(doing, std::mem::take(&mut transaction)).await?;
                 size = 0;
             }
@@ -88,4 +96,9 @@ impl Firewall {
             None => Ok(()),
         }
     }
+}
+
+fn length(message: &NftMessage) -> usize {
+    const NETLINK_HEADER: usize = 16;
+    NETLINK_HEADER + message.buffer_len()
 }

@@ -22,9 +22,8 @@ use super::rule::{self, ChainId};
 use super::table::{Hook, Table};
 use super::untracked::{has_legacy_rules, is_ours};
 use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
-use crate::filters::GATEWAY_BRIDGE;
 use crate::kernel::error::{NetlinkError, Tolerate};
-use crate::kernel::identifiers::CONNECTION_MARK;
+use crate::kernel::identifiers::{CONNECTION_MARK, GATEWAY_BRIDGE};
 use crate::kernel::message::{messages, subscribe};
 use crate::kernel::namespace::Namespace;
 

@@ -39,3 +39,5 @@ pub(crate) const POOL_METRIC: u32 = u32::MAX - 1;
 /// The link group of both ends of a transit veth ("ws" in ASCII). A transit veth carries fast path
 /// packets between a network's namespace and the host's.
 pub const TRANSIT_GROUP: u32 = 0x7773;
+/// The bridge through which Docker provides egress and published ports.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";

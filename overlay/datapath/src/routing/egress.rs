@@ -337,7 +337,7 @@ pub(crate) async fn remove(
         ours(outer)?;
     }
     let mut pools: BTreeSet<IpNetwork> = pools.iter().copied().collect();
-    let masqueraded = Gateway::read(firewall).await?.masquerades.into_iter();
+    let masqueraded = Gateway::masquerades(firewall).await?.into_iter();
     pools.extend(masqueraded.filter(|(link, _)| link == host_link).map(|(_, pool)| pool));
     let routes = route::list(host).await?.into_iter().filter(|entry| entry.table == TABLE);
     let of_link = |entry: &Entry| outer.as_ref().is_some_and(|outer| outer.index == entry.link);

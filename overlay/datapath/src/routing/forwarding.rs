@@ -36,6 +36,24 @@ fn write(host: &Namespace, key: &str, value: &str) -> Result<(), NetlinkError> {
     sysctl::write_all(host, &[(key.to_owned(), value)])
 }
 
+/// Changes a family's sysctl from `from` to `to`, and restores the settings that the kernel
+/// overwrites then: each interface on which the administrator has enabled forwarding keeps the
+/// value 1.
+fn switch(host: &Namespace, at: usize, (from, to): (&str, &str)) -> Result<(), NetlinkError> {
+    const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
+    let family = ["ipv4", "ipv6"][at];
+    let routed = interfaces_with(host, family, "forwarding")?;
+    let redirects = sysctl::read(host, REDIRECTS)?.filter(|_| to == OFF);
+    // Read the value last, because Docker may have enabled forwarding meanwhile.
+    if sysctl::read(host, KEYS[at])?.as_deref() != Some(from) {
+        return Ok(());
+    }
+    let mut settings = vec![(KEYS[at].to_owned(), to)];
+    settings.extend(routed.iter().map(|name| (format!("{family}/conf/{name}/forwarding"), "1")));
+    settings.extend(redirects.as_deref().map(|value| (REDIRECTS.to_owned(), value)));
+    sysctl::write_all(host, &settings)
+}
+
 pub(crate) fn is_enabled(host: &Namespace, families: [bool; 2]) -> Result<bool, NetlinkError> {
     Ok(with_value(host, families, OFF)? == [false; 2])
 }
@@ -62,69 +80,67 @@ impl Forwarding {
         if off[1] {
             // With forwarding on, interfaces ignore router advertisements unless `accept_ra` is 2.
             // The host would then lose its default route minutes later.
-            for name in interfaces_accepting_ra(host)? {
+            for name in interfaces_with(host, "ipv6", "accept_ra")? {
                 write(host, &format!("ipv6/conf/{name}/accept_ra"), "2")?;
             }
         }
-        // Read the values again, because Docker may have enabled forwarding meanwhile.
-        let off = KEYS.into_iter().zip(with_value(host, off, OFF)?).filter(|(_, is_off)| *is_off);
-        off.into_iter().try_for_each(|(key, _)| write(host, key, FOR_WEFT))
+        (0..2).filter(|at| off[*at]).try_for_each(|at| switch(host, at, (OFF, FOR_WEFT)))
     }
 
     /// On a Docker host, drops foreign traffic in the address families that only Weft forwards.
     pub(crate) async fn restrict(&self, sockets: &mut Connections) -> Result<(), NetlinkError> {
-        let gateway = Gateway::read(sockets.outside().await?.1).await?;
-        if gateway.masquerades.is_empty() {
+        let masquerades = Gateway::masquerades(sockets.outside().await?.1).await?;
+        if masquerades.is_empty() {
             return Ok(());
         }
-        let needed = families(gateway.masquerades.iter().map(|(_, pool)| *pool));
+        let needed = families(masquerades.iter().map(|(_, pool)| *pool));
         let off = with_value(&sockets.host, needed, OFF)?;
         let own = with_value(&sockets.host, [true; 2], FOR_WEFT)?;
         let dropped = [off[0] || own[0], off[1] || own[1]];
-        let (host, firewall) = sockets.outside().await?;
         // An unreadable path counts as a socket.
         let has_socket = |path: &PathBuf| path.try_exists().unwrap_or(true);
         let is_restricted = dropped != [false; 2]
             && (self.engine_socket.as_ref().is_some_and(has_socket)
-                || link::find(host, "docker0").await?.is_some());
+                || link::find(sockets.host().await?, "docker0").await?.is_some());
         let mut foreign = ForeignTraffic::default();
         if is_restricted {
-            foreign = ForeignTraffic::dropped(dropped, &link::list(host).await?);
+            let routed = dropped[0].then(|| interfaces_with(&sockets.host, "ipv4", "forwarding"));
+            let routed = routed.transpose()?.unwrap_or_default();
+            foreign = ForeignTraffic::dropped(
+                dropped,
+                &link::list(sockets.host().await?).await?,
+                &routed,
+            );
         }
-        // Leave other differences to the scan, which reports them and deletes stale flows.
-        if foreign == gateway.foreign {
-            return Ok(());
-        }
-        Gateway { foreign, ..gateway }.apply(firewall).await
+        Gateway::restrict(sockets.outside().await?.1, foreign).await
     }
 
-    /// Disables the forwarding that Weft enabled, unless another egress link needs it. Call it
-    /// before the link's rules are removed, because they may be all that drops foreign traffic.
-    pub(crate) async fn release(sockets: &mut Connections, link: &str) -> Result<(), NetlinkError> {
-        const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
-        let gateway = Gateway::read(sockets.outside().await?.1).await?;
-        let others = gateway.masquerades.iter().filter(|(name, _)| name != link);
+    /// Disables the forwarding that Weft enabled, unless an egress link other than `leaving` needs
+    /// it. Call it before that link's rules are removed, because they may be all that drops foreign
+    /// traffic.
+    pub(crate) async fn release(
+        sockets: &mut Connections,
+        leaving: Option<&str>,
+    ) -> Result<(), NetlinkError> {
+        let masquerades = Gateway::masquerades(sockets.outside().await?.1).await?;
+        let others = masquerades.iter().filter(|(link, _)| Some(link.as_str()) != leaving);
         let unused = families(others.map(|(_, pool)| *pool)).map(|is_used| !is_used);
-        let host = &sockets.host;
-        let redirects = sysctl::read(host, REDIRECTS)?;
-        for (key, is_own) in KEYS.into_iter().zip(with_value(host, unused, FOR_WEFT)?) {
-            if is_own {
-                write(host, key, OFF)?;
-            }
-        }
-        // The kernel turns this setting on with that write, also on a hardened host.
-        redirects.map_or(Ok(()), |value| write(host, REDIRECTS, &value))
+        let own = with_value(&sockets.host, unused, FOR_WEFT)?;
+        (0..2).filter(|at| own[*at]).try_for_each(|at| switch(&sockets.host, at, (FOR_WEFT, OFF)))
     }
 }
 
-/// Interfaces with `accept_ra` 1.
-fn interfaces_accepting_ra(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
-    run_in(host, || {
-        let names = fs::read_dir("/proc/sys/net/ipv6/conf").into_iter().flatten().flatten();
-        let listens = |name: &String| {
-            let value = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"));
+/// The interfaces, including `default`, for which a setting is 1.
+fn interfaces_with(host: &Namespace, family: &str, key: &str) -> Result<Vec<String>, NetlinkError> {
+    let directory = format!("/proc/sys/net/{family}/conf");
+    let listed = run_in(host, || {
+        // An interface can vanish between the listing and the read.
+        let is_on = |name: &String| {
+            let value = fs::read_to_string(format!("{directory}/{name}/{key}"));
             name != "all" && value.is_ok_and(|value| value.trim() == "1")
         };
-        names.filter_map(|entry| entry.file_name().into_string().ok()).filter(listens).collect()
-    })
+        let entries = fs::read_dir(&directory)?.flatten();
+        Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(is_on).collect())
+    });
+    listed?.map_err(|error: std::io::Error| NetlinkError::io(format!("list `{directory}`"), error))
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, UdpSocket};
 
 use weft_tests::testbed::policy::Labelled;
-use weft_tests::testbed::{Sandbox, Testbed, eventually};
+use weft_tests::testbed::{Release, Sandbox, Testbed, Underlay, eventually};
 
 use super::fixture::{PORT, arrives, never_arrives, route_by_default, sh, stops, udp};
 
@@ -20,7 +20,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let mut testbed = Testbed::new(weft_tests::testbed::Underlay::V4).await;
+        let mut testbed = Testbed::new(Underlay::V4).await;
         testbed.add_host().await;
         testbed.add_host().await;
         weft_tests::callers::start(&mut testbed, 0, "local");
@@ -37,7 +37,8 @@ impl Fixture {
             "sysctl -qw net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0
              ip link add br-lan up type bridge
              ip link add lan up master br-lan type veth peer eth0 netns {}
-             ip address add 192.168.77.1/24 dev br-lan; ip address add fd00:77::1/64 dev br-lan nodad",
+             ip address add 192.168.77.1/24 dev br-lan
+             ip address add fd00:77::1/64 dev br-lan nodad",
             server.text()
         );
         sh(&host.namespace, &lan);
@@ -75,10 +76,15 @@ fn configure(number: u8) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lan_stays_closed_from_the_first_network_until_after_the_last() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
     let _container = fixture.start_container().await;
     never_arrives(&fixture.sender, &server(), &fixture.receiver).await;
-    fixture.sh("nft flush ruleset");
+    // A flow that gets a reply while the rules are missing ends with their repair.
+    fixture.testbed.hosts[0].freeze();
+    fixture.sh("nft 'flush ruleset; table inet own { chain c { ct state new; }; }'");
+    arrives(&fixture.sender, &server(), &fixture.receiver).await;
+    arrives(&fixture.receiver, &fixture.testbed.hosts[1].addresses(), &fixture.sender).await;
+    fixture.testbed.hosts[0].thaw();
     stops(&fixture.sender, &server(), &fixture.receiver).await;
 
     // Frames that the host only bridges pass the same hook.
@@ -128,4 +134,40 @@ async fn an_administrator_can_enable_forwarding_before_and_after_weft() {
         async || (!fixture.sh("nft list tables").contains("inet weft\n")).then_some(());
     eventually("Weft's table is removed", is_removed).await;
     arrives(&fixture.sender, &server(), &fixture.receiver).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarding_on_single_interfaces_outlasts_wefts_networks() {
+    let fixture = Fixture::new().await;
+    fixture.sh("sysctl -qw net.ipv4.conf.eth0.forwarding=1");
+    let _container = fixture.start_container().await;
+    let (host, neighbour) = (&fixture.testbed.hosts[0], [fixture.testbed.hosts[1].address()]);
+    for is_removed in [false, true] {
+        if is_removed {
+            host.weft(&["detach", "web"]).done();
+            host.weft(&["network", "rm", "blue"]).done();
+            let is_off = async || (fixture.sh(SYSCTLS) == "0\n0\n").then_some(());
+            eventually("forwarding is off", is_off).await;
+        }
+        arrives(&fixture.sender, &server()[..1], &fixture.receiver).await;
+        never_arrives(&fixture.receiver, &neighbour, &fixture.sender).await;
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rollback_leaves_no_rule_that_blocks_a_router() {
+        let mut fixture = Fixture::new().await;
+        let container = fixture.start_container().await;
+        let host = &mut fixture.testbed.hosts[0];
+        host.stop();
+        host.install(&Release::Last.binary());
+        host.start(&[]);
+        host.is_one_of(1).await;
+        fixture.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+        arrives(&fixture.sender, &server(), &fixture.receiver).await;
+        container.sandbox.reaches(&server()).await;
+    }
 }

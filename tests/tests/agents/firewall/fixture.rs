@@ -31,6 +31,7 @@ impl Fixture {
         testbed.add_host().await;
         let blue = container(&testbed, "blue", ["10.61.0.0/24", "fd00:61::/64"]).await;
         let green = container(&testbed, "green", ["10.62.0.0/24", "fd00:62::/64"]).await;
+        assert!(!testbed.hosts[0].log().contains("recreated an nftables table"));
         Self { blue, green, testbed }
     }
 

@@ -9,7 +9,7 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_tests::callers::{plugins, start_again};
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{PATIENCE, Testbed, eventually, eventually_within, knows};
+use weft_tests::testbed::{PATIENCE, Sandbox, Testbed, eventually, eventually_within, knows};
 
 use super::fixture::sh;
 use crate::docker_engine_calls::engine::{Engine, NetworkSpec, Version};
@@ -55,6 +55,7 @@ struct Fixture {
     namespaces: [Namespace; 3],
     web: Labelled,
     _others: [Labelled; 2],
+    _sandbox: Sandbox,
     _server: Reporter,
     testbed: Testbed,
 }
@@ -77,16 +78,20 @@ impl Fixture {
             (testbed.container(0, "web", "blue"), testbed.container(1, "c", "solo"));
         let backend = testbed.container(1, "db", "solo");
         host.weft(&["service", "create", "db", "--network", "solo"]).done();
-        let (mut engine, sandbox) = (Engine::start(Version::V28, callers.remove(0)), &web.sandbox);
+        let mut engine = Engine::start(Version::V28, callers.remove(0));
+        let sandbox = testbed.sandbox("docker");
         engine.sandbox = Some(sandbox.text().to_owned());
         let spec = NetworkSpec { options: json!({"gateway": "weft"}), ..NetworkSpec::default() };
-        engine.program_external(&engine.run(&engine.create("green", &spec), "", &json!({})));
+        let endpoint = engine.run(&engine.create("green", &spec), "", &json!({}));
+        let link = endpoint.joined["InterfaceName"]["SrcName"].as_str().expect("a link");
+        host.run("ip", &["link", "set", link, "up", "netns", sandbox.text()]);
+        engine.program_external(&endpoint);
         let pin = host.run_dir().join("netns").join(weft_overlay::names::namespace(blue.id));
         let namespaces =
             [client.namespace().try_clone(), Namespace::open(pin), host.namespace.try_clone()];
         let (namespaces, _server) =
             (namespaces.map(Result::unwrap), Reporter::start(web.namespace(), "web", 80));
-        Self { namespaces, web, _others: [client, backend], _server, testbed }
+        Self { namespaces, web, _others: [client, backend], _sandbox: sandbox, _server, testbed }
     }
 
     /// Lists a table's chains and sets in alphabetical order.

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::filters::GATEWAY_BRIDGE;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
+use crate::kernel::identifiers::GATEWAY_BRIDGE;
 use crate::kernel::namespace::Namespace;
 use crate::kernel::{address, link, route};
 

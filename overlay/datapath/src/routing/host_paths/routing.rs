@@ -6,9 +6,9 @@ use ipnetwork::IpNetwork;
 use netlink_packet_route::rule::RuleAction;
 
 use super::{EgressUse, INTERNET, middle, pools};
-use crate::filters::GATEWAY_BRIDGE;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
+use crate::kernel::identifiers::GATEWAY_BRIDGE;
 use crate::kernel::identifiers::{EGRESS_GROUP, MARK, RULE_PRIORITY, TRANSIT_GROUP};
 use crate::kernel::link;
 use crate::kernel::namespace::Namespace;
