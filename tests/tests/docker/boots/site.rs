@@ -54,7 +54,8 @@ pub(super) struct Site {
 impl Site {
     /// Boots the hosts. Weft is installed, but has never run.
     pub(super) async fn new() -> Self {
-        let machines = Machines::boot_with_agents(2, "28").await;
+        let engine = std::env::var("WEFT_HOSTS_ENGINE").unwrap_or("26".to_owned());
+        let machines = Machines::boot_with_agents(2, &engine).await;
         let lan = machines.testbed.sandbox("lan");
         let site = Self { machines, lan, addresses: ADDRESSES, uplink: "eth0" };
         serve(&Namespace::open(site.lan.path()).expect("the LAN's namespace"));
