@@ -11,7 +11,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits, Pools, StartUp};
+use weft_agent_client::config::{Config, Limits, MetricsAt, Pools, StartUp};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -125,7 +125,14 @@ impl App {
         let plugin_server =
             config.docker.as_ref().map(|docker| PluginServer::bind(&docker.socket)).transpose()?;
         let metrics = match &config.metrics {
-            Some(at) => Some(MetricsServer::bind(at).await?),
+            Some(at) => Some(match (MetricsServer::bind(at).await, at) {
+                // Containers must not wait for the metrics address, which may never arrive.
+                (Err(cause), MetricsAt::Address(at)) if startup::is_booting_member(&config)? => {
+                    tracing::warn!(%cause, "starting without metrics; retrying");
+                    MetricsServer::Unbound(*at)
+                }
+                (bound, _) => bound?,
+            }),
             None => None,
         };
         let runtime = describe(&config);

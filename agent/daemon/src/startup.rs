@@ -12,7 +12,7 @@ use sd_notify::NotifyState;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{
-    AdvertiseError, Config, ConfigError, Host, Layer, MetricsAt, Sources, SystemHost, is_node_name,
+    AdvertiseError, Config, ConfigError, Host, Layer, Sources, SystemHost, is_node_name,
 };
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{RuntimeInfo, WaitNotice};
@@ -178,17 +178,13 @@ pub async fn wait(sources: &Sources, stop: &CancellationToken) -> Result<Option<
 }
 
 async fn is_unobstructed(config: &Config) -> bool {
-    !SystemHost::lacks_address(config.local_address)
-        && bind_gossip(config).await.is_ok()
-        && try_metrics(config).await.is_ok()
+    !SystemHost::lacks_address(config.local_address) && bind_gossip(config).await.is_ok()
 }
 
-async fn try_metrics(config: &Config) -> Result<(), Failure> {
-    let Some(MetricsAt::Address(at)) = &config.metrics else { return Ok(()) };
-    TcpListener::bind(at).await.map(drop).map_err(|error| {
-        Failure::failed(format!("cannot bind the metrics address `{at}`: {error}"))
-            .with_hint("choose another address with `metrics`, and restart the agent")
-    })
+/// Returns whether this is a member's first start after a boot. The state file must be closed.
+pub(crate) fn is_booting_member(config: &Config) -> Result<bool, Failure> {
+    let is_boot = RuntimeInfo::read(&config.socket).is_none();
+    Ok(is_boot && Membership::read(&config.data_dir, Store::open)?.is_some())
 }
 
 pub(crate) async fn bind_gossip(config: &Config) -> Result<(UdpSocket, TcpListener), Failure> {
@@ -236,8 +232,7 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
     if host.membership.as_ref().is_none_or(|stored| stored.address != config.advertise_addr()) {
         return Ok(Attempt::Start(config));
     }
-    // The state has no `local_address` and no `metrics`. Except at boot, they may have just been
-    // edited.
+    // The state has no `local_address`. Except at boot, it may have just been edited.
     let address = config.local_address;
     if SystemHost::lacks_address(address) {
         if host.expects_address {
@@ -245,9 +240,6 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
         } else if !is_boot && address != config.advertise {
             return Err(missing_address(address));
         }
-    }
-    if is_boot && let Err(cause) = try_metrics(&config).await {
-        return Ok(Attempt::Wait(cause));
     }
     Ok(match bind_gossip(&config).await {
         Ok(_) => Attempt::Start(config),

@@ -37,6 +37,8 @@ const READ_MAX: Duration = Duration::from_secs(10);
 pub(crate) enum MetricsServer {
     /// A TCP listener.
     Address(TcpListener, SocketAddr),
+    /// An address that was unavailable when the agent started.
+    Unbound(SocketAddr),
     /// A Unix socket.
     Socket(Listening),
 }
@@ -63,21 +65,34 @@ impl MetricsServer {
     /// Serves until `stop`.
     pub(crate) async fn run(self, diagnostics: Arc<Diagnostics>, stop: CancellationToken) {
         let router = router(diagnostics);
-        match self {
-            Self::Address(listener, at) => {
-                tracing::info!(%at, "metrics ready");
-                let serve = |(stream, _)| Some(answer(stream, router.clone(), stop.clone()));
-                let at = at.to_string();
-                let accept = |context: &mut std::task::Context<'_>| listener.poll_accept(context);
-                drop(serve_each(&at, accept, BOUNDS, &stop, serve).await);
-            }
+        let (listener, at) = match self {
+            Self::Address(listener, at) => (listener, at),
+            Self::Unbound(at) => match stop.run_until_cancelled(bind_when_available(at)).await {
+                Some(listener) => (listener, at),
+                None => return,
+            },
             Self::Socket(listening) => {
                 tracing::info!(socket = %listening.path().display(), "metrics ready");
                 let each_stop = stop.clone();
                 let serve = move |stream| Some(answer(stream, router.clone(), each_stop.clone()));
                 listening.run(BOUNDS, stop, serve).await;
+                return;
             }
+        };
+        tracing::info!(%at, "metrics ready");
+        let serve = |(stream, _)| Some(answer(stream, router.clone(), stop.clone()));
+        let at = at.to_string();
+        let accept = |context: &mut std::task::Context<'_>| listener.poll_accept(context);
+        drop(serve_each(&at, accept, BOUNDS, &stop, serve).await);
+    }
+}
+
+async fn bind_when_available(at: SocketAddr) -> TcpListener {
+    loop {
+        if let Ok(listener) = TcpListener::bind(at).await {
+            return listener;
         }
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
