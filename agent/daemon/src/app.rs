@@ -127,7 +127,7 @@ impl App {
         let metrics = match &config.metrics {
             Some(at) => Some(match (MetricsServer::bind(at).await, at) {
                 // Containers must not wait for the metrics address, which may never arrive.
-                (Err(cause), MetricsAt::Address(at)) if startup::is_booting_member(&config)? => {
+                (Err(cause), MetricsAt::Address(at)) if startup::is_member(&config)? => {
                     tracing::warn!(%cause, "starting without metrics; retrying");
                     MetricsServer::Unbound(*at)
                 }

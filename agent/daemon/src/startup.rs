@@ -181,10 +181,9 @@ async fn is_unobstructed(config: &Config) -> bool {
     !SystemHost::lacks_address(config.local_address) && bind_gossip(config).await.is_ok()
 }
 
-/// Returns whether this is a member's first start after a boot. The state file must be closed.
-pub(crate) fn is_booting_member(config: &Config) -> Result<bool, Failure> {
-    let is_boot = RuntimeInfo::read(&config.socket).is_none();
-    Ok(is_boot && Membership::read(&config.data_dir, Store::open)?.is_some())
+/// Returns whether the node is in a cluster. The state file must be closed.
+pub(crate) fn is_member(config: &Config) -> Result<bool, Failure> {
+    Ok(Membership::read(&config.data_dir, Store::open)?.is_some())
 }
 
 pub(crate) async fn bind_gossip(config: &Config) -> Result<(UdpSocket, TcpListener), Failure> {

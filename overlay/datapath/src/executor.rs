@@ -15,6 +15,7 @@ mod peer_counters;
 mod programs;
 mod repair;
 mod tunnels;
+mod wireguard_source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
 use self::host_access::HostAccess;
 use self::netfilter::Netfilter;
+use self::wireguard_source::WireguardSource;
 pub use crate::bpf::desired::DesiredServices;
 use crate::connections::{Connections, ignore_missing_namespace};
 pub use crate::filters::{BalancerStatus, PolicyStatus};
@@ -77,6 +79,7 @@ pub struct Executor {
     netfilter: Netfilter,
     access: HostAccess,
     forwarding: Forwarding,
+    wireguard_source: WireguardSource,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
 }
@@ -106,6 +109,7 @@ impl Executor {
             netfilter: Netfilter::default(),
             access: HostAccess::default(),
             forwarding: Forwarding::default(),
+            wireguard_source: WireguardSource::default(),
             counts: peer_counters::Counts::default(),
             precedence: Default::default(),
         })
@@ -212,6 +216,7 @@ impl Executor {
             KernelOp::EnsureNamespace { name } => self.ensure_namespace(name).await,
             KernelOp::RemoveNamespace { name } => self.remove_namespace(name).await,
             KernelOp::EnsureWireguard { device, moved } => {
+                self.wireguard_source = WireguardSource::of(Some(device));
                 self.ensure_wireguard(device, moved).await
             }
             KernelOp::RemoveWireguard => self.remove_wireguard().await,
@@ -336,6 +341,7 @@ impl Executor {
     /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP
     /// port, because the kernel destroys a namespace asynchronously.
     async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
+        self.wireguard_source = WireguardSource::of(None);
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
             removed = link::remove(&mut place.connection, DEVICE).await;
@@ -492,6 +498,8 @@ impl Executor {
         let observed = self.read_all().await;
         match &observed {
             Ok(observed) => {
+                let device = observed.wireguard.as_ref().map(|there| &there.device);
+                self.wireguard_source = WireguardSource::of(device);
                 self.adapt_to_host().await;
                 self.flooding.verify(&mut self.connections, observed).await;
                 self.netfilter.verify(&mut self.connections, observed).await;

@@ -36,6 +36,7 @@ pub(crate) mod stale_flows;
 mod table;
 pub(crate) mod trace;
 mod untracked;
+pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;
 
@@ -98,7 +99,7 @@ impl Firewall {
 
 /// Whether an nftables notification is about a table that the reconciler repairs.
 pub(crate) fn affects_our_rules(body: &[u8]) -> bool {
-    let repaired = [TABLE, guard::TABLE, access::TABLE, untracked::TABLE];
+    let repaired = [TABLE, guard::TABLE, access::TABLE, untracked::TABLE, wireguard::TABLE];
     table_of(body).is_some_and(|table| repaired.contains(&table))
 }
 

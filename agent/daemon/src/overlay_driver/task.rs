@@ -236,9 +236,9 @@ impl OverlayTask {
             let restored = matches!(self.restore_state, RestoreState::Restored);
             let repairs = restored && !self.is_repair_paused;
             tokio::select! {
-                () = stop.cancelled() => return self.shut_down().await,
+                () = stop.cancelled() => return self.executor.shut_down().await,
                 request = self.requests.recv() => {
-                    let Some(first) = request else { return self.shut_down().await };
+                    let Some(first) = request else { return self.executor.shut_down().await };
                     self.round(first).await;
                 }
                 () = tokio::time::sleep_until(schedule.due().into()), if repairs => {
@@ -525,13 +525,6 @@ impl OverlayTask {
             self.journal.record((Severity::Error, Topic::Conflict), None, &subject, &said);
         }
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();
-    }
-
-    /// Turns off the eBPF fast path and the per-peer counters. The next agent may be another
-    /// release, which may not maintain them.
-    async fn shut_down(&mut self) {
-        self.executor.filters_mut().disable_fast_path();
-        self.executor.stop_counting().await;
     }
 }
 

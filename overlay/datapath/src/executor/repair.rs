@@ -12,6 +12,7 @@ use weft_planner::publish::PublishedPort;
 
 use super::Executor;
 use crate::firewall::gateway::Gateway;
+use crate::firewall::wireguard;
 use crate::kernel::error::NetlinkError;
 use crate::routing::egress;
 use crate::watch::Notification;
@@ -36,6 +37,17 @@ impl Executor {
     /// called. Links that this executor removes are reported too. Cancel safe.
     pub async fn notification(&mut self) -> Notification {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
+    }
+
+    /// Turns off what the next agent may not maintain, because it may be of another release.
+    #[doc(hidden)]
+    pub async fn shut_down(&mut self) {
+        self.filters.disable_fast_path();
+        self.stop_counting().await;
+        let removed = async { wireguard::remove(self.connections.outside().await?.1).await };
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "cannot remove the rule for WireGuard's source address");
+        }
     }
 
     /// Sets the path of the Docker Engine's socket. While it exists, forwarding that Weft has

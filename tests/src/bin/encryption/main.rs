@@ -88,6 +88,30 @@ async fn policies_agree_with_a_model() {
     weft_tests::policy_suite::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
 }
 
+/// Both hosts' routes prefer a second address, from which the peer accepts nothing.
+async fn packets_leave_from_the_advertised_address() {
+    for (underlay, family, others, route, flags) in [
+        (Underlay::V4, "ip", ["198.18.7.101", "198.18.7.102"], "198.18.7.0/25", ""),
+        (Underlay::V6, "ip6", ["fd00:77::1", "fd00:77::2"], "fd00:198:18:7::/80", " nodad"),
+    ] {
+        let testbed = Testbed::cluster_on(underlay, 2).await;
+        for (host, other) in testbed.hosts.iter().zip(others) {
+            let ip = |line: String| host.run("ip", &line.split(' ').collect::<Vec<_>>());
+            ip(format!("address add {other} dev eth0{flags}"));
+            ip(format!("route add {route} dev eth0 src {other}"));
+            let rule = format!("{family} saddr {{ {} }} meta l4proto udp drop", others.join(","));
+            let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
+            host.run("nft", &[&format!("table inet wall {{ {chain}; }}")]);
+        }
+        let network = encrypted(SECRET, &["10.81.0.0/24"]);
+        testbed.hosts[0].client.create_network(&network).await.expect("a network");
+        weft_tests::testbed::knows(&testbed.hosts[1].client, SECRET).await;
+        let pair = Pair::attach(&testbed, SECRET).await;
+        pair.talk().await;
+        pair.near.0.reaches_in_full(&pair.far(), 1300).await;
+    }
+}
+
 #[tokio::main]
 async fn main() -> ExitCode {
     let (flags, names): (Vec<_>, Vec<_>) =
@@ -100,6 +124,7 @@ async fn main() -> ExitCode {
         ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
         ("access", access::hosts_and_outside_clients_reach_a_container().boxed_local()),
         ("policy", policies_agree_with_a_model().boxed_local()),
+        ("source", packets_leave_from_the_advertised_address().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
     ];
     if has_flag("--set-clock") {

@@ -1,7 +1,7 @@
 //! Starts on a host that has changed or is not ready, and the source address of packets to peers.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{TcpStream, UdpSocket};
 
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{GOSSIP_PORT, Host, Testbed, Underlay, eventually};
@@ -80,6 +80,17 @@ async fn a_member_waits_for_its_port() {
     waits_for(host, "port `0.0.0.0:7950`").await;
     drop(port);
     host.is_one_of(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_runs_until_its_metrics_address_arrives() {
+    let mut testbed = Testbed::cluster(1).await;
+    let (host, address) = (&mut testbed.hosts[0], "198.18.7.101:9750");
+    host.stop();
+    start(host, &["--metrics", address]).await;
+    ip(host, "address add 198.18.7.101/24 dev eth0");
+    let connect = async || run_in(&host.namespace, || TcpStream::connect(address)).unwrap().ok();
+    eventually("the metrics port is open", connect).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
