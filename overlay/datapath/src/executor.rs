@@ -449,7 +449,7 @@ impl Executor {
             // The cleanup may have removed the last egress link. Report the original error.
             return ensured.and(Forwarding::release(&mut self.connections, None).await);
         }
-        self.forwarding.enable(&mut self.connections, &egress.pools).await
+        self.forwarding.enable(&mut self.connections, egress).await
     }
 
     /// Removes a link. A missing namespace counts as success, because its links were deleted with

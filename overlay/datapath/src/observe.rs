@@ -62,8 +62,7 @@ pub(crate) async fn host(
     let pools = routes.iter().filter(|entry| entry.table == TABLE).map(|entry| entry.route.to);
     let ruled = pools.filter(|pool| rules::is_complete(&present, *pool));
     let ruled = ruled.collect();
-    let families = forwarding::families(gateway.masquerades.iter().map(|(_, pool)| *pool));
-    let forwards = forwarding::is_enabled(namespace, families)?
+    let forwards = forwarding::is_enabled(namespace, &gateway.masquerades)?
         && sysctl::hold(namespace, &Vec::from_iter(settings))?;
     Ok(ObservedHost { links, handed, gateway, routes, ruled, forwards })
 }

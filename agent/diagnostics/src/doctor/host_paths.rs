@@ -22,6 +22,17 @@ pub fn misplaced_default_route(link: &str) -> Check {
     Check::fail("routing", detail, hint)
 }
 
+/// Reports that the host drops the packets for its containers that arrive on an interface.
+pub fn closed_uplink(link: &str) -> Check {
+    let detail = format!(
+        "interface `{link}` does not forward IPv4, so containers have no egress and no published \
+         ports"
+    );
+    let hint = "set the interface's `forwarding` to 1 in `/proc/sys/net/ipv4/conf`, and in the \
+                configuration of the program that turned it off";
+    Check::fail("routing", detail, hint)
+}
+
 /// Returns one warning for each routing rule.
 pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
     let mut rules = SortedMap::<_, SortedSet<String>>::new();

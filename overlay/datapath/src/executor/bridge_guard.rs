@@ -51,6 +51,7 @@ impl Executor {
     /// Undoes [`Self::keep_bridge_guard`]. The firewall rules stay while this host has networks.
     pub async fn release_bridge_guard(&mut self) {
         self.netfilter.standing_guard = None;
+        self.netfilter.is_guard_released = true;
         if let Err(error) = self.netfilter.remove_unused_bridge_guard(&mut self.connections).await {
             tracing::warn!(%error, "could not remove the table `weft-guard`");
         }
@@ -65,9 +66,13 @@ impl Netfilter {
     ) {
         let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
         let in_use = || devices.find_map(|device| Target::of(&device.shape));
-        if let Some(target) = self.standing_guard.or_else(in_use)
-            && let Err(error) = self.ensure_bridge_guard(sockets, target).await
-        {
+        let restored = match self.standing_guard.or_else(in_use) {
+            Some(target) => self.ensure_bridge_guard(sockets, target).await,
+            // Until the agent has read the cluster's state, the table may still be needed.
+            None if !self.is_guard_released => Ok(()),
+            None => self.remove_unused_bridge_guard(sockets).await,
+        };
+        if let Err(error) = restored {
             tracing::warn!(%error, "cannot block bridged containers from the VXLAN port");
         }
     }

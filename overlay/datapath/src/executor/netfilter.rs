@@ -18,6 +18,7 @@ pub(super) struct Netfilter {
     /// while this host has no endpoint. `None` if the block is needed only while the host has
     /// networks.
     pub(super) standing_guard: Option<Target>,
+    pub(super) is_guard_released: bool,
     pub(super) removed: Option<RemovedHosts>,
     /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
@@ -74,7 +75,7 @@ impl Netfilter {
         Ok(())
     }
 
-    /// Restores conntrack exemption rules that were deleted.
+    /// Repairs the conntrack exemption, or removes one that a saved ruleset has brought back.
     pub(super) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
         let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
         let unencrypted =
@@ -82,6 +83,8 @@ impl Netfilter {
         if let Some(port) = unencrypted.map(|shape| shape.port) {
             let compared = self.restore_notrack(sockets, port).await;
             report(compared);
+        } else {
+            report(self.track_without_networks(sockets).await);
         }
     }
 

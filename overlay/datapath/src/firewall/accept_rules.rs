@@ -102,7 +102,11 @@ impl Firewall {
         let mut deletions = Vec::new();
         for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| is_ours(rule)) {
             let comment = rule.comment.as_deref().unwrap_or_default();
-            if !(start..end).contains(&index) || missing.remove(comment).is_none() {
+            // `nft` saves a restored rule without its comment, so it would stop being Weft's.
+            if rule.is_restored
+                || !(start..end).contains(&index)
+                || missing.remove(comment).is_none()
+            {
                 deletions.push(rule::delete_rule(&forward.id, rule.handle));
             }
         }

@@ -68,7 +68,7 @@ const MANGLE: i32 = -150;
 const BEFORE_ROUTING: i32 = 200;
 
 /// Each masqueraded pool with its egress link, which may no longer exist.
-type Masquerades = SortedSet<(String, IpNetwork)>;
+pub(crate) type Masquerades = SortedSet<(String, IpNetwork)>;
 
 /// Everything that determines the table. The rules' comments store these values, so that an agent
 /// of any release can continue with the table of its predecessor.

@@ -51,6 +51,8 @@ pub(crate) struct Chain {
 pub(crate) struct Rule {
     pub(crate) handle: u64,
     pub(crate) comment: Option<String>,
+    /// Whether `iptables-restore` has stored the comment as a match.
+    pub(crate) is_restored: bool,
     pub(crate) effect: Effect,
     /// The first value that the rule compares with, read as an interface name.
     pub(crate) link: Option<String>,
@@ -138,11 +140,11 @@ pub(super) fn drops(chain: &NftMessage) -> bool {
 fn decode_rule(message: &NftMessage) -> Option<Rule> {
     let expressions = message.attribute(4).unwrap_or_default();
     let data = |wanted| effect::expressions(expressions).find(|(name, _)| *name == wanted);
-    // `iptables-restore` stores a comment as a match.
     let restored = || find_text(data("comment")?.1, 3).map(str::to_owned);
     Some(Rule {
         handle: handle(message.attribute(3)?)?,
         comment: message.attribute(7).and_then(comment).or_else(restored),
+        is_restored: data("comment").is_some(),
         effect: Effect::of(expressions),
         link: data("cmp").and_then(|(_, data)| find_text(find(data, 3)?, 1)).map(str::to_owned),
     })

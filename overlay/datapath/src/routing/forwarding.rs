@@ -8,10 +8,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
+use weft_planner::op::Egress;
 
 use crate::connections::Connections;
 use crate::firewall::foreign::ForeignTraffic;
-use crate::firewall::gateway::Gateway;
+use crate::firewall::gateway::{Gateway, Masquerades};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::{link, sysctl};
@@ -22,7 +23,7 @@ const OFF: &str = "0";
 pub(super) const FOR_WEFT: &str = "2";
 
 /// Whether any of these pools is IPv4, and whether any is IPv6.
-pub(crate) fn families(pools: impl Iterator<Item = IpNetwork>) -> [bool; 2] {
+fn families(pools: impl Iterator<Item = IpNetwork>) -> [bool; 2] {
     pools.fold([false; 2], |[v4, v6], pool| [v4 || pool.is_ipv4(), v6 || pool.is_ipv6()])
 }
 
@@ -54,8 +55,26 @@ fn switch(host: &Namespace, at: usize, (from, to): (&str, &str)) -> Result<(), N
     sysctl::write_all(host, &settings)
 }
 
-pub(crate) fn is_enabled(host: &Namespace, families: [bool; 2]) -> Result<bool, NetlinkError> {
-    Ok(with_value(host, families, OFF)? == [false; 2])
+/// Only IPv4 depends on the setting of the interface on which a packet arrives.
+pub(crate) fn is_off_on(host: &Namespace, link: &str) -> Result<bool, NetlinkError> {
+    Ok(sysctl::read(host, &link_key(link))?.as_deref() == Some(OFF))
+}
+
+fn link_key(link: &str) -> String {
+    format!("ipv4/conf/{link}/forwarding")
+}
+
+/// Whether the host forwards for these egress links and their pools.
+pub(crate) fn is_enabled(
+    host: &Namespace,
+    masquerades: &Masquerades,
+) -> Result<bool, NetlinkError> {
+    for (link, _) in masquerades.iter().filter(|(_, pool)| pool.is_ipv4()) {
+        if is_off_on(host, link)? {
+            return Ok(false);
+        }
+    }
+    Ok(with_value(host, families(masquerades.iter().map(|(_, pool)| *pool)), OFF)? == [false; 2])
 }
 
 #[derive(Debug, Default)]
@@ -65,13 +84,17 @@ pub(crate) struct Forwarding {
 }
 
 impl Forwarding {
-    /// Enables forwarding for masqueraded pools.
+    /// Enables forwarding for an egress link whose rules are installed.
     pub(crate) async fn enable(
         &self,
         sockets: &mut Connections,
-        pools: &[IpNetwork],
+        egress: &Egress,
     ) -> Result<(), NetlinkError> {
-        let off = with_value(&sockets.host, families(pools.iter().copied()), OFF)?;
+        let needed = families(egress.pools.iter().copied());
+        let off = with_value(&sockets.host, needed, OFF)?;
+        if needed[0] && !off[0] && is_off_on(&sockets.host, &egress.host_link)? {
+            write(&sockets.host, &link_key(&egress.host_link), FOR_WEFT)?;
+        }
         if off == [false; 2] {
             return Ok(());
         }

@@ -1,5 +1,7 @@
 //! The administrator's firewall rules apply to Weft's traffic, and doctor names them.
 
+use weft_tests::testbed::eventually;
+
 use super::fixture::{Fixture, PORT, arrives, never_arrives, route_by_default, sh, stops, udp};
 
 /// Docker's chains, as engines before 28 create them.
@@ -25,6 +27,15 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
     stops(&sender, &lan, &appended).await;
 
     sh(host, "iptables-nft-save -t filter | iptables-nft-restore");
+    // `nft` omits the comments that `iptables-restore` has written.
+    eventually("nft can save Weft's rules", async || {
+        sh(host, "nft list chain ip filter FORWARD").find("comment \"weft from")
+    })
+    .await;
+    sh(
+        host,
+        "saved=$(nft list table ip filter); echo \"delete table ip filter; $saved\" | nft -f -",
+    );
     // A ruleset that was saved under release 0.3.0 has Weft's rules above the bans.
     let link = &fixture.blue.network;
     let saved = format!(
@@ -36,7 +47,7 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
     stops(&sender, &lan, &restored).await;
     arrives(&sender, &lan, &allowed).await;
     let rules = sh(host, "iptables-nft -S");
-    assert_eq!(rules.matches("weft from ").count(), 1, "{rules}");
+    assert_eq!(rules.matches("-i weft-").count(), 1, "{rules}");
     assert_eq!(fixture.problems(), [""; 0]);
 }
 

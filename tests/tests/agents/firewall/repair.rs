@@ -47,3 +47,30 @@ async fn egress_survives_a_firewall_that_overwrites_marks_and_checks_reverse_pat
     arrives(&udp(fixture.blue.sandbox.namespace(), "::", 0), &lan, &receiver).await;
     fixture.blue.sandbox.reaches(&lan).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarding_is_repaired_on_wefts_link_and_reported_on_the_uplink() {
+    let fixture = Fixture::new().await;
+    let (host, lan) = (fixture.host(), [fixture.lan().address()]);
+    sh(&host.namespace, &format!("sysctl -qw net.ipv4.conf.{}.forwarding=0", fixture.blue.network));
+    fixture.blue.sandbox.reaches(&lan).await;
+    sh(&host.namespace, "sysctl -qw net.ipv4.conf.eth0.forwarding=0");
+    fixture.blue.sandbox.reaches_none_of(&lan).await;
+    host.finds("routing", "interface `eth0` does not forward").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_ruleset_brings_back_no_table_of_a_removed_network() {
+    let fixture = Fixture::new().await;
+    let host = fixture.host();
+    let saved = fixture.testbed.path("saved.nft").display().to_string();
+    sh(&host.namespace, &format!("nft list ruleset >{saved}"));
+    for name in ["blue", "green"] {
+        host.weft(&["detach", name]).done();
+        host.weft(&["network", "rm", name]).done();
+    }
+    let is_empty = async || sh(&host.namespace, "nft list tables").is_empty().then_some(());
+    eventually("Weft's tables are removed", is_empty).await;
+    sh(&host.namespace, &format!("nft --file {saved}"));
+    eventually("the restored tables are removed", is_empty).await;
+}

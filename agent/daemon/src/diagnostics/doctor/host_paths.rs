@@ -16,8 +16,8 @@ use weft_datapath::firewall::{Handled, forward_policy};
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::host_paths::{
-    EgressUse, INTERNET, Outcome, Probe, check_routing, inspect_gateway, misplaced_default_route,
-    probe_firewall, probe_gateway,
+    EgressUse, INTERNET, Outcome, Probe, check_routing, closed_uplink, inspect_gateway,
+    misplaced_default_route, probe_firewall, probe_gateway,
 };
 use weft_datapath::routing::uplink;
 use weft_node::Node;
@@ -79,6 +79,9 @@ impl HostPaths {
             let mut checks = host_paths::routing(&check_routing(&host, &used).await?, networks);
             let misplaced = misplaced_default_route(&host).await?;
             checks.extend(misplaced.as_deref().map(host_paths::misplaced_default_route));
+            checks.extend(
+                closed_uplink(&host, &used).await?.as_deref().map(host_paths::closed_uplink),
+            );
             Ok(checks)
         };
         checks.extend(routing.await.unwrap_or_else(|error| retry("routing", error)));

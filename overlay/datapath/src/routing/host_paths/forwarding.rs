@@ -1,20 +1,34 @@
-//! Plans the probes between the host's own interfaces, which must not pass if only Weft needs
-//! forwarding.
+//! Checks the host's forwarding. Probes between the host's own interfaces must not pass if only
+//! Weft needs forwarding.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{Probe, Subject, middle};
+use super::{EgressUse, Probe, Subject, middle, pools};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{EGRESS_GROUP, TRANSIT_GROUP};
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::Namespace;
 use crate::kernel::{address, route, sysctl};
-use crate::routing::forwarding::FOR_WEFT;
+use crate::routing::forwarding::{FOR_WEFT, is_off_on};
 use crate::routing::uplink;
 
 /// The maximum number of interfaces that are probed in each address family.
 const INTERFACES_MAX: usize = 8;
+
+/// Returns the interface on which the replies to egress arrive, if it does not forward IPv4.
+///
+/// # Errors
+/// When a kernel query fails.
+pub async fn closed_uplink(
+    host: &Namespace,
+    used: &EgressUse,
+) -> Result<Option<String>, NetlinkError> {
+    let pools = pools(&mut Connection::open(host).await?, used).await?;
+    let outside = pools.into_iter().filter(|pool| pool.subnet.is_ipv4()).find_map(|it| it.outside);
+    let Some(name) = outside.map(|outside| outside.link.name) else { return Ok(None) };
+    Ok(is_off_on(host, &name)?.then_some(name))
+}
 
 /// Returns a probe for each pair of interfaces, in the families whose forwarding Weft enabled.
 /// `own` is the host's address on the underlay.
