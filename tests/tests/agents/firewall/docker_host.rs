@@ -1,6 +1,7 @@
 //! A Docker host forwards no traffic between its own interfaces because of Weft.
 
 use std::net::{IpAddr, UdpSocket};
+use std::os::unix::net::UnixListener;
 
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::{Release, Sandbox, Testbed, Underlay, eventually};
@@ -28,10 +29,8 @@ impl Fixture {
         testbed.hosts[0].client.init(&Default::default()).await.expect("init");
         let (host, neighbour) = (&testbed.hosts[0], &testbed.hosts[1]);
         // Under socket activation, the socket exists before the engine has started.
-        std::fs::create_dir_all(testbed.path("h1/docker")).unwrap();
-        drop(
-            std::os::unix::net::UnixListener::bind(testbed.path("h1/docker/docker.sock")).unwrap(),
-        );
+        std::fs::create_dir_all(testbed.path("h1/docker")).expect("a directory");
+        drop(UnixListener::bind(testbed.path("h1/docker/docker.sock")).expect("a socket"));
         let server = testbed.sandbox("server");
         let lan = format!(
             "sysctl -qw net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0
@@ -63,7 +62,7 @@ impl Fixture {
 }
 
 fn server() -> [IpAddr; 2] {
-    SERVER.map(|ip| ip.parse().unwrap())
+    SERVER.map(|ip| ip.parse().expect("an address"))
 }
 
 fn configure(number: u8) -> String {

@@ -89,15 +89,20 @@ impl Fixture {
         let pin = host.run_dir().join("netns").join(weft_overlay::names::namespace(blue.id));
         let namespaces =
             [client.namespace().try_clone(), Namespace::open(pin), host.namespace.try_clone()];
-        let (namespaces, _server) =
-            (namespaces.map(Result::unwrap), Reporter::start(web.namespace(), "web", 80));
+        let (namespaces, _server) = (
+            namespaces.map(|it| it.expect("a namespace")),
+            Reporter::start(web.namespace(), "web", 80),
+        );
         Self { namespaces, web, _others: [client, backend], _sandbox: sandbox, _server, testbed }
     }
 
     /// Lists a table's chains and sets in alphabetical order.
     fn list(&self, (place, table): (usize, &str), flag: &str) -> Vec<String> {
         let list = || Command::new("nft").args(["--stateless", flag, "list table", table]).output();
-        let listed = run_in(&self.namespaces[place], list).unwrap().unwrap().stdout;
+        let listed = run_in(&self.namespaces[place], list)
+            .expect("the namespace")
+            .expect("nft starts")
+            .stdout;
         let listed = String::from_utf8_lossy(&listed);
         let lines: Vec<_> = listed.lines().filter(|line| line.starts_with('\t')).collect();
         let mut objects: Vec<_> =
@@ -147,9 +152,11 @@ impl Fixture {
         let mut nft = Command::new("nft");
         nft.env("HOME", self.testbed.path("")).arg("--interactive");
         nft.stdin(Stdio::piped()).stdout(Stdio::null());
-        let owner = run_in(&self.namespaces[place], || nft.spawn()).unwrap().unwrap();
+        let owner = run_in(&self.namespaces[place], || nft.spawn())
+            .expect("the namespace")
+            .expect("nft starts");
         let lock = format!("delete table {table}; add table {table} {{ flags owner; }}");
-        writeln!(owner.stdin.as_ref().unwrap(), "{lock}").unwrap();
+        writeln!(owner.stdin.as_ref().expect("a pipe"), "{lock}").expect("nft reads commands");
         let is_locked = async || self.list((place, table), "-n").concat().find("flags owner");
         eventually("the table is locked", is_locked).await;
         owner
