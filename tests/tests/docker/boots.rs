@@ -22,7 +22,10 @@ async fn containers_come_up_and_the_host_forwards_as_without_weft() {
         without_weft.entry(profile).or_insert_with(|| {
             site.reboot(&Boot::without_weft(profile)).expect("a boot without Weft");
             let forwarding = site.forwarding(profile.is_router);
-            assert_eq!(forwarding.reaches_lan, [profile.is_router; 2], "without Weft: {profile:?}");
+            // Engines before 27 forward all IPv6 traffic once they have an IPv6 network.
+            let families = if profile.has_ipv6_bridge { 1 } else { 2 };
+            let is_plausible = !forwarding.reaches_lan[..families].contains(&!profile.is_router);
+            assert!(is_plausible, "without Weft: {profile:?}, {forwarding:?}");
             forwarding
         });
     }
