@@ -90,15 +90,19 @@ async fn policies_agree_with_a_model() {
 
 /// Both hosts' routes prefer a second address, from which the peer accepts nothing.
 async fn packets_leave_from_the_advertised_address() {
-    for (underlay, family, others, route, flags) in [
-        (Underlay::V4, "ip", ["198.18.7.101", "198.18.7.102"], "198.18.7.0/25", ""),
-        (Underlay::V6, "ip6", ["fd00:77::1", "fd00:77::2"], "fd00:198:18:7::/80", " nodad"),
+    for (underlay, family, others, route) in [
+        (Underlay::V4, "ip", ["198.18.7.101", "198.18.7.102"], "198.18.7.0/25"),
+        (Underlay::V6, "ip6", ["fd00:77::1", "fd00:77::2"], "fd00:198:18:7::/80"),
     ] {
         let testbed = Testbed::cluster_on(underlay, 2).await;
         for (host, other) in testbed.hosts.iter().zip(others) {
             let ip = |line: String| host.run("ip", &line.split(' ').collect::<Vec<_>>());
-            ip(format!("address add {other} dev eth0{flags}"));
-            ip(format!("route add {route} dev eth0 src {other}"));
+            // BusyBox has no `nodad`.
+            host.run("sh", &["-c", "cd /proc/sys/net/ipv6/conf; echo 0 | tee */accept_dad"]);
+            ip(format!("address add {other} dev eth0"));
+            let mut route = format!("route add {route} dev eth0 src {other}");
+            route.insert_str(0, if underlay == Underlay::V6 { "-6 " } else { "" });
+            ip(route);
             let rule = format!("{family} saddr {{ {} }} meta l4proto udp drop", others.join(","));
             let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
             host.run("nft", &[&format!("table inet wall {{ {chain}; }}")]);

@@ -163,7 +163,9 @@ async fn roll_back_and_upgrade(release: Release) {
     let (mut fixture, _server) = start(Underlay::V4).await;
     is_accelerated(&fixture).await;
     let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
-    for binary in [release.binary(), weft_binary()] {
+    // Release 0.3.0 replaces its NAT table at startup, which can refuse a connection (ADR 63).
+    let is_atomic = matches!(release, Release::Last);
+    for (binary, accepts_all) in [(release.binary(), is_atomic), (weft_binary(), true)] {
         for index in 0..2 {
             let host = &mut fixture.testbed.hosts[index];
             host.kill();
@@ -171,7 +173,13 @@ async fn roll_back_and_upgrade(release: Release) {
             host.start(&[]);
             host.answers().await;
             open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
-            paths(&fixture).into_iter().map(connect).for_each(drop);
+            for (from, to) in paths(&fixture) {
+                if accepts_all {
+                    connect((from, to));
+                } else {
+                    reporter::reaches(from, to).await;
+                }
+            }
         }
     }
     is_accelerated(&fixture).await;

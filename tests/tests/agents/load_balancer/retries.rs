@@ -78,7 +78,7 @@ mod tier_long {
         old.server = None;
         let has_left = async || {
             let rules = node.nft("list table ip weft-access").stdout;
-            (!rules.contains("chain port-")).then_some(())
+            (!rules.contains("chain to-8080-tcp")).then_some(())
         };
         eventually("the port has no backend", has_left).await;
         std::thread::scope(|scope| {
