@@ -112,6 +112,7 @@ fn routes() -> [Profile; 2] {
             setup: "sed -i '/^IPv6_rpfilter/s/=.*/=no/' /etc/firewalld/firewalld.conf
                 tunnel 1 $PEER 0.0.0.0/0,::/0",
             peer: "tunnel 2 $HOST 100.64.0.1,fd7a::1; ip route add default via $ROUTER6
+                sysctl -qw net.ipv6.conf.all.forwarding=1
                 for tables in iptables ip6tables; do
                   $tables -A FORWARD -i wg0 -j ACCEPT; $tables -A FORWARD -o wg0 -j ACCEPT
                 done
