@@ -96,6 +96,8 @@ pub fn sweep(socket: &Path) {
     resolv_conf::sweep(socket, &SortedSet::new());
 }
 
+pub use namespaces::open_namespace;
+
 /// Opens a sandbox's namespace, which a containerised agent may see at another path.
 pub fn namespace(sandbox: &str) -> Option<Namespace> {
     namespaces::open(sandbox)

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
 
 /// Where Docker keeps the namespaces, below /run or /var/run.
@@ -24,10 +25,22 @@ pub(super) fn is_at(namespace: &Namespace, path: &str) -> bool {
 
 /// Opens a sandbox's network namespace, given its path on the host. An agent that runs in a
 /// container may find the namespace under a different path.
+///
+/// # Errors
+/// The namespace may exist but cannot be opened, for example for lack of descriptors.
+pub fn open_namespace(path: &str) -> Result<Option<Namespace>, NetlinkError> {
+    let name = path.split_once(DOCKER_NAMESPACES).map(|(_, name)| name);
+    let others =
+        HOST_ROOTS.iter().filter_map(|root| Some([root, DOCKER_NAMESPACES, name?].concat()));
+    for path in std::iter::once(path.to_owned()).chain(others) {
+        match Namespace::open(path) {
+            Err(NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_)) => {}
+            opened => return opened.map(Some),
+        }
+    }
+    Ok(None)
+}
+
 pub(super) fn open(path: &str) -> Option<Namespace> {
-    Namespace::open(path).ok().or_else(|| {
-        let (_, name) = path.split_once(DOCKER_NAMESPACES)?;
-        let mut paths = HOST_ROOTS.iter().map(|root| format!("{root}{DOCKER_NAMESPACES}{name}"));
-        paths.find_map(|path| Namespace::open(path).ok())
-    })
+    open_namespace(path).ok().flatten()
 }
