@@ -88,6 +88,8 @@ pub enum CoreEvent {
 
 /// A closure that runs on the core's state. Its result is sent after the commit.
 type Job = Box<dyn FnOnce(&mut Core, Instant) + Send>;
+/// A caller's condition. It returns `true` once the caller no longer waits.
+type Waiter = Box<dyn FnMut(&Core, Instant) -> bool + Send>;
 /// An action that runs after the commit.
 type Deferred = Box<dyn FnOnce() + Send>;
 
@@ -122,7 +124,10 @@ pub struct Core {
     writes: Vec<Write>,
     /// The number of transactions that stored `writes`.
     commits: u64,
+    /// The number of event batches.
+    batches: u64,
     deferred: Vec<Deferred>,
+    waiters: Vec<Waiter>,
     pending_events: Vec<CoreEvent>,
     event_sender: mpsc::Sender<Vec<CoreEvent>>,
     /// `Some` if events were dropped because the receiver's queue was full. The value is `true` if
@@ -151,10 +156,10 @@ pub struct Core {
     alarms: BTreeMap<String, u64>,
 }
 
-/// A value that changes with the local endpoints, the tables and the cluster-wide records. It can
-/// lag behind a change until the core has committed that change.
+/// A value that changes with the local endpoints, the tables, the members and the cluster-wide
+/// records. It can lag behind a change until the core has committed that change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Revision([u64; 3]);
+pub(crate) struct Revision([u64; 4]);
 
 /// The other components' ends of the core's channels.
 #[derive(Debug)]
@@ -216,7 +221,9 @@ impl Core {
             invitations: Ledger::default(),
             writes: Vec::new(),
             commits: 0,
+            batches: 0,
             deferred: Vec::new(),
+            waiters: Vec::new(),
             pending_events: Vec::new(),
             event_sender,
             events_missed: None,
@@ -294,7 +301,7 @@ impl Core {
     /// Returns the current revision, or `None` outside a cluster.
     pub(crate) fn revision(&self) -> Option<Revision> {
         let db = self.node.as_ref()?.db();
-        Some(Revision([self.commits, db.lamport(), db.sync_counters().records_in]))
+        Some(Revision([self.commits, self.batches, db.lamport(), db.sync_counters().records_in]))
     }
 
     fn take_datagrams(&mut self, buffer: &mut [u8], clock: impl Fn() -> Instant) {
@@ -362,6 +369,9 @@ impl Core {
         // Repeat, because applying an output can produce further outputs. For example, once a
         // leaving node has handed over its address ranges, it starts to leave the cluster.
         while self.drain_once()? {}
+        let (mut waiters, now) = (std::mem::take(&mut self.waiters), Instant::now());
+        waiters.retain_mut(|is_done| !is_done(self, now));
+        self.waiters = waiters;
         Ok(())
     }
 
@@ -421,6 +431,7 @@ impl Core {
         if self.pending_events.is_empty() {
             return;
         }
+        self.batches += 1;
         let batch = std::mem::take(&mut self.pending_events);
         self.events_missed = match self.event_sender.try_send(batch) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,

@@ -1,6 +1,6 @@
 //! The handle through which other components call the core.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -8,12 +8,15 @@ use weft_agent_client::Answer;
 use weft_node::Node;
 use weft_node::endpoints::Endpoints;
 
-use super::{Core, Job};
+use super::{Core, Job, Revision};
 use crate::errors::{no_cluster, stopping};
 use crate::type_erasure::{AnyValue, Typed};
 
 /// A closure for the core task. It returns `None` if it needs a cluster and the node has none.
 type Request = Box<dyn FnOnce(&mut Core, Instant) -> Option<AnyValue> + Send>;
+
+/// A condition for the core task. It returns `None` until the wait is over.
+type Condition = Box<dyn FnMut(&Core, Instant) -> Option<Answer<()>> + Send>;
 
 /// The core task has ended, because the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -88,6 +91,58 @@ impl CoreHandle {
         self.with_core(|core, _| match core.node() {
             Some(node) => read(node.endpoints()),
             None => read(&Endpoints::default()),
+        })
+    }
+
+    /// Waits until a condition of the `Node` holds. Returns `false` if `timeout` passes first.
+    /// Fails if this node is not in a cluster, or leaves it.
+    ///
+    /// The core checks the condition at least once, and then after each batch of inputs is
+    /// committed. The condition must therefore be cheap.
+    pub(crate) fn wait_until(
+        &self,
+        timeout: Duration,
+        mut holds: impl FnMut(&Node, Instant) -> bool + Send + 'static,
+    ) -> BoxFuture<'_, Answer<bool>> {
+        let condition = move |core: &Core, now| match core.node() {
+            Some(node) => holds(node, now).then_some(Ok(())),
+            None => Some(Err(no_cluster())),
+        };
+        self.wait(timeout, Box::new(condition))
+    }
+
+    /// Like [`Self::wait_until`], for a condition that can also hold outside a cluster.
+    pub(crate) fn wait_until_core(
+        &self,
+        timeout: Duration,
+        mut holds: impl FnMut(&Core) -> bool + Send + 'static,
+    ) -> BoxFuture<'_, Answer<bool>> {
+        self.wait(timeout, Box::new(move |core, _| holds(core).then_some(Ok(()))))
+    }
+
+    /// Waits until [`Core::revision`] differs from `seen`.
+    pub(crate) async fn changed_since(&self, seen: Option<Revision>) -> Answer<()> {
+        self.wait_until_core(Duration::MAX, move |core| core.revision() != seen).await.map(drop)
+    }
+
+    fn wait(&self, timeout: Duration, mut condition: Condition) -> BoxFuture<'_, Answer<bool>> {
+        Box::pin(async move {
+            let (sender, mut receiver) = mpsc::channel(1);
+            let waiter = move |core: &Core, now| {
+                sender.is_closed() || condition(core, now).map(|it| sender.try_send(it)).is_some()
+            };
+            let start = tokio::time::Instant::now();
+            self.with_core(|core, _| core.waiters.push(Box::new(waiter))).await?;
+            match tokio::time::timeout(timeout.saturating_sub(start.elapsed()), receiver.recv())
+                .await
+            {
+                Ok(result) => result.ok_or_else(stopping)?.map(|()| true),
+                // The first check may still be pending. It precedes the response to a further call.
+                Err(_) => {
+                    self.with_core(|_, _| ()).await?;
+                    receiver.try_recv().map_or(Ok(false), |result| result.map(|()| true))
+                }
+            }
         })
     }
 

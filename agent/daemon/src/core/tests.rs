@@ -169,6 +169,25 @@ async fn table_write_takes_one_core_iteration_as_root() {
     assert_eq!((gone.unwrap(), rounds), ((), 1));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_ends_when_its_condition_holds_or_at_its_timeout_as_root() {
+    let mut fixture = Fixture::new().await;
+    let (api, core) = (fixture.api.clone(), fixture.api.0.core.clone());
+    let has_entry =
+        |node: &weft_node::Node, _| node.db().walk(definition().id, "t").next().is_some();
+    let (waits, _) = fixture
+        .rounds(async move {
+            let before = core.wait_until(Duration::ZERO, has_entry).await?;
+            let entry = EntryCreate { key: "k".to_owned(), value: TableValue::Text("v".into()) };
+            let create = api.create_entry(NetworkRef::new("blue"), "t".to_owned(), entry);
+            let (during, _) = tokio::try_join!(core.wait_until(Duration::MAX, has_entry), create)?;
+            Ok([before, during, core.wait_until(Duration::ZERO, has_entry).await?])
+        })
+        .await;
+    assert_eq!(waits, Ok([false, true, true]));
+    assert!(fixture.core.waiters.is_empty(), "a wait that timed out is dropped too");
+}
+
 /// Lets the core read its socket at `now`. Returns the numbers of rejections and of pauses so far.
 async fn read_at(core: &mut Core, now: Instant) -> (u64, Option<u64>) {
     core.udp.peek_sender().await.unwrap();
