@@ -115,22 +115,15 @@ impl Addresses {
     pub(crate) async fn expire_until(&self, stop: tokio_util::sync::CancellationToken) {
         loop {
             let pause = match self.expire_reservations(LINGERING_S_MAX, LINGERING_S_MAX).await {
-                Ok(left) => left.map(|left_s| Duration::from_secs(left_s.max(1))),
+                Ok(left) => left.map_or(Duration::MAX, |left_s| Duration::from_secs(left_s.max(1))),
                 Err(error) => {
                     tracing::debug!(%error, "cannot release unused addresses");
-                    Some(EXPIRY_RETRY)
+                    EXPIRY_RETRY
                 }
             };
-            let due = async {
-                match pause {
-                    Some(pause) => tokio::time::sleep(pause).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.gc_due() => {}
-                () = due => {}
+            let due = tokio::time::timeout(pause, self.gc_due());
+            if stop.run_until_cancelled(due).await.is_none() {
+                return;
             }
         }
     }

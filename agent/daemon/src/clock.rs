@@ -1,4 +1,4 @@
-//! The clock for the ages of stored records.
+//! The clock for the ages of stored records, and optional deadlines.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -17,4 +17,12 @@ pub(crate) fn now_s() -> u64 {
 /// would delay expiry until the clock caught up.
 pub(crate) fn since_s(kept_s: u64) -> u64 {
     kept_s.min(now_s())
+}
+
+/// Sleeps until `time`, or forever if it is `None`.
+pub(crate) async fn sleep_until(time: Option<Instant>) {
+    match time {
+        Some(time) => tokio::time::sleep_until(time.into()).await,
+        None => std::future::pending().await,
+    }
 }

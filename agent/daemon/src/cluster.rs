@@ -38,9 +38,6 @@ pub(crate) use forget::only_named;
 
 /// The id of a new cluster's only key.
 const FIRST_KEY: u8 = 1;
-/// Polling interval while an agent that starts at a new address waits for its probe of the previous
-/// address. That probe shows whether the host moved, or is a clone of a host that is still running.
-const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// This node's membership, and the operations on the cluster's members and keys.
 #[derive(Debug)]
@@ -285,9 +282,7 @@ impl Cluster {
     /// If this node started at a new address, waits until a probe of its previous address shows
     /// whether the node moved or was cloned. The probe's timeout bounds the wait.
     pub(crate) async fn move_verified(&self) {
-        while self.core.with_node(|node, _| node.db().is_verifying_move()).await.unwrap_or(false) {
-            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
-        }
+        drop(self.core.wait_until(Duration::MAX, |node, _| !node.db().is_verifying_move()).await);
     }
 
     pub(crate) async fn misses_peers(&self) -> bool {

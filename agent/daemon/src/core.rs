@@ -21,6 +21,7 @@ use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
 
 use crate::catalog::{CatalogHandle, Publisher};
+use crate::clock::sleep_until;
 use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::invitations::Ledger;
@@ -459,11 +460,4 @@ impl Core {
 
 const fn ends_membership(effect: &Effect) -> bool {
     matches!(effect, Effect::JoinFailed(_) | Effect::Left | Effect::RolledBack(_))
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due.into()).await,
-        None => std::future::pending().await,
-    }
 }

@@ -16,7 +16,8 @@ use crate::core::CoreHandle;
 const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long to wait for the initial sync after a join or a start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a request for a network's tables counts as outstanding.
+const FETCH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A read-only view of the cluster's networks.
 #[derive(Debug)]
@@ -70,11 +71,10 @@ impl Definitions {
         timeout: Duration,
         find: impl Fn(&Definition) -> bool + Send + Sync + Clone + 'static,
     ) -> Answer<Option<Definition>> {
-        let lookup = || {
-            let find = find.clone();
-            self.core.with_node(move |node, _| node.db().definitions().find(|d| find(d)).cloned())
-        };
-        self.retry_on_change(timeout, lookup).await
+        let find = move |node: &Node| node.db().definitions().find(|d| find(d)).cloned();
+        let lookup = find.clone();
+        self.core.wait_until(timeout, move |node, _| find(node).is_some()).await?;
+        self.core.with_node(move |node, _| lookup(node)).await
     }
 
     /// Returns the members that are attached to a network, including this node.
@@ -92,35 +92,17 @@ impl Definitions {
     /// Finds a network by id, prefix or name. Waits briefly for an unknown network, which may have
     /// been created while this node was down, or by a peer a moment ago.
     pub(crate) async fn resolve(&self, network: &NetworkRef) -> Answer<Definition> {
-        let unknown = match self.resolve_now(network).await {
-            Err(error) if error.kind == ErrorKind::NotFound => error,
-            known => return known,
-        };
-        self.wait_for_sync().await?;
-        let lookup = || async {
-            match self.resolve_now(network).await {
-                Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
-                known => known.map(Some),
-            }
-        };
-        self.retry_on_change(DEFINITION_TIMEOUT, lookup).await?.ok_or(unknown)
-    }
-
-    /// Repeats a lookup whenever the network definitions change, until it succeeds or times out.
-    async fn retry_on_change<T, F: Future<Output = Answer<Option<T>>>>(
-        &self,
-        timeout: Duration,
-        lookup: impl Fn() -> F,
-    ) -> Answer<Option<T>> {
-        let deadline = tokio::time::Instant::now() + timeout;
-        loop {
-            // Subscribe before the lookup, so that no change is missed.
-            let defined = self.changed();
-            let found = lookup().await?;
-            if found.is_some() || tokio::time::timeout_at(deadline, defined).await.is_err() {
-                return Ok(found);
-            }
+        let is_unknown =
+            |found: &Answer<_>| matches!(found, Err(error) if error.kind == ErrorKind::NotFound);
+        let found = self.resolve_now(network).await;
+        if !is_unknown(&found) {
+            return found;
         }
+        self.wait_for_sync().await?;
+        let wanted = network.clone();
+        let is_known = move |node: &Node, _| !is_unknown(&resolve_in(node, &wanted));
+        self.core.wait_until(DEFINITION_TIMEOUT, is_known).await?;
+        self.resolve_now(network).await
     }
 
     async fn resolve_now(&self, network: &NetworkRef) -> Answer<Definition> {
@@ -153,7 +135,8 @@ impl Definitions {
     pub(crate) async fn wait_for_sync(&self) -> Answer<()> {
         let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
         loop {
-            // Subscribe before the check, so that no change is missed.
+            // The dispatcher, unlike the core, signals the sync only after it has published this
+            // host's tunnel ports and key. Subscribe before the check, so that no signal is missed.
             let changed = self.changed();
             if self.core.with_node(|node, _| node.db().is_ready()).await?
                 || tokio::time::timeout_at(deadline, changed).await.is_err()
@@ -166,15 +149,15 @@ impl Definitions {
     /// Waits briefly for the tables of a network that this node has just attached to, so that its
     /// first container can resolve and reach the containers of peers.
     pub(crate) async fn wait_for_tables(&self, network: NetworkId) -> Answer<()> {
-        let deadline = std::time::Instant::now() + SYNC_TIMEOUT;
-        let is_waiting = move |node: &mut Node, now| {
-            now < deadline
-                && node.db().is_fetching(network, now)
-                && node.catalog().network(network).records().all(|(_, it)| it.node == node.id())
+        let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
+        let has_tables = move |node: &Node, now| {
+            !node.db().is_fetching(network, now)
+                || node.catalog().network(network).records().any(|(_, it)| it.node != node.id())
         };
-        while self.core.with_node(is_waiting).await? {
-            tokio::time::sleep(TABLES_POLL_INTERVAL).await;
-        }
+        // An unanswered request expires without waking the core.
+        while !self.core.wait_until(FETCH_TIMEOUT, has_tables).await?
+            && tokio::time::Instant::now() < deadline
+        {}
         Ok(())
     }
 

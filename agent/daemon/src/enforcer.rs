@@ -42,12 +42,11 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between writes of the flows and the tables to the run directory.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a new container is held back, so that its peers know it before its first packet.
+/// How long a new container is held back, so that its peers know it before its first packet. Peers
+/// do not report when their filters have a record, and a slow peer must not delay every start.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(25);
 /// How long a node may take to receive and apply an edit before it is reported as pending.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval at which a request checks whether records have arrived.
-const ARRIVAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The networks that have a policy.
 pub(crate) type Networks = SortedMap<NetworkId, Arc<Enforced>>;
@@ -308,15 +307,10 @@ impl Enforcer {
     async fn await_records(
         &self,
         if_late: &str,
-        have_arrived: impl Fn(&Node) -> bool + Clone + Send + 'static,
+        have_arrived: impl Fn(&Node) -> bool + Send + 'static,
     ) -> Answer<()> {
-        let deadline = Instant::now() + EDIT_TIMEOUT;
-        while Instant::now() < deadline {
-            let have_arrived = have_arrived.clone();
-            if self.core.with_node(move |node, _| have_arrived(node)).await? {
-                return Ok(());
-            }
-            sleep(ARRIVAL_INTERVAL).await;
+        if self.core.wait_until(EDIT_TIMEOUT, move |node, _| have_arrived(node)).await? {
+            return Ok(());
         }
         Err(ControlError::unavailable(if_late)
             .with_hint("try again in a moment, or run `weft doctor`"))

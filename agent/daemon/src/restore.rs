@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::errno::Errno;
-use weft_api::EndpointId;
 use weft_api::control::ControlError;
+use weft_api::{EndpointId, NodeId};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::link;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_networkdb::MemberState;
+use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
 
 use crate::attachments::Attachments;
@@ -28,9 +29,12 @@ use crate::third_party::ThirdParty;
 
 /// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
 /// After this delay, entries that belong to no known endpoint count as orphans.
+///
+/// No message marks the end of that sync. Tables are compared with one peer at a time, and a peer
+/// that has also just restarted lacks the same records.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
 /// Allows two retries of a restore. A lasting failure must not stop the repair of other networks.
-const REPAIR_PAUSE_S_MAX: u32 = 25;
+const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(25);
 const SHORTAGES: [Errno; 3] = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM];
 
 /// The result of a restore.
@@ -92,12 +96,8 @@ impl Restorer {
         }
         overlay.set_repair_paused(true).await;
         self.tasks.spawn(async move {
-            for _ in 0..REPAIR_PAUSE_S_MAX {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                if core.with_endpoints(|all| all.is_retrying_restore()).await != Ok(true) {
-                    break;
-                }
-            }
+            let is_restored = |node: &Node, _| !node.endpoints().is_retrying_restore();
+            drop(core.wait_until(REPAIR_PAUSE_MAX, is_restored).await);
             overlay.set_repair_paused(false).await;
         });
         Ok(())
@@ -132,39 +132,30 @@ impl Restorer {
     pub(crate) async fn became_ready(self: &Arc<Self>) {
         self.routing.publish().await;
         self.wireguard.publish_tunnel_end().await;
-        let (this, core) = (self.clone(), self.core.clone());
-        let Ok(ready) = core.call(|core, _| core.identity().map(|identity| identity.node)).await
-        else {
-            return;
-        };
-        self.tasks.spawn(async move {
+        let Ok(id) = self.core.node_id().await else { return };
+        let this = self.clone();
+        self.tasks.spawn(async move { drop(this.delete_orphans(id).await) });
+    }
+
+    async fn delete_orphans(&self, id: NodeId) -> Answer<()> {
+        // While this node can reach no peer, its state may only look unused because its disk lacks
+        // data that peers have. The restore also needs some of the state from before the restart.
+        let may_delete = |node: &Node| !node.is_cut_off() && !node.endpoints().is_from_before();
+        loop {
             tokio::time::sleep(TABLE_SYNC_DELAY).await;
-            // Stop if this node has left the cluster or rejoined with a new id during the wait. It
-            // then does not know all its peers yet, and must not be marked as synced.
-            let is_still = || async {
-                let now = core.call(|core, _| core.identity().map(|identity| identity.node)).await;
-                now.is_ok_and(|now| now.is_some() && now == ready)
-            };
-            if !is_still().await {
-                return;
+            // A node that has rejoined with a new id does not know all its peers yet.
+            if self.core.node_id().await? != id {
+                return Ok(());
             }
-            this.report_unreachable().await;
-            this.overlay.set_synced(true).await;
-            // Do not delete leftover state while this node can reach no peer: that state may only
-            // look unused because this node's disk lacks data that peers have. Also wait until the
-            // endpoints are restored, because the restore needs some of the state from before the
-            // restart.
-            let waits = |node: &mut weft_node::Node, _| {
-                node.is_cut_off() || node.endpoints().is_from_before()
-            };
-            while core.with_node(waits).await.unwrap_or(true) {
-                tokio::time::sleep(TABLE_SYNC_DELAY).await;
-                if !is_still().await {
-                    return;
-                }
+            self.report_unreachable().await;
+            self.overlay.set_synced(true).await;
+            let delete =
+                move |node: &mut Node, now| may_delete(node).then(|| node.delete_strays(now));
+            if self.core.with_node(delete).await?.is_some() {
+                return Ok(());
             }
-            drop(core.with_node(weft_node::Node::delete_strays).await);
-        });
+            self.core.wait_until(Duration::MAX, move |node, _| may_delete(node)).await?;
+        }
     }
 
     /// Passes the members' reachability to the data path.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::time::{Instant, sleep};
 use weft_agent_client::quorum::QuorumStatus;
 use weft_api::control::ControlError;
 
@@ -13,7 +12,6 @@ use crate::{failed_nodes, quorum};
 
 /// A little longer than the node repeats its proposal.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(6);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[async_trait]
 impl QuorumApi for Cluster {
@@ -24,13 +22,8 @@ impl QuorumApi for Cluster {
     async fn enable(&self) -> Answer<QuorumStatus> {
         self.definitions.wait_for_sync().await?;
         self.core.with_node(propose).await??;
-        let deadline = Instant::now() + ENABLE_TIMEOUT;
-        while Instant::now() < deadline {
-            let status = QuorumApi::status(self).await?;
-            if status.enabled {
-                return Ok(status);
-            }
-            sleep(POLL_INTERVAL).await;
+        if self.core.wait_until(ENABLE_TIMEOUT, |node, _| quorum::status(node).enabled).await? {
+            return QuorumApi::status(self).await;
         }
         Err(ControlError::unavailable(
             "the quorum is not enabled yet, because not all members have agreed",

@@ -6,23 +6,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
 use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
-use crate::core::CoreHandle;
+use crate::core::{Core, CoreHandle};
 use crate::definitions::Definitions;
 use crate::overlay_driver::OverlayDriver;
 
-/// How often to check the networks without a notification. Notifications are dropped when the event
-/// dispatcher falls behind.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum interval between the checks that follow events of members and tables.
-const EVENT_INTERVAL: Duration = Duration::from_millis(100);
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Guard {
     is_needed: bool,
     /// The last addresses of forgotten nodes, unless a current member has the address.
@@ -32,8 +25,8 @@ struct Guard {
 }
 
 impl Guard {
-    fn of(node: &Node) -> Self {
-        let db = node.db();
+    fn of(core: &Core) -> Self {
+        let Some(db) = core.node().map(Node::db) else { return Self::default() };
         let forgotten = db.members().filter(|member| member.state == MemberState::Forgotten);
         let mut removed: BTreeSet<IpAddr> = forgotten.map(|member| member.addr.ip()).collect();
         for member in db.members().filter(|member| !member.state.is_gone()) {
@@ -41,7 +34,7 @@ impl Guard {
         }
         removed.retain(|address| !address.is_unspecified());
         let networks = || db.definitions().filter(|network| uses_host_vxlan(network));
-        let own = networks().filter(|network| !removed.is_empty() && db.is_attached(network.id));
+        let own = networks().take_while(|_| !removed.is_empty()).filter(|it| db.is_attached(it.id));
         let vnis = own.flat_map(|network| &network.subnets).map(|subnet| subnet.vni).collect();
         Self { is_needed: networks().next().is_some(), removed, vnis }
     }
@@ -50,29 +43,17 @@ impl Guard {
 /// Updates the firewall rules as networks and members change. The rules stay when the agent stops.
 pub(crate) async fn maintain(
     core: &CoreHandle,
-    definitions: &Definitions,
+    _: &Definitions,
     overlay: &OverlayDriver,
-    mut events: watch::Receiver<()>,
+    _: watch::Receiver<()>,
 ) {
-    let mut applied = None;
-    loop {
-        let changed = definitions.changed();
-        let guard = core.with_core(|core, _| core.node().map(Guard::of).unwrap_or_default());
-        let Ok(guard) = guard.await else { return };
-        if applied.as_ref() != Some(&guard) {
-            applied = Some(guard.clone());
-            overlay.set_removed_hosts(guard.removed, guard.vnis).await;
-            overlay.guard_bridges(guard.is_needed).await;
-        }
-        let event = async {
-            sleep(EVENT_INTERVAL).await;
-            events.changed().await
-        };
-        tokio::select! {
-            () = changed => {}
-            Ok(()) = event => {}
-            () = sleep(POLL_INTERVAL) => {}
-        }
+    while let Ok(guard) = core.with_core(|core, _| Guard::of(core)).await {
+        overlay.set_removed_hosts(guard.removed.clone(), guard.vnis.clone()).await;
+        overlay.guard_bridges(guard.is_needed).await;
+        let mut seen = None;
+        let has_changed =
+            move |core: &Core| seen.replace(core.revision()) != seen && Guard::of(core) != guard;
+        drop(core.wait_until_core(Duration::MAX, has_changed).await);
     }
 }
 

@@ -18,6 +18,7 @@ use crate::core::CoreHandle;
 use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
 
+/// The kernel sends no notification when another program changes a sysctl.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interface that holds this host's address on the underlay.

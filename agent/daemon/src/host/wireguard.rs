@@ -31,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const SUPPORT_CACHE_TTL: Duration = Duration::from_secs(30);
 /// Interval between probes of the tunnels in use.
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
-/// Polling interval while waiting for a handshake.
+/// Polling interval while waiting for a handshake, for which the kernel sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A peer that is attached to an encrypted network.
@@ -110,17 +110,17 @@ impl WireGuard {
         }
     }
 
+    async fn peers(&self) -> SortedMap<NodeId, EncryptedPeer> {
+        self.core.with_node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default()
+    }
+
     /// Triggers a WireGuard handshake with each peer that shares an encrypted network with this
     /// node.
     ///
     /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
     /// session if this host initiates one, even when this host's containers have nothing to send.
     async fn probe_encrypted_peers(&self) {
-        let peers = self
-            .core
-            .with_node(|node, _| peers_in_encrypted_networks(node))
-            .await
-            .unwrap_or_default();
+        let peers = self.peers().await;
         if !peers.is_empty() {
             self.probe_tunnels(peers.values().map(|peer| peer.key).collect()).await;
         }
@@ -129,11 +129,7 @@ impl WireGuard {
     /// Returns the id and name of each peer that shares an encrypted network with this node. A peer
     /// without a WireGuard session also gets a check that reports this. Sends no packet.
     pub(crate) async fn session_checks(&self) -> Vec<(NodeId, String, Option<Check>)> {
-        let peers = self
-            .core
-            .with_node(|node, _| peers_in_encrypted_networks(node))
-            .await
-            .unwrap_or_default();
+        let peers = self.peers().await;
         let tunnels = if peers.is_empty() { SortedMap::new() } else { self.tunnels().await };
         let check = |(id, EncryptedPeer { name, port, .. })| {
             let has_session = tunnels.get(&id).is_some_and(has_session);
@@ -205,17 +201,26 @@ impl WireGuard {
             .with_node(move |node, _| ends::encrypted_ends(node).get(&member).copied())
             .await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
+        let keys = [(member, PublicKey::from_bytes(key))].into_iter().collect();
+        (self.await_sessions(keys, timeout).await.is_empty(), Some(port))
+    }
+
+    /// Triggers handshakes with these peers. Returns those that have no session after `timeout`.
+    async fn await_sessions(
+        &self,
+        mut silent: SortedMap<NodeId, PublicKey>,
+        timeout: Duration,
+    ) -> SortedMap<NodeId, PublicKey> {
         let deadline = Instant::now() + timeout;
-        loop {
-            let tunnels = self.probe_tunnels(BTreeSet::from([PublicKey::from_bytes(key)])).await;
-            if tunnels.get(&member).is_some_and(has_session) {
-                return (true, Some(port));
-            }
-            if Instant::now() >= deadline {
-                return (false, Some(port));
+        while !silent.is_empty() {
+            let tunnels = self.probe_tunnels(silent.values().copied().collect()).await;
+            silent.retain(|id, _| !tunnels.get(id).is_some_and(has_session));
+            if silent.is_empty() || Instant::now() >= deadline {
+                break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        silent
     }
 
     async fn try_encryption(&self) -> Result<(), String> {
@@ -256,22 +261,10 @@ impl WireGuard {
         };
         let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
         checks.extend(rules::ignored_encryption(networks));
-        let Ok(others) = self.core.with_node(|node, _| peers_in_encrypted_networks(node)).await
-        else {
-            return checks;
-        };
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        let mut silent = others;
-        while !silent.is_empty() {
-            let keys = silent.values().map(|other| other.key).collect();
-            let tunnels = self.probe_tunnels(keys).await;
-            silent.retain(|id, _| !tunnels.get(id).is_some_and(has_session));
-            if Instant::now() >= deadline {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        checks.extend(silent.into_values().map(|other| rules::no_keys(&other.name, other.port)));
+        let peers = self.peers().await;
+        let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();
+        let silent = self.await_sessions(keys, HANDSHAKE_TIMEOUT).await;
+        checks.extend(silent.keys().map(|id| rules::no_keys(&peers[id].name, peers[id].port)));
         checks
     }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
 use weft_agent_client::network_options;
 use weft_agent_diagnostics::tunnels::ends;
 use weft_api::Definition;
@@ -15,7 +14,6 @@ use crate::control::Answer;
 
 /// How long a member that has just joined may take to publish its tunnel ports.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Networks {
     /// Refuses to create a network with multicast or floating addresses while any member runs
@@ -33,14 +31,10 @@ impl Networks {
         if !is_ours || self.definitions.named(&request.name).await?.is_some() {
             return Ok(());
         }
-        let deadline = Instant::now() + PUBLISH_TIMEOUT;
-        while let Some(member) = self.core.with_node(|node, _| of_first_release(node)).await? {
-            if Instant::now() >= deadline {
-                let error =
-                    format!("`{member}` runs 0.1.0, which does not support {option} networks");
-                return Err(ControlError::invalid(error).with_hint("upgrade all members first"));
-            }
-            sleep(POLL_INTERVAL).await;
+        self.core.wait_until(PUBLISH_TIMEOUT, |node, _| of_first_release(node).is_none()).await?;
+        if let Some(member) = self.core.with_node(|node, _| of_first_release(node)).await? {
+            let error = format!("`{member}` runs 0.1.0, which does not support {option} networks");
+            return Err(ControlError::invalid(error).with_hint("upgrade all members first"));
         }
         Ok(())
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
 use weft_node::{Node, access, policies};
@@ -11,7 +10,6 @@ use super::Networks;
 use crate::control::Answer;
 
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Networks {
     /// Removes what would wait for the next network of this name.
@@ -30,12 +28,7 @@ impl Networks {
 
     /// Gives the hosts that expose a network time to detach, once no engine uses it.
     pub(super) async fn await_exposing_hosts(&self, network: NetworkId) -> Answer<()> {
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        let is_pending =
-            move |node: &mut Node, _| access::waiting::is_being_released(node, network);
-        while self.core.with_node(is_pending).await? && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        let is_done = move |node: &Node, _| !access::waiting::is_being_released(node, network);
+        self.core.wait_until(RELEASE_TIMEOUT, is_done).await.map(drop)
     }
 }

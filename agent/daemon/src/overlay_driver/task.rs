@@ -34,6 +34,7 @@ use weft_planner::{
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
 use super::{Reply, Request, plan_error};
+use crate::clock::sleep_until;
 use crate::journal::Journal;
 
 pub(super) use engine_links::Departure;
@@ -553,14 +554,6 @@ pub(super) fn complete_or_refuse(
 fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
     drop(answer.send(Err(error)));
     None
-}
-
-/// Sleeps until `time`, or forever if it is `None`.
-async fn sleep_until(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time.into()).await,
-        None => std::future::pending().await,
-    }
 }
 
 fn netlink_error(error: &NetlinkError) -> Error {
