@@ -16,6 +16,11 @@ impl Backoff {
         Self { first, max, next: first }
     }
 
+    /// Returns the current delay.
+    pub const fn delay(&self) -> Duration {
+        self.next
+    }
+
     /// Returns the current delay, and doubles the next one.
     pub fn next_delay(&mut self) -> Duration {
         let doubled = self.next.saturating_mul(2).min(self.max);

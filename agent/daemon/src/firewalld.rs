@@ -10,6 +10,7 @@ use std::io;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use weft_agent_client::backoff::Backoff;
 use weft_datapath::firewall::firewalld::Watcher;
 use weft_datapath::kernel::namespace::Namespace;
 
@@ -23,22 +24,22 @@ const ZONES: Interface = Interface {
 const LINKS: &str = "weft-+";
 /// firewalld does not respond while it reloads.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Batches the rule changes of one reload.
+const DEBOUNCE: Duration = Duration::from_millis(200);
+const BACKOFF: Backoff = Backoff::new(DEBOUNCE, Duration::from_secs(60));
 
 /// Checks the assignment whenever firewalld changes its rules. Runs until it is cancelled.
 pub(crate) async fn maintain_zone() {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     let watcher = loop {
         match Namespace::current().and_then(Watcher::open) {
             Ok(watcher) => break watcher,
-            Err(error) if pause == PAUSE_MIN => {
+            Err(error) if backoff == BACKOFF => {
                 tracing::warn!(%error, "cannot watch for firewalld; retrying");
             }
             Err(_) => {}
         }
-        sleep(pause).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        backoff.wait().await;
     };
     let mut last_error = None;
     loop {
@@ -52,13 +53,12 @@ pub(crate) async fn maintain_zone() {
             if last_error.replace(error.to_string()) != last_error {
                 tracing::warn!(%error, "cannot assign `{LINKS}` to a firewalld zone; retrying");
             }
-            let _ = timeout(pause, watcher.changed()).await;
-            pause = PAUSE_MAX.min(pause * 2);
+            let _ = timeout(backoff.next_delay(), watcher.changed()).await;
         } else {
-            (pause, last_error) = (PAUSE_MIN, None);
+            (backoff, last_error) = (BACKOFF, None);
             watcher.changed().await;
         }
-        sleep(PAUSE_MIN).await;
+        sleep(DEBOUNCE).await;
     }
 }
 

@@ -9,6 +9,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
@@ -38,8 +39,7 @@ mod default_routes;
 
 /// Number of attempts to rejoin an existing sandbox at start-up.
 const JOIN_ATTEMPTS: u32 = 5;
-/// Initial delay between attempts to rejoin a sandbox at start-up. It doubles each time.
-const JOIN_RETRY: Duration = Duration::from_millis(200);
+const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
 /// The task that runs driver operations.
 #[derive(Debug)]
@@ -216,7 +216,7 @@ impl Operations {
             default_routes::choose(definition, endpoint, &mut sandbox).await?;
         }
         let mut left = if taken == SetupMode::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
-        let mut pause = JOIN_RETRY;
+        let mut backoff = JOIN_BACKOFF;
         let value = loop {
             let (key, end) = (sandbox.key.clone(), container_end(&sandbox, taken));
             let entered = self.overlay.join_sandbox(endpoint.network, endpoint.id, key, end).await;
@@ -228,8 +228,7 @@ impl Operations {
                         endpoint = %endpoint.id, %error,
                         "cannot join sandbox; will retry"
                     );
-                    tokio::time::sleep(pause).await;
-                    pause *= 2;
+                    backoff.wait().await;
                 }
                 Err(error) => return Err(join_error(definition, error)),
             }

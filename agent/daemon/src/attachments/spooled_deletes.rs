@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::spool::{Listed, Spool};
 use weft_api::control::{AttachmentRef, ControlError};
 use weft_node::endpoints::Endpoint;
@@ -15,45 +16,29 @@ use super::directory_watch::DirectoryWatch;
 use crate::boot::host_boot;
 use crate::control::Answer;
 
-/// Retry delay after a deletion or the directory watch has failed.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The delays after a deletion or the directory watch has failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 impl Attachments {
     /// Processes existing and newly spooled DELs, until `stop`.
     pub(crate) async fn process_spool_until(&self, stop: CancellationToken) {
-        let mut warned = false;
-        loop {
+        let mut backoff = BACKOFF;
+        while !stop.is_cancelled() {
             // Watch before reading, so that no file is missed.
             let watched = self.watch_spool();
-            let ended = match self.process_spool().await {
-                Ok(()) => watched.as_ref().map(drop).map_err(internal),
-                failed => failed,
-            };
-            match &ended {
-                Ok(()) => warned = false,
-                Err(error) if !warned => {
-                    tracing::warn!(%error, "cannot process queued CNI DEL requests; will retry");
-                    warned = true;
-                }
-                Err(error) => tracing::debug!(%error, "cannot process queued CNI DELs; will retry"),
-            }
+            let processed = self.process_spool().await;
             let arrived = async {
-                let Ok(arrivals) = &watched else { return std::future::pending().await };
-                if arrivals.next().await.is_err() {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
+                processed?;
+                watched.map_err(internal)?.next().await.map_err(internal)
             };
-            let again = async {
-                match ended {
-                    Ok(()) => std::future::pending().await,
-                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
-                }
+            let Some(Err(error)) = stop.run_until_cancelled(arrived).await else {
+                backoff.reset();
+                continue;
             };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = arrived => {}
-                () = again => {}
+            if backoff == BACKOFF {
+                tracing::warn!(%error, "cannot process queued CNI DEL requests; will retry");
             }
+            stop.run_until_cancelled(backoff.wait()).await;
         }
     }
 

@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::StartUp;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{ControlError, InitRequest, JoinRequest, Secret};
 
-use super::{Cluster, invalid_credential};
+use super::{Cluster, invalid_credential, misses_peers};
 use crate::control::ErrorKind;
+use crate::core::Core;
 
-/// Initial delay between join attempts at start-up. It doubles up to one minute.
-const JOIN_RETRY: Duration = Duration::from_secs(1);
-/// How often a node with unreachable peers connects to its seeds, the configured join addresses.
-const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The delays between join attempts at start-up.
+const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The delays with which a node that misses peers connects to its configured join addresses.
+const REDIAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
 
 /// The settings and discovered addresses with which the agent creates or joins a cluster at
 /// start-up.
@@ -55,13 +57,15 @@ impl Bootstrap {
 /// have changed their addresses, none of the stored peer addresses works.
 pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
     let StartUp::Join { seeds, .. } = &bootstrap.configured else { return };
-    loop {
-        if cluster.misses_peers().await {
+    let has_lost_peer = |core: &Core| core.node().is_some_and(misses_peers);
+    while cluster.core.wait_until_core(Duration::MAX, has_lost_peer).await.is_ok() {
+        let mut backoff = REDIAL_BACKOFF;
+        while cluster.misses_peers().await {
             let (addresses, errors) = bootstrap.resolve(seeds).await;
             tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
             cluster.dial_seeds(addresses).await;
+            backoff.wait().await;
         }
-        tokio::time::sleep(REDIAL_INTERVAL).await;
     }
 }
 
@@ -71,7 +75,7 @@ pub(crate) async fn start_up(
     mut bootstrap: Bootstrap,
     stop: CancellationToken,
 ) {
-    let mut pause = JOIN_RETRY;
+    let mut backoff = JOIN_BACKOFF;
     loop {
         let result = match &bootstrap.configured {
             StartUp::Wait => return,
@@ -87,16 +91,15 @@ pub(crate) async fn start_up(
             }
             Err(error) if error.kind == ErrorKind::Conflict => return,
             Err(error) => {
-                let retry_s = pause.as_secs();
+                let retry_s = backoff.delay().as_secs();
                 tracing::warn!(%error, hint = error.hint, retry_s, "start-up action failed");
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = discovery_changed(&mut bootstrap.discovered) => continue,
+            () = backoff.wait() => {}
+            () = discovery_changed(&mut bootstrap.discovered) => backoff.reset(),
             () = stop.cancelled() => return,
         }
-        pause = (pause * 2).min(Duration::from_secs(60));
     }
 }
 

@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use weft_agent_client::backoff::Backoff;
 use weft_api::NodeId;
 use weft_api::control::{
     ControlError, ForgetRequest, KeyQuery, KeyRole, MemberResource, RotateRequest,
 };
-use weft_networkdb::{Eviction, EvictionStep, Member, NetworkDb};
+use weft_networkdb::{Eviction, EvictionStep, Member};
 use weft_node::Node;
 
 use super::Cluster;
@@ -20,7 +21,8 @@ use crate::control::{Answer, ErrorKind};
 use crate::errors::listed;
 use crate::quorum;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The delays before a step or a proposal is sent again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 /// Time limit for all nodes that stay in the cluster to acknowledge one step of an eviction.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for all remaining nodes to declare an evicted node failed, once they reject its traffic.
@@ -90,11 +92,15 @@ impl Cluster {
         self.forget_once_failed(plan.evicted(), force).await?;
         let keys = self.rotate_key(RotateRequest { force }).await?;
         let remaining = plan.remaining().clone();
-        self.wait_for_nodes(move |db, _| {
-            let unconfirmed = db.keys().into_iter().take(1).flat_map(|primary| primary.missing);
-            unconfirmed.filter(|node| remaining.contains(node)).collect()
-        })
-        .await?;
+        let unconfirmed = move |node: &Node| -> Vec<NodeId> {
+            let missing = node.db().keys().into_iter().take(1).flat_map(|primary| primary.missing);
+            missing.filter(|node| remaining.contains(node)).collect()
+        };
+        let pending = unconfirmed.clone();
+        if !self.core.wait_until(STEP_TIMEOUT, move |node, _| pending(node).is_empty()).await? {
+            let silent = self.core.with_node(move |node, _| unconfirmed(node)).await?;
+            self.require_answers(&silent).await?;
+        }
         for old in keys.into_iter().filter(|key| key.role == KeyRole::Accepted) {
             self.retire_key(old.id, KeyQuery { force }).await?;
         }
@@ -104,42 +110,40 @@ impl Cluster {
     /// Permanently removes the evicted nodes from the cluster. Retries for up to `FAILURE_TIMEOUT`
     /// while any node still considers one of them alive.
     async fn forget_once_failed(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Answer<()> {
-        let deadline = Instant::now() + FAILURE_TIMEOUT;
+        let (deadline, mut backoff) = (Instant::now() + FAILURE_TIMEOUT, BACKOFF);
         loop {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             match self.forget(ForgetRequest { nodes, force }).await {
                 Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    backoff.wait().await;
                 }
                 result => return result.map(drop),
             }
         }
     }
 
+    /// Sends a step until all remaining nodes have acknowledged it.
     async fn eviction_step(&self, plan: &Eviction, step: EvictionStep) -> Answer<()> {
-        let plan = plan.clone();
-        self.wait_for_nodes(move |db, now| db.drive_eviction(&plan, step, now)).await
+        let (deadline, mut backoff) = (Instant::now() + STEP_TIMEOUT, BACKOFF);
+        loop {
+            let plan = plan.clone();
+            let send = move |node: &mut Node, now| {
+                node.with_db(now, |db| db.drive_eviction(&plan, step, now))
+            };
+            let silent = self.core.with_node(send).await?;
+            if silent.is_empty() || Instant::now() >= deadline {
+                return self.require_answers(&silent).await;
+            }
+            backoff.wait().await;
+        }
     }
 
-    /// Calls `pending` until it returns no nodes.
-    async fn wait_for_nodes(
-        &self,
-        pending: impl FnOnce(&mut NetworkDb, Instant) -> Vec<NodeId> + Clone + Send + 'static,
-    ) -> Answer<()> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        loop {
-            let pending = pending.clone();
-            let nodes =
-                self.core.with_node(|node, now| node.with_db(now, |db| pending(db, now))).await?;
-            if nodes.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                let nodes = listed(&nodes, &self.core.node_names().await);
-                return Err(ControlError::unavailable(format!("no answer from {nodes}")));
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+    async fn require_answers(&self, silent: &[NodeId]) -> Answer<()> {
+        if silent.is_empty() {
+            return Ok(());
         }
+        let nodes = listed(silent, &self.core.node_names().await);
+        Err(ControlError::unavailable(format!("no answer from {nodes}")))
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_diagnostics::host_probe::connect_from;
 use weft_api::control::ControlError;
@@ -26,7 +27,7 @@ const NONCES: &str = "pending-joins";
 const ADDRESSES_MAX: usize = 8;
 /// How long a join waits for an issuer that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
 const INVITE_AGAIN: &str = "run `weft invite` on a member of the cluster to get a new invitation";
 
 impl Cluster {
@@ -86,14 +87,12 @@ async fn redeem(
     seeds: &mut [SocketAddr],
 ) -> Answer<Key> {
     let deadline = Instant::now() + READY_TIMEOUT;
-    let mut first_error = None;
+    let (mut first_error, mut backoff) = (None, BACKOFF);
     for index in 0..seeds.len().min(ADDRESSES_MAX) {
         loop {
             let exchanged = exchange(source, seeds[index], invitation, nonce);
             match within(HANDSHAKE_TIMEOUT, exchanged).await {
-                Ok(Err(Refusal::NotReady)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+                Ok(Err(Refusal::NotReady)) if Instant::now() < deadline => backoff.wait().await,
                 Ok(verdict) => {
                     seeds.swap(0, index);
                     return verdict.map_err(|refusal| refused(invitation.id, refusal));

@@ -13,6 +13,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config;
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_dns::{Report, STUCK_PREDECESSOR};
@@ -42,8 +43,8 @@ const SOCKET: &str = "dns.sock";
 /// The domain suffix of network names for programs on the host. The host's resolver can forward
 /// this domain to Weft.
 const DOMAIN: &str = "weft";
-/// Initial delay before the resolver is restarted. It doubles on repeated exits.
-const RESTART_DELAY: Duration = Duration::from_millis(250);
+/// The delays before the resolver is restarted.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), RESTART_DELAY_MAX);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for the last reports and the exit status of a resolver that has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,34 +68,28 @@ impl DnsSync {
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let keep = async {
             let socket = self.settings.run_dir.join(SOCKET);
-            let (mut pause, mut last_event) = (RESTART_DELAY, String::new());
+            let (mut backoff, mut last_event) = (RESTART_BACKOFF, String::new());
             loop {
                 self.needs_resolver(&socket).await;
                 let started = Instant::now();
                 let error = self.run_resolver(&socket).await;
-                // Reset the backoff if the resolver had been running for a while.
-                pause = if started.elapsed() > RESTART_DELAY_MAX {
-                    RESTART_DELAY
-                } else {
-                    (pause * 2).min(RESTART_DELAY_MAX)
-                };
-                let again_ms = pause.as_millis();
+                if started.elapsed() > RESTART_DELAY_MAX {
+                    backoff.reset();
+                }
+                let again_ms = backoff.delay().as_millis();
                 tracing::warn!(%error, again_ms, "restarting the resolver");
                 // A resolver that keeps failing in the same way causes one event.
                 let event = format!("is being restarted: {error}");
-                if pause == RESTART_DELAY || event != last_event {
+                if backoff == RESTART_BACKOFF || event != last_event {
                     let class = (Severity::Warning, Topic::Agent);
                     self.settings.journal.record(class, None, "the DNS resolver", &event);
                     last_event = event;
                 }
                 self.dns.resolver_failed(&error);
-                tokio::time::sleep(pause).await;
+                backoff.wait().await;
             }
         };
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = keep => {}
-        }
+        stop.run_until_cancelled(keep).await;
     }
 
     /// Starts a resolver and sends it updates until it exits. Returns the exit reason.

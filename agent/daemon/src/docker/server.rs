@@ -27,7 +27,7 @@ use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};
 
 use super::Plugin;
-use super::transient::{RETRY_DELAY, RETRY_DURATION};
+use super::transient::{BACKOFF, RETRY_DURATION};
 use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, is_authorized};
 
 /// Maximum size of a request body.
@@ -149,6 +149,7 @@ async fn respond(
 ) -> Option<Response<Full<Bytes>>> {
     plugin.record_engine_call();
     let started = std::time::Instant::now();
+    let mut backoff = BACKOFF;
     let outcome = loop {
         // Run on a separate task, so that a disconnecting engine leaves no partial state.
         let (called, call, sent) = (plugin.clone(), path.clone(), body.clone());
@@ -163,7 +164,7 @@ async fn respond(
             break outcome;
         }
         tracing::debug!(call = path, %error, "engine call failed; retrying");
-        tokio::time::sleep(RETRY_DELAY).await;
+        backoff.wait().await;
     };
     let took = started.elapsed();
     let took_us = took.as_micros();

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
+use weft_agent_client::backoff::Backoff;
 use weft_api::Definition;
 use weft_api::control::{ControlError, MemberState};
 use weft_node::Node;
@@ -19,8 +20,9 @@ use crate::control::ErrorKind;
 /// No attempt starts later than this after the call arrived. An attempt can take ten seconds, and
 /// an engine may give up after thirty.
 pub(super) const RETRY_DURATION: Duration = Duration::from_secs(18);
-/// The delay between two attempts.
+/// The first delay between two attempts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(super) const BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_millis(500));
 /// The time for a label's ports to close, and for all nodes to detach from the network.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The start of the hint of all errors that concurrent operations cause.
@@ -59,12 +61,17 @@ impl Plugin {
         let Some(old) = lingering.iter().find(|one| has_name_or_subnet(one, name, pool)) else {
             return error;
         };
-        let deadline = Instant::now() + LINGER_TIMEOUT;
-        while Instant::now() < deadline {
-            if self.networks.delete_if_unused(old.id).await == Ok(true) {
+        let (id, deadline, mut backoff) = (old.id, Instant::now() + LINGER_TIMEOUT, BACKOFF);
+        let is_unused = move |node: &Node, _| {
+            !node.endpoints().in_use(id) && node.db().attached(id).iter().all(|it| *it == node.id())
+        };
+        while let Some(left) = deadline.checked_duration_since(Instant::now())
+            && self.core.wait_until(left, is_unused).await == Ok(true)
+        {
+            if self.networks.delete_if_unused(id).await == Ok(true) {
                 return concurrent_change(&old.name);
             }
-            sleep(RETRY_DELAY).await;
+            backoff.wait().await;
         }
         error
     }

@@ -2,11 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::InvitationId;
 use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
@@ -223,6 +225,7 @@ pub(crate) async fn listen_with(
 ) {
     let limiter = Handshakes::new();
     let mut handshakes = JoinSet::new();
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     loop {
         let slot = limiter.slot().await;
         let (mut tcp, from) = tokio::select! {
@@ -232,12 +235,13 @@ pub(crate) async fn listen_with(
                     // Out of file descriptors, or the client disconnected. The next accept may
                     // succeed.
                     tracing::warn!(%error, "accept failed");
-                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                    backoff.wait().await;
                     continue;
                 }
             },
             () = accepted.closed() => return,
         };
+        backoff.reset();
         while handshakes.try_join_next().is_some() {}
         let Some(permit) = limiter.admit(slot, from.ip()) else {
             tracing::debug!(

@@ -8,7 +8,8 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
+use weft_agent_client::backoff::Backoff;
 use weft_api::Kind;
 use weft_api::error::Error;
 use weft_api::plugin::MEDIA_TYPE;
@@ -49,7 +50,7 @@ impl Call<'_> {
     pub(super) async fn make(&self) -> Result<Value, Error> {
         let ClientConfig { directories, own, timeouts } = self.config;
         let deadline = Instant::now() + timeouts.reach;
-        let mut pause = timeouts.pause;
+        let mut backoff = Backoff::new(timeouts.pause, timeouts.reach);
         loop {
             let tried = match super::Discovery(directories).locate(self.plugin, own).await {
                 Ok(location) => timeout(timeouts.answer, self.attempt(&location))
@@ -62,7 +63,9 @@ impl Call<'_> {
             match tried {
                 Ok(answer) => return Ok(answer),
                 Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::Unreachable(error)) if Instant::now() + pause > deadline => {
+                Err(AttemptError::Unreachable(error))
+                    if Instant::now() + backoff.delay() > deadline =>
+                {
                     return Err(error);
                 }
                 Err(AttemptError::Unreachable(error)) => {
@@ -70,8 +73,7 @@ impl Call<'_> {
                         plugin = self.plugin, path = self.path, %error,
                         "retrying plugin call"
                     );
-                    sleep(pause).await;
-                    pause *= 2;
+                    backoff.wait().await;
                 }
             }
         }

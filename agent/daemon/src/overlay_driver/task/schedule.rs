@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use weft_agent_client::backoff::Backoff;
+
 /// Periodic scans use at most `1 / SCAN_SHARE` of the task's time, unless that would need a pause
 /// longer than `PERIOD_MAX`.
 const SCAN_SHARE: u32 = 100;
@@ -27,14 +29,15 @@ pub(super) struct Schedule {
     period: Duration,
     due: Instant,
     earliest: Instant,
-    /// The minimum pause between scans. It doubles while repairs fail, because undoing a failed
-    /// operation causes notifications, which would trigger the next scan.
-    pause: Duration,
+    /// The minimum pause between scans while repairs fail. Undoing a failed operation causes
+    /// notifications, which would trigger the next scan.
+    backoff: Backoff,
 }
 
 impl Schedule {
     pub(super) fn new(period: Duration, now: Instant) -> Self {
-        Self { period, due: now + period, earliest: now, pause: PAUSE_MIN }
+        let backoff = Backoff::new(period.min(PAUSE_MIN * 2), period);
+        Self { period, due: now + period, earliest: now, backoff }
     }
 
     pub(super) const fn due(&self) -> Instant {
@@ -48,13 +51,16 @@ impl Schedule {
     }
 
     pub(super) fn scanned(&mut self, scan: Scan, now: Instant) {
-        self.pause = if scan.failed { self.period.min(self.pause * 2) } else { PAUSE_MIN };
-        self.earliest = now + self.pause;
+        if !scan.failed {
+            self.backoff.reset();
+        }
+        let pause = if scan.failed { self.backoff.next_delay() } else { PAUSE_MIN };
+        self.earliest = now + pause;
         let by_cost = (scan.took * SCAN_SHARE).max(PAUSE_PER_NETWORK * scan.networks);
         self.due = now + self.period.max(PERIOD_MAX.min(by_cost));
         // After the first few failed repairs, scan again soon. The repairs may have failed only
         // because the program that changed the kernel's state was still making changes.
-        if scan.failed && self.pause < self.period {
+        if scan.failed && pause < self.period {
             self.request(now);
         }
     }
