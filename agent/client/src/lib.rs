@@ -4,6 +4,7 @@
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
 pub mod access;
+pub mod atomic_file;
 pub mod backoff;
 pub mod client;
 pub mod config;

@@ -2,13 +2,14 @@
 //! them to find its state file and to check whether it is restarting or waiting.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::atomic_file;
 use crate::spool::target;
 
 /// Appended to the control socket's path to name the runtime info file.
@@ -38,10 +39,7 @@ pub struct RuntimeInfo {
 impl RuntimeInfo {
     /// Writes the runtime info beside the control socket.
     pub fn save(&self, socket: &Path) {
-        write_atomically(
-            &beside(socket, INFO_SUFFIX),
-            &serde_json::to_vec(self).unwrap_or_default(),
-        );
+        write_or_warn(&beside(socket, INFO_SUFFIX), &serde_json::to_vec(self).unwrap_or_default());
     }
 
     /// Reads the runtime info of the agent that last listened on `socket`.
@@ -54,7 +52,7 @@ impl RuntimeInfo {
 /// Writes a marker file that makes clients wait for the agent, because the agent is stopping or
 /// starting, as in an upgrade.
 pub fn set_restart_marker(socket: &Path) {
-    write_atomically(&beside(socket, EXPECTED_SUFFIX), &[]);
+    write_or_warn(&beside(socket, EXPECTED_SUFFIX), &[]);
 }
 
 /// Removes the file that makes callers wait for the agent. Called once the agent runs or has
@@ -91,8 +89,8 @@ impl WaitNotice {
         let text = format!("{cause}\n{hint}");
         // Lock before the rename, so that no client sees the file unlocked or holds the lock.
         let new = self.path.with_extension("waits");
-        write_atomically(&new, text.as_bytes());
-        let locked = File::open(&new).ok().filter(|file| file.try_lock().is_ok());
+        let written = atomic_file::write(&new, 0o666, text.as_bytes());
+        let locked = written.ok().filter(|file| file.try_lock().is_ok());
         self.locked = locked.filter(|_| fs::rename(&new, &self.path).is_ok());
     }
 
@@ -114,13 +112,8 @@ impl Drop for WaitNotice {
     }
 }
 
-/// Replaces a file atomically, without following a symbolic link.
-fn write_atomically(path: &Path, bytes: &[u8]) {
-    let new = path.with_extension("new");
-    // Remove any leftover temporary file. Usually none exists, so the error is ignored.
-    let _ = fs::remove_file(&new);
-    let written = File::create_new(&new).and_then(|mut file| file.write_all(bytes));
-    if let Err(error) = written.and_then(|()| fs::rename(&new, path)) {
+fn write_or_warn(path: &Path, bytes: &[u8]) {
+    if let Err(error) = atomic_file::write(path, 0o666, bytes) {
         tracing::warn!(path = %path.display(), %error, "runtime info was not written");
     }
 }

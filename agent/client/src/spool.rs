@@ -8,8 +8,8 @@
 //! repeated DEL rewrites the same file.
 
 use std::fmt::Write as _;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +17,8 @@ use std::time::Duration;
 use nix::fcntl::OFlag;
 use sha2::{Digest, Sha256};
 use weft_api::control::AttachmentRef;
+
+use crate::atomic_file::{PARTIAL, write_durably};
 
 /// The directory's name.
 pub(crate) const DIRECTORY: &str = "cni-detached";
@@ -26,8 +28,6 @@ const FILES_MAX: usize = 10_000;
 const BYTES_MAX: u64 = 64 << 10;
 /// The suffix of a complete file.
 const COMPLETE: &str = ".json";
-/// The suffix of a file that is being written.
-const PARTIAL: &str = ".part";
 /// A partly written file of this age is considered abandoned by a process that died.
 const PARTIAL_AGE: Duration = Duration::from_secs(60);
 /// Number of digest bytes in a file name.
@@ -81,16 +81,7 @@ impl Spool {
         if bytes.len() as u64 > BYTES_MAX {
             return Err(io::Error::other("the attachment's names are too long to queue"));
         }
-        let digest = digest(detached);
-        let partial = self.directory.join(format!("{digest}.{}{PARTIAL}", std::process::id()));
-        let written = write_durably(&partial, &bytes)
-            .and_then(|()| fs::rename(&partial, self.directory.join(digest + COMPLETE)))
-            .and_then(|()| File::open(&self.directory)?.sync_all());
-        if written.is_err() {
-            // The original error is returned, and a leftover partial file is harmless.
-            let _ = fs::remove_file(&partial);
-        }
-        written
+        write_durably(&self.path(detached), 0o600, &bytes)
     }
 
     /// Returns whether the deletion of an attachment is queued.
@@ -206,14 +197,6 @@ fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> Stri
     })
 }
 
-fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // An earlier process with the same PID may have left this file.
-    let _ = fs::remove_file(path);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
 /// Reads one queued deletion. Returns `None` if the path is not a regular file or its content is
 /// invalid.
 fn read(path: &Path) -> io::Result<Option<AttachmentRef>> {
@@ -239,6 +222,7 @@ fn clear_if_old(path: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::os::unix::fs::symlink;
 
     use weft_api::control::AttachmentKey;

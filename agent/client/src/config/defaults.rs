@@ -2,12 +2,12 @@
 //! operator's configuration file. The operator's file overrides the defaults file.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::sources::read_optional;
 use super::{ConfigError, Layer, Limits};
+use crate::atomic_file;
 use crate::failure::Failure;
 
 const HEADER: &str = "# Written by Weft. Settings in the main configuration file override these.\n";
@@ -59,11 +59,7 @@ fn merge(config: &Path, settings: Layer, limits: Limits) -> Result<bool, Failure
         let text = toml::to_string(&after.0).map_err(io::Error::other)?;
         let limits = toml::to_string(&after.1).map_err(io::Error::other)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-        let partial = path.with_extension("new");
-        let mut file = File::create(&partial)?;
-        file.write_all([HEADER, &text, &limits].concat().as_bytes())?;
-        file.sync_all()?;
-        fs::rename(partial, &path)
+        atomic_file::write_durably(&path, 0o666, [HEADER, &text, &limits].concat().as_bytes())
     };
     write().map(|()| true).map_err(|error| {
         Failure::failed(format!("cannot write `{}`: {error}", path.display()))

@@ -1,12 +1,12 @@
 //! The catalog's file in the run directory. Like the kernel's forwarding entries, its contents
 //! survive an agent restart but not a reboot, so it is never synced to disk.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use weft_agent_client::atomic_file;
 use weft_api::NodeId;
 use weft_node::catalog::Catalog;
 
@@ -80,11 +80,7 @@ impl CatalogFile {
         // Close the old file first, so that the new one needs no free descriptor.
         self.log = None;
         let contents = [self.header(writer), catalog.encode_since(&Catalog::default())].concat();
-        let (temporary, mut options) = (self.path.with_extension("new"), OpenOptions::new());
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&contents)?;
-        fs::rename(temporary, &self.path)?;
+        let file = atomic_file::write(&self.path, 0o600, &contents)?;
         self.legacy.iter().for_each(|path| drop(fs::remove_file(path)));
         self.log = Some((file, contents.len() + GROWTH_BYTES));
         Ok(())

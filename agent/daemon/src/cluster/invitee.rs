@@ -1,13 +1,14 @@
 //! Joins a cluster with an invitation.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use weft_agent_client::atomic_file;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_diagnostics::host_probe::connect_from;
@@ -70,12 +71,8 @@ fn stored_nonce(directory: &Path, id: InvitationId, fresh: Nonce) -> io::Result<
         return Ok(nonce);
     }
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let mut file = File::create(&path)?;
-    file.write_all(&fresh)?;
-    file.sync_all()?;
-    for synced in [directory, &directory.join("..")] {
-        File::open(synced)?.sync_all()?;
-    }
+    atomic_file::write_durably(&path, 0o600, &fresh)?;
+    File::open(directory.join(".."))?.sync_all()?;
     Ok(fresh)
 }
 

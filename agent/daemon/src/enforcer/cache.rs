@@ -1,15 +1,14 @@
 //! The files in the run directory that carry the last good policy tables and the recorded flows
 //! across a restart. A missing or damaged file counts as empty.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use weft_agent_client::atomic_file;
 use weft_agent_client::policy::Flow;
 use weft_api::NetworkId;
 use weft_collections::SortedMap;
@@ -96,14 +95,7 @@ fn load<T: DeserializeOwned + Default>(path: &Path) -> T {
 
 /// Returns whether the file was written.
 fn store(path: &Path, value: &impl Serialize) -> bool {
-    let write = || -> io::Result<()> {
-        let temporary = path.with_extension("new");
-        let mut options = OpenOptions::new();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&serde_json::to_vec(value)?)?;
-        fs::rename(temporary, path)
-    };
+    let write = || atomic_file::write(path, 0o600, &serde_json::to_vec(value)?);
     if let Err(error) = write() {
         tracing::warn!(%error, path = %path.display(), "cannot write the policy cache");
         return false;
