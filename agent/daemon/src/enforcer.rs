@@ -33,6 +33,7 @@ use self::own_perimeter::OwnPerimeter;
 use crate::catalog::CatalogHandle;
 use crate::core::CoreHandle;
 use crate::dns_state::DnsState;
+use crate::errors::transient;
 use crate::journal::Journal;
 use crate::overlay_driver::OverlayDriver;
 
@@ -312,8 +313,7 @@ impl Enforcer {
         if self.core.wait_until(EDIT_TIMEOUT, move |node, _| have_arrived(node)).await? {
             return Ok(());
         }
-        Err(ControlError::unavailable(if_late)
-            .with_hint("try again in a moment, or run `weft doctor`"))
+        Err(transient(if_late))
     }
 
     /// Waits until the policies apply to a container that has just been announced, here and

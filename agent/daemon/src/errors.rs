@@ -6,6 +6,21 @@ use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};
 use weft_collections::SortedMap;
 
+/// The hint that marks an error as transient. `ControlError` is released and cannot gain a field or
+/// a kind, and errors pass through `Node` in that type. Only the two functions below use the hint,
+/// so its wording does not affect retries.
+const TRANSIENT: &str = "try again in a moment, or run `weft doctor`";
+
+/// Builds an error whose cause usually passes within seconds. Docker's calls are then repeated.
+pub(crate) fn transient(error: impl Into<String>) -> ControlError {
+    ControlError::unavailable(error).with_hint(TRANSIENT)
+}
+
+/// Returns whether an error is a timeout, or was built by [`transient`].
+pub(crate) fn is_transient(error: &ControlError) -> bool {
+    error.kind == ErrorKind::Timeout || error.hint.as_deref() == Some(TRANSIENT)
+}
+
 pub(crate) fn stopping() -> ControlError {
     ControlError::unavailable("the agent is stopping")
 }
@@ -92,4 +107,18 @@ pub(crate) fn name(node: NodeId, names: &Names) -> String {
 /// Formats member names as a comma-separated list.
 pub(crate) fn listed(nodes: &[NodeId], names: &Names) -> String {
     nodes.iter().map(|node| format!("`{}`", name(*node, names))).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wording_of_other_errors_does_not_cause_a_retry() {
+        let marked = transient("a proposal is contended");
+        assert_eq!(marked.kind, ErrorKind::Unavailable);
+        assert!(is_transient(&ControlError { error: "reworded".to_owned(), ..marked }));
+        assert!(is_transient(&ControlError::new(ErrorKind::Timeout, "no answer")));
+        assert!(!is_transient(&stopping().with_hint("try again in a moment")));
+    }
 }

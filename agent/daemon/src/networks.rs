@@ -23,6 +23,7 @@ use weft_planner::{PEER_TABLE, PeerRecord};
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
+use crate::errors::transient;
 use crate::host::{HostRouting, Uplink, WireGuard};
 use crate::identity::random_id;
 use crate::overlay_driver::options::VXLAN_IDS;
@@ -272,10 +273,10 @@ impl Networks {
     /// Creates a network, or returns the existing one with the same name and matching settings.
     pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
         let made = self.create(request).await?;
-        self.definitions.get(made.id).await?.ok_or_else(|| {
-            ControlError::unavailable(format!("network `{}` was deleted concurrently", made.name))
-                .with_hint("try again in a moment")
-        })
+        self.definitions
+            .get(made.id)
+            .await?
+            .ok_or_else(|| transient(format!("network `{}` was deleted concurrently", made.name)))
     }
 
     /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm

@@ -16,6 +16,7 @@ use weft_node::swarm::swarm_network_id;
 use super::Plugin;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use crate::control::ErrorKind;
+use crate::errors;
 
 /// No attempt starts later than this after the call arrived. An attempt can take ten seconds, and
 /// an engine may give up after thirty.
@@ -25,8 +26,6 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) const BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_millis(500));
 /// The time for a label's ports to close, and for all nodes to detach from the network.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The start of the hint of all errors that concurrent operations cause.
-const TRY_AGAIN: &str = "try again in a moment";
 
 impl Plugin {
     /// Returns whether this node's view of the cluster is about to change: the node has not synced
@@ -78,8 +77,7 @@ impl Plugin {
 
     /// Returns whether the cause of an error may pass within seconds.
     pub(super) async fn is_transient(&self, error: &ControlError) -> bool {
-        error.kind == ErrorKind::Timeout
-            || error.hint.as_ref().is_some_and(|hint| hint.starts_with(TRY_AGAIN))
+        errors::is_transient(error)
             || (error.kind != ErrorKind::InvalidParameter && self.is_settling().await)
     }
 }
@@ -97,6 +95,5 @@ fn may_linger(node: &Node, network: &Definition, is_retiring: bool) -> bool {
 
 /// Builds the error for a network that another operation is creating or deleting.
 pub(super) fn concurrent_change(name: &str) -> ControlError {
-    ControlError::unavailable(format!("network `{name}` is being modified concurrently"))
-        .with_hint(TRY_AGAIN)
+    errors::transient(format!("network `{name}` is being modified concurrently"))
 }

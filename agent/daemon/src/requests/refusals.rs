@@ -13,7 +13,7 @@ use weft_node::{Node, holders};
 
 use super::proposal_error;
 use crate::core::CoreHandle;
-use crate::errors::{ipam_error, table_error};
+use crate::errors::{ipam_error, table_error, transient};
 use crate::failed_nodes::{self, Pools, allocation_hint};
 
 /// Converts a refusal into an API error.
@@ -80,9 +80,7 @@ async fn no_address(core: &CoreHandle, network: NetworkId, error: IpamError) -> 
         None if is_full => {
             refused.with_hint("detach endpoints, or use a network with a larger pool")
         }
-        None if is_transient => {
-            refused.with_hint("try again in a moment; run `weft doctor` to find the cause")
-        }
+        None if is_transient => transient(refused.error),
         None => refused,
     }
 }

@@ -8,7 +8,7 @@ use weft_networkdb::ClaimError;
 
 use crate::control::ErrorKind;
 use crate::core::CoreHandle;
-use crate::errors::{Names, listed};
+use crate::errors::{Names, listed, transient};
 
 /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
 async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
@@ -82,8 +82,6 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
         | ClaimError::Rotated
         | ClaimError::Rotating
         | ClaimError::Full
-        | ClaimError::Leaving) => {
-            ControlError::unavailable(error.to_string()).with_hint("try again in a moment")
-        }
+        | ClaimError::Leaving) => transient(error.to_string()),
     }
 }
