@@ -1,5 +1,6 @@
 //! Converts the errors of drivers, tables and the core into errors of the control API.
 
+use nix::errno::Errno;
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
@@ -19,6 +20,13 @@ pub(crate) fn transient(error: impl Into<String>) -> ControlError {
 /// Returns whether an error is a timeout, or was built by [`transient`].
 pub(crate) fn is_transient(error: &ControlError) -> bool {
     error.kind == ErrorKind::Timeout || error.hint.as_deref() == Some(TRANSIENT)
+}
+
+/// Returns whether a system call failed because the agent lacks descriptors, threads or memory.
+/// Such a failure proves nothing about the call's object.
+pub(crate) fn is_shortage(errno: Option<i32>) -> bool {
+    use Errno::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
+    matches!(errno.map(Errno::from_raw), Some(EMFILE | ENFILE | ENOMEM | ENOBUFS | EAGAIN))
 }
 
 pub(crate) fn stopping() -> ControlError {

@@ -302,6 +302,12 @@ impl Host {
         self.process.as_ref().expect("an agent that runs").id()
     }
 
+    /// Sets the running agent's soft limit of descriptors. With a limit of 3, it can open none.
+    pub fn limit_descriptors(&self, limit: u32) {
+        let pid = self.process_id().to_string();
+        self.run("prlimit", &["--pid", &pid, &format!("--nofile={limit}:")]);
+    }
+
     /// Counts the resolver process's open files. Returns 0 if no resolver is running.
     pub fn resolvers_files(&self) -> usize {
         let socket = self.run_dir.join("dns.sock");

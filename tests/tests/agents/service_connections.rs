@@ -153,6 +153,22 @@ async fn connections_survive_the_graceful_stop_of_the_last_backend() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backend_stays_in_its_service_while_its_agent_has_no_free_descriptor() {
+    let fixture = Fixture::new(Balancer::Ebpf, &[]).await;
+    fixture.connect([ANY_PORT; 2]).await;
+    let host = &fixture.testbed.hosts[0];
+    host.limit_descriptors(3);
+    // These connections span five health checks.
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        fixture.try_connect(ANY_PORT, (fixture.addresses[0], PORT).into()).expect("a backend");
+    }
+    host.limit_descriptors(1024);
+    socket2::SockRef::from(&fixture.listener).shutdown(Shutdown::Read).unwrap();
+    fixture.has_no_backend().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_out_of_window_segment_does_not_reset_a_connection() {
     for balancer in BALANCERS {
         let fixture = Fixture::new(balancer, &[]).await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
+use weft_agent_dns::open_namespace;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::run_in;
@@ -23,6 +24,7 @@ use crate::control::Answer;
 use crate::core::{CoreHandle, Revision};
 use crate::dns_state::DnsState;
 use crate::endpoints::Endpoints;
+use crate::errors::is_shortage;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,6 +50,17 @@ struct LastRound {
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
+}
+
+/// The result of one health check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Healthy,
+    Unhealthy,
+    /// The backend neither accepted nor refused the connection.
+    Inconclusive,
+    /// The agent could not run the check, so the backend keeps its state.
+    Unchecked,
 }
 
 /// A container that may be a service's backend.
@@ -265,38 +278,45 @@ impl Candidate {
         for (addresses, port) in &self.services {
             // A server may listen on only one IP version.
             for address in addresses {
-                let is_healthy = match port {
-                    Some(port) => self.accepts_connections(*port, address.is_ipv4()).await,
-                    None => Some(true),
+                let health = match port {
+                    Some(port) => self.check(*port, address.is_ipv4()).await,
+                    None => Health::Healthy,
                 };
-                is_inconclusive |= is_healthy.is_none();
+                is_inconclusive |= health == Health::Inconclusive;
                 let was_healthy = self.published.contains(address);
-                if is_healthy.unwrap_or(was_healthy && !inconclusive.contains(&self.endpoint)) {
-                    serves.push(*address);
-                }
+                let is_healthy = match health {
+                    Health::Healthy => true,
+                    Health::Unhealthy => false,
+                    Health::Inconclusive => was_healthy && !inconclusive.contains(&self.endpoint),
+                    Health::Unchecked => was_healthy,
+                };
+                serves.extend(is_healthy.then_some(*address));
             }
         }
         serves.truncate(SERVES_MAX);
         (serves, is_inconclusive)
     }
 
-    /// Returns whether the port accepts connections over one IP version, or `None` if inconclusive.
-    async fn accepts_connections(&self, port: u16, by_ipv4: bool) -> Option<bool> {
+    /// Checks whether the port accepts connections over one IP version.
+    async fn check(&self, port: u16, by_ipv4: bool) -> Health {
         let Some(address) = self.addresses.iter().copied().find(|ip| ip.is_ipv4() == by_ipv4)
         else {
-            return Some(false);
+            return Health::Unhealthy;
         };
         let sandbox = self.sandbox.clone();
         let connect = move || {
-            let namespace = weft_agent_dns::namespace(&sandbox)?;
             let connect =
                 || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
-            run_in(&namespace, connect).ok()
+            open_namespace(&sandbox)?.map(|namespace| run_in(&namespace, connect)).transpose()
         };
-        match tokio::task::spawn_blocking(connect).await.ok()?? {
-            Ok(_) => Some(true),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Some(false),
-            Err(_) => None,
+        let Ok(Ok(connected)) = tokio::task::spawn_blocking(connect).await else {
+            return Health::Unchecked;
+        };
+        match connected {
+            Some(Ok(_)) => Health::Healthy,
+            Some(Err(it)) if it.kind() == io::ErrorKind::ConnectionRefused => Health::Unhealthy,
+            Some(Err(it)) if is_shortage(it.raw_os_error()) => Health::Unchecked,
+            Some(Err(_)) | None => Health::Inconclusive,
         }
     }
 }
