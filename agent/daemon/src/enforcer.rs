@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weft_agent_client::Answer;
@@ -145,21 +146,21 @@ impl Enforcer {
             if address_changes.is_none() {
                 address_changes = Changes::of_addresses().ok();
                 self.perimeter.read_addresses().await;
-                changes.mark_changed();
+                // Without a subscription, each round reads the addresses for the next one.
+                if address_changes.is_some() {
+                    changes.mark_changed();
+                }
             }
             for network in self.networks().into_keys() {
                 self.perimeter.publish(network).await;
             }
-            let Some(address_changes) = &mut address_changes else {
-                sleep(COLLECT_INTERVAL).await;
-                continue;
-            };
             // During a burst of changes, use at most half a core.
             sleep(start.elapsed().min(COLLECT_INTERVAL)).await;
+            let address_change = OptionFuture::from(address_changes.as_mut().map(Changes::next));
             tokio::select! {
                 _ = changes.changed() => {}
                 Ok(()) = catalog.changed() => {}
-                () = address_changes.next() => drop(self.perimeter.read_addresses().await),
+                Some(()) = address_change => drop(self.perimeter.read_addresses().await),
                 () = self.collect_until(start + POLL_INTERVAL) => {}
             }
         }

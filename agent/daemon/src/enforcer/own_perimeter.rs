@@ -34,8 +34,8 @@ pub(crate) struct OwnPerimeter {
     core: CoreHandle,
     overlay: OverlayDriver,
     dns: Arc<DnsState>,
-    /// The last addresses that could be read.
-    addresses: Mutex<Option<HostAddresses>>,
+    /// The last addresses that could be read, and whether the latest read succeeded.
+    addresses: Mutex<(HostAddresses, bool)>,
     /// Locked from reading the ports until their record is written.
     publishing: Mutex<()>,
 }
@@ -78,13 +78,10 @@ impl OwnPerimeter {
         Self { core, overlay, dns, addresses: Mutex::default(), publishing: Mutex::default() }
     }
 
-    /// Returns the addresses as they were last read.
+    /// Returns the addresses as they were last read. Repeats a read that failed.
     pub(crate) async fn addresses(&self) -> HostAddresses {
-        let known = self.addresses.lock().await.clone();
-        match known {
-            Some(addresses) => addresses,
-            None => self.read_addresses().await,
-        }
+        let (addresses, is_current) = self.addresses.lock().await.clone();
+        if is_current { addresses } else { self.read_addresses().await }
     }
 
     /// Reads the addresses from the kernel.
@@ -92,10 +89,13 @@ impl OwnPerimeter {
         let mut known = self.addresses.lock().await;
         let own = self.core.with_node(|node, _| Some(node.db().member(node.id())?.addr.ip()));
         match read_addresses(own.await.ok().flatten()).await {
-            Ok(addresses) => *known = Some(addresses),
-            Err(error) => tracing::warn!(%error, "cannot read the host's addresses"),
+            Ok(addresses) => *known = (addresses, true),
+            Err(error) => {
+                known.1 = false;
+                tracing::warn!(%error, "cannot read the host's addresses");
+            }
         }
-        known.clone().unwrap_or_default()
+        known.0.clone()
     }
 
     /// Lists the published ports of a network's local containers. A container keeps its recorded

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use weft_agent_client::policy::{Applied, Flow};
 use weft_tests::testbed::policy::send;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{PATIENCE, Runtime, pod};
+use weft_tests::testbed::{PATIENCE, Runtime, eventually, pod};
 
 use super::fixture::{Fixture, POLICY, PORT, sh, weft};
 
@@ -150,6 +150,25 @@ mod tier_long {
         host.enforce("network: blue\ndeny: [{from: service:nightly-backup, to: service:db}]");
         host.finds_well("policy").await;
         assert!(host.doctor().checks.iter().any(|it| it.detail.contains("the closest name is")));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn host_includes_an_address_that_was_added_during_a_descriptor_shortage() {
+        let fixture = Fixture::new().await;
+        let host = fixture.host();
+        let _server = Reporter::start(&host.namespace, "host", 7000);
+        host.enforce("network: blue\nisolate: {egress: all}\nallow: [{from: all, to: host}]");
+        // The end of duplicate address detection would cause another read.
+        eventually("no address is tentative", async || {
+            sh(&host.namespace, "ip -6 addr show tentative").is_empty().then_some(())
+        })
+        .await;
+        host.limit_descriptors(3);
+        sh(&host.namespace, "ip addr add dev lo 203.0.113.1/32");
+        eventually("the read fails", async || host.log().find("cannot read the host's addresses"))
+            .await;
+        host.limit_descriptors(1024);
+        reporter::reaches(fixture.web.namespace(), ([203, 0, 113, 1], 7000).into()).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
