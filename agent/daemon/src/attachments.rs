@@ -24,7 +24,7 @@ use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPoli
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::endpoints::sandboxes::{check_join, interfaces, open};
+use crate::endpoints::sandboxes::{check_join, find, interfaces, open};
 use crate::endpoints::{EndpointSpec, Endpoints};
 use crate::host::WireGuard;
 use crate::locks::{LockGuard, LockKey, ResourceLocks};
@@ -308,7 +308,7 @@ fn limits(bandwidth: Bandwidth) -> BTreeMap<String, String> {
 /// because a chained plugin may have changed it.
 async fn is_present_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<bool> {
     let Some(sandbox) = &endpoint.sandbox else { return Ok(false) };
-    let same = Namespace::open(&sandbox.key).is_ok_and(|own| own.inode() == namespace.inode());
+    let same = find(&sandbox.key)?.is_ok_and(|own| own.inode() == namespace.inode());
     Ok(same && interfaces(namespace).await?.contains(&sandbox.ifname))
 }
 

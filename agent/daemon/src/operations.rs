@@ -15,7 +15,6 @@ use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
-use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox, SetupMode};
 use weft_planner::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
@@ -24,6 +23,7 @@ use crate::clock::now_s;
 use crate::control::Answer;
 use crate::core::{CoreHandle, Task};
 use crate::dns_state::DnsState;
+use crate::endpoints::sandboxes::find;
 use crate::enforcer::Enforcer;
 use crate::engine::awaits_name;
 use crate::errors::driver_error;
@@ -223,7 +223,7 @@ impl Operations {
             left -= 1;
             match entered {
                 Ok(record) => break record,
-                Err(error) if left > 0 && Namespace::open(&sandbox.key).is_ok() => {
+                Err(error) if left > 0 && !matches!(find(&sandbox.key), Ok(Err(_))) => {
                     tracing::warn!(
                         endpoint = %endpoint.id, %error,
                         "cannot join sandbox; will retry"

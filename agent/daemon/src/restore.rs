@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::errno::Errno;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NodeId};
 use weft_datapath::kernel::connection::Connection;
@@ -20,6 +19,7 @@ use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::endpoints::sandboxes::{is_among, is_host};
+use crate::errors::is_shortage;
 use crate::host::{HostRouting, WireGuard};
 use crate::overlay_driver::OverlayDriver;
 use crate::requests;
@@ -35,7 +35,6 @@ use crate::third_party::ThirdParty;
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
 /// Allows two retries of a restore. A lasting failure must not stop the repair of other networks.
 const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(25);
-const SHORTAGES: [Errno; 3] = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM];
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -194,7 +193,7 @@ async fn is_lost(
     }
     let namespace = match Namespace::open(&sandbox.key) {
         Ok(namespace) => namespace,
-        Err(error) if SHORTAGES.iter().any(|errno| error.is(*errno)) => return Err(error),
+        Err(error) if is_shortage(error.errno()) => return Err(error),
         Err(_) => return Ok(true),
     };
     if is_host(&namespace) {

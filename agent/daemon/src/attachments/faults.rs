@@ -14,6 +14,7 @@ use weft_node::endpoints::{Endpoint, Sandbox};
 
 use super::Attachments;
 use crate::control::Answer;
+use crate::endpoints::sandboxes::find;
 
 /// An interface's state in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +32,7 @@ impl Attachments {
         let Some(sandbox) = &endpoint.sandbox else {
             return Ok(vec!["its namespace no longer exists".to_owned()]);
         };
-        let mut faults = match Namespace::open(&sandbox.key) {
+        let mut faults = match find(&sandbox.key)? {
             Ok(namespace) => {
                 let seen = read_interface(&namespace, &sandbox.ifname).await.map_err(|error| {
                     ControlError::internal(format!("cannot inspect the namespace: {error}"))

@@ -1,8 +1,11 @@
 //! Inspects and validates sandboxes, the network namespaces that endpoints join.
 
+use std::os::unix::fs::MetadataExt;
+
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
 use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::link::{self, Link};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::route;
@@ -11,6 +14,7 @@ use weft_node::endpoints::{Endpoint, EndpointCommand, Leave, Place, PlacedBy, Sa
 use super::Endpoints;
 use crate::boot::host_boot;
 use crate::control::Answer;
+use crate::errors::is_shortage;
 use crate::identity::random_endpoint_id;
 use crate::locks::{LockGuard, LockKey};
 use crate::requests;
@@ -119,9 +123,20 @@ fn resolve_parent(path: &str) -> String {
     whole.as_deref().unwrap_or(path).to_string_lossy().into_owned()
 }
 
+/// Opens a namespace, or returns why the path has none.
+///
+/// # Errors
+/// The agent lacks the resources to find out.
+pub(crate) fn find(path: &str) -> Answer<Result<Namespace, NetlinkError>> {
+    match Namespace::open(path) {
+        Err(error) if is_shortage(error.errno()) => Err(ControlError::internal(error.to_string())),
+        opened => Ok(opened),
+    }
+}
+
 pub(crate) fn open(path: &str) -> Answer<Namespace> {
     check_path(path)?;
-    let namespace = Namespace::open(path).map_err(|error| {
+    let namespace = find(path)?.map_err(|error| {
         ControlError::not_found(error.to_string()).with_hint(
             "`ip netns add NAME` creates one under /run/netns; --pid uses a process's namespace",
         )
@@ -135,9 +150,9 @@ pub(crate) fn open(path: &str) -> Answer<Namespace> {
     Ok(namespace)
 }
 
-/// Returns whether this is the agent's own namespace.
+/// Returns whether this is the agent's own namespace. The check needs no free descriptor.
 pub(crate) fn is_host(namespace: &Namespace) -> bool {
-    Namespace::current().is_ok_and(|host| host.inode() == namespace.inode())
+    std::fs::metadata("/proc/thread-self/ns/net").is_ok_and(|host| host.ino() == namespace.inode())
 }
 
 pub(crate) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {

@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::docker_names::is_engine_local;
@@ -29,7 +31,8 @@ use crate::host_routes::{self, HostRoute, Reach};
 
 /// Delay that batches route changes before they are published.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-/// Interval for reinstalling the host routes in `Exceptions`.
+/// Interval for reinstalling the host routes in `Exceptions`. The name servers change without a
+/// notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The extra routes to install on the host: `throw` routes that exempt addresses from Weft's
@@ -48,11 +51,13 @@ struct Exceptions {
 pub(crate) struct HostRouting {
     core: CoreHandle,
     definitions: Arc<Definitions>,
+    /// The last read of the routes failed, so the published routes may be outdated.
+    is_outdated: AtomicBool,
 }
 
 impl HostRouting {
     pub(crate) const fn new(core: CoreHandle, definitions: Arc<Definitions>) -> Self {
-        Self { core, definitions }
+        Self { core, definitions, is_outdated: AtomicBool::new(false) }
     }
 
     /// Refuses a new network whose subnets overlap a member's on-link subnets. Existing networks
@@ -113,14 +118,18 @@ impl HostRouting {
     /// Watches the host's routes until `stop`, publishes them to the cluster, and maintains the
     /// routing exceptions.
     pub(crate) async fn maintain(&self, stop: CancellationToken) {
-        let mut changes = Changes::listen()
-            .inspect_err(|error| tracing::warn!(%error, "cannot watch for route changes"))
-            .ok();
+        let mut changes = None;
         // The first pass also removes the routing exceptions that were installed before the agent
         // restarted.
         let mut is_clean = false;
         let mut changed = true;
         loop {
+            if changes.is_none() {
+                changes = Changes::listen()
+                    .inspect_err(|error| tracing::warn!(%error, "cannot watch for route changes"))
+                    .ok();
+                changed = true;
+            }
             // Install the routing exceptions before anything else, because the route to a new Weft
             // subnet could otherwise cut this host off from a peer or name server in that subnet.
             // Install them on every pass, because another program may have flushed them.
@@ -134,7 +143,7 @@ impl HostRouting {
                     is_clean = is_empty && applied.is_ok();
                 }
             }
-            if changed {
+            if changed || self.is_outdated.load(Ordering::Relaxed) {
                 bypass_blocking_routes().await;
                 tokio::select! {
                     () = stop.cancelled() => return,
@@ -144,15 +153,9 @@ impl HostRouting {
                     self.publish().await;
                 }
             }
-            let change = async {
-                match &mut changes {
-                    Some(changes) => changes.next().await,
-                    None => std::future::pending().await,
-                }
-            };
             changed = tokio::select! {
                 () = stop.cancelled() => return,
-                () = change => true,
+                Some(()) = OptionFuture::from(changes.as_mut().map(Changes::next)) => true,
                 () = defined => false,
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
@@ -161,7 +164,9 @@ impl HostRouting {
 
     /// Publishes this host's routes and name servers, so that default pools avoid them.
     pub(crate) async fn publish(&self) {
-        let routes = host_routes::read().await;
+        let routes = host_routes::try_read().await;
+        self.is_outdated.store(routes.is_err(), Ordering::Relaxed);
+        let Ok(routes) = routes else { return };
         let published =
             self.core.with_node(move |node, now| host_routes::publish(node, &routes, now)).await;
         if let Ok(Err(error)) = published {
