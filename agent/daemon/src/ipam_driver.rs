@@ -17,7 +17,6 @@ use weft_api::ipam::{
     ALLOC_SERIAL_PREFIX, AllocatedPool, GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE,
 };
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_collections::SortedMap;
 use weft_ipam::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Space, Want};
 
 use crate::core::{CoreHandle, Stopped};
@@ -245,16 +244,11 @@ fn request_of(
 }
 
 async fn overlaps_a_network(core: &CoreHandle, pool: IpNetwork) -> Result<bool, IpamError> {
-    core.call(move |core, _| {
-        core.node().is_some_and(|node| {
-            node.db()
-                .definitions()
-                .flat_map(|definition| &definition.subnets)
-                .any(|subnet| overlap(subnet.pool, pool))
-        })
-    })
-    .await
-    .map_err(no_cluster)
+    let overlaps = core.call(move |core, _| {
+        let networks = core.node().into_iter().flat_map(|node| node.db().definitions());
+        networks.flat_map(|network| &network.subnets).any(|subnet| overlap(subnet.pool, pool))
+    });
+    overlaps.await.map_err(no_cluster)
 }
 
 /// Builds the error for a request that the core did not answer, because the node is not in a
@@ -279,13 +273,8 @@ pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamE
     if crate::quorum::is_pause(core, &error).await {
         return IpamError::Other(Error::unavailable(weft_agent_client::quorum::PAUSED));
     }
-    let names = core.call(|core, _| {
-        let members = core.node().into_iter().flat_map(|node| node.db().members());
-        members.map(|member| (member.id, member.name.clone())).collect::<SortedMap<_, _>>()
-    });
-    let names = names.await.unwrap_or_default();
-    let name =
-        |node: &NodeId| format!("`{}`", names.get(node).cloned().unwrap_or_else(|| node.short()));
+    let names = core.node_names().await;
+    let name = |node: &NodeId| crate::errors::listed(&[*node], &names);
     match error {
         Ip::InvalidAddressSpace => IpamError::InvalidAddressSpace,
         Ip::InvalidPool => IpamError::InvalidPool,

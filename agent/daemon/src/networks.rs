@@ -13,7 +13,7 @@ use weft_api::control::{
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
-use weft_networkdb::{ClaimError, Outcome};
+use weft_networkdb::ClaimError;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::ICC_OPTION;
 use weft_node::swarm::swarm_network_id;
@@ -199,11 +199,8 @@ impl Networks {
             let mut nodes = self.definitions.attached_members(network).await?;
             nodes.retain(|node| *node != own);
             if !nodes.is_empty() {
-                return Err(requests::proposal_error(
-                    &self.core,
-                    ClaimError::InUse { network, nodes },
-                )
-                .await);
+                let error = ClaimError::InUse { network, nodes };
+                return Err(requests::proposal_error(&self.core, error).await);
             }
         }
         self.delete_definition(&definition).await?;
@@ -254,20 +251,12 @@ impl Networks {
     async fn propose_deletion(&self, definition: &Definition) -> Answer<()> {
         let network = definition.id;
         let delete = move |node: &mut Node, now| node.with_db(now, |db| db.undefine(network, now));
-        match requests::propose(&self.core, delete).await? {
-            Outcome::Deleted(_) => {
-                tracing::info!(network = %definition.id, name = definition.name, "network deleted");
-                self.settings.journal.note_network(&definition.name, "was deleted");
-                Ok(())
-            }
-            Outcome::Refused(error) => Err(requests::proposal_error(&self.core, error).await),
-            Outcome::Defined(_)
-            | Outcome::Joined(_)
-            | Outcome::Forgotten(_)
-            | Outcome::Rotated(_) => Err(ControlError::internal(
-                "internal error: unexpected result of the request to delete a network",
-            )),
+        if let Err(error) = requests::propose(&self.core, delete).await? {
+            return Err(requests::proposal_error(&self.core, error).await);
         }
+        tracing::info!(network = %definition.id, name = definition.name, "network deleted");
+        self.settings.journal.note_network(&definition.name, "was deleted");
+        Ok(())
     }
 
     /// Creates a network, or returns the existing one with the same name and matching settings.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use weft_api::EndpointId;
 use weft_api::control::ControlError;
-use weft_networkdb::ClaimId;
+use weft_networkdb::{ClaimError, ClaimId, Outcome};
 use weft_node::Node;
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Reply};
 
@@ -18,13 +18,15 @@ mod refused_proposals;
 pub(crate) use refusals::{address_refused, allocation_error, explain};
 pub(crate) use refused_proposals::proposal_error;
 
-/// Proposes a cluster-wide change that peers must accept, and waits for its outcome.
+/// Proposes a cluster-wide change that peers must accept, and waits for its outcome. The inner
+/// error is the cluster's refusal.
 pub(crate) async fn propose(
     core: &CoreHandle,
     proposal: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,
-) -> Answer<weft_networkdb::Outcome> {
+) -> Answer<Result<Outcome, ClaimError>> {
     let decided = core.call_later(move |core, answer, now| core.claim(proposal, answer, now));
-    Ok(decided.await.map_err(|_| stopping())?.outcome)
+    let outcome = decided.await.map_err(|_| unanswered(core))?.outcome;
+    Ok(if let Outcome::Refused(error) = outcome { Err(error) } else { Ok(outcome) })
 }
 
 /// Sends a request to this node's state machine and waits for the reply. Converts a refusal
@@ -34,8 +36,7 @@ pub(crate) async fn submit(
     request: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
 ) -> Answer<Reply> {
     let reply = core.call_later(move |core, answer, now| core.ask(request, answer, now));
-    let dropped = |_| if core.has_ended() { stopping() } else { no_cluster() };
-    match reply.await.map_err(dropped)? {
+    match reply.await.map_err(|_| unanswered(core))? {
         Ok(reply) => Ok(reply),
         Err(refusal) => Err(explain(core, refusal).await),
     }
@@ -59,4 +60,8 @@ pub(crate) async fn submit_for_endpoint(
         return Err(ControlError::internal("unexpected reply to an endpoint request"));
     };
     Ok(*endpoint)
+}
+
+fn unanswered(core: &CoreHandle) -> ControlError {
+    if core.has_ended() { stopping() } else { no_cluster() }
 }

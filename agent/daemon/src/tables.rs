@@ -52,20 +52,14 @@ impl Tables {
     pub(crate) async fn list(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
         let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
-        let tables = self
-            .core
-            .with_node(move |node, _| {
-                let db = node.db();
-                db.tables(id)
-                    .into_iter()
-                    .map(|table| (table.to_string(), db.walk(id, &table).count() as u64))
-                    .collect::<SortedMap<_, _>>()
-            })
-            .await?;
-        let mut rows: SortedMap<_, _> = tables
-            .into_iter()
-            .map(|(name, entries)| (name.clone(), TableResource { name, entries, driver: None }))
-            .collect();
+        let rows = self.core.with_node(move |node, _| {
+            let row = |name: String| {
+                let entries = node.db().walk(id, &name).count() as u64;
+                (name.clone(), TableResource { name, entries, driver: None })
+            };
+            node.db().tables(id).iter().map(ToString::to_string).map(row).collect()
+        });
+        let mut rows: SortedMap<_, _> = rows.await?;
         for name in self.subscriptions.tables(id) {
             let row = rows.entry(name.clone());
             row.or_insert(TableResource { name, entries: 0, driver: None }).driver =

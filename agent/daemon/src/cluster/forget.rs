@@ -34,27 +34,19 @@ impl Cluster {
         let named: Vec<NodeId> = victims.iter().copied().collect();
         let forget = move |node: &mut Node, now| node.forget(named, reach, now);
         match requests::propose(&self.core, forget).await? {
-            Outcome::Forgotten(nodes) => {
+            Ok(Outcome::Forgotten(nodes)) => {
                 let named = members.iter().filter(|member| nodes.contains(&member.id));
                 let names: Vec<&str> = named.map(|member| member.name.as_str()).collect();
                 tracing::warn!(members = names.join(", "), "members forgotten");
             }
-            Outcome::Refused(ClaimError::AlreadyGone { .. }) => {}
-            Outcome::Refused(error) => {
+            Ok(_) | Err(ClaimError::AlreadyGone { .. }) => {}
+            Err(error) => {
                 let names = self.core.node_names().await;
                 let explain = move |node: &mut Node, _| {
                     let by_voters = refused_by_voters(node, &victims, &error, &names);
                     by_voters.filter(|_| !request.force).unwrap_or_else(|| refused(&error, &names))
                 };
                 return Err(self.core.with_node(explain).await?);
-            }
-            Outcome::Defined(_)
-            | Outcome::Joined(_)
-            | Outcome::Deleted(_)
-            | Outcome::Rotated(_) => {
-                return Err(ControlError::internal(
-                    "internal error: unexpected result of the request to forget a node",
-                ));
             }
         }
         let members = self.members().await?;

@@ -6,7 +6,7 @@ use weft_node::Node;
 
 use super::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::errors::{Names, listed, name, no_cluster};
+use crate::errors::{Names, listed, name};
 use crate::identity::random_id;
 use crate::requests;
 
@@ -18,25 +18,15 @@ impl Cluster {
     }
 
     pub(crate) async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
-        // Fail early if this node is not in a cluster. The rotation request would be dropped, and
-        // the error would wrongly say that the agent is stopping.
-        self.list_keys().await?;
         let key = random_id()?;
         let reach = reach(request.force);
         let rotate = move |node: &mut Node, now| {
             node.with_db(now, |db| db.rotate_key(Key::from_bytes(key), reach, now))
         };
         match requests::propose(&self.core, rotate).await? {
-            Outcome::Rotated(key) => tracing::warn!(%key, "the cluster's key was rotated"),
-            Outcome::Refused(error) => return Err(refused(&error, &self.core.node_names().await)),
-            Outcome::Defined(_)
-            | Outcome::Joined(_)
-            | Outcome::Deleted(_)
-            | Outcome::Forgotten(_) => {
-                return Err(ControlError::internal(
-                    "internal error: unexpected result of the request to rotate the key",
-                ));
-            }
+            Ok(Outcome::Rotated(key)) => tracing::warn!(%key, "the cluster's key was rotated"),
+            Ok(_) => {}
+            Err(error) => return Err(refused(&error, &self.core.node_names().await)),
         }
         self.list_keys().await
     }
@@ -46,21 +36,13 @@ impl Cluster {
         let describe = |key: &KeyStatus| (key.id.to_string(), key.id.to_string());
         let key = resolve("key", &wanted, keys, describe)?.id;
         let reach = reach(query.force);
-        let retired = self
-            .core
-            .with_core(move |core, now| {
-                let node = core.node_mut()?;
-                Some(node.with_db(now, |db| db.retire_key(key, reach, now)))
-            })
-            .await?
-            .ok_or_else(no_cluster)?;
-        match retired {
-            Ok(()) => {
-                tracing::warn!(%key, "key retired");
-                Ok(())
-            }
-            Err(error) => Err(not_retired(&error, &self.core.node_names().await)),
+        let retire =
+            move |node: &mut Node, now| node.with_db(now, |db| db.retire_key(key, reach, now));
+        if let Err(error) = self.core.with_node(retire).await? {
+            return Err(not_retired(&error, &self.core.node_names().await));
         }
+        tracing::warn!(%key, "key retired");
+        Ok(())
     }
 }
 
