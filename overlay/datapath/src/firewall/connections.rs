@@ -14,7 +14,7 @@ use super::access::Destination;
 use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
 use super::stale_flows::StaleFlows;
-use super::{Firewall, NetlinkError};
+use super::{Firewall, NetlinkError, set};
 use crate::kernel::address;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::Tolerate;
@@ -36,28 +36,21 @@ const SOURCE: [u16; 3] = [1, 3, 2];
 /// The attribute types of a conntrack tuple's destination: IPv4 address, IPv6 address and port.
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
-/// Access to the conntrack table of one network namespace, through its netfilter socket.
-pub(super) struct Connections<'f>(&'f mut Firewall);
-
 /// A conntrack entry. Ports are 0 in protocols that have none.
-struct Flow {
-    from: SocketAddr,
-    to: SocketAddr,
+pub(super) struct Flow {
+    pub(super) from: SocketAddr,
+    pub(super) to: SocketAddr,
     /// The destination after DNAT.
-    backend: SocketAddr,
+    pub(super) backend: SocketAddr,
     is_udp: bool,
     status: u32,
 }
 
-impl<'f> Connections<'f> {
-    pub(super) const fn of(firewall: &'f mut Firewall) -> Self {
-        Self(firewall)
-    }
-
+impl Firewall {
     /// Deletes the conntrack entries of UDP flows and unanswered flows to the virtual addresses
     /// `to`, unless the flow's backend is still listed in `behind`.
     pub(super) async fn end_waiting(
-        self,
+        &mut self,
         family: Family,
         to: &BTreeSet<IpAddr>,
         behind: &BTreeMap<IpAddr, BTreeSet<IpAddr>>,
@@ -68,11 +61,9 @@ impl<'f> Connections<'f> {
                 && to.contains(&flow.to.ip())
                 && !backends.is_some_and(|all| all.contains(&flow.backend.ip()))
         };
-        self.0.delete_flows(family, is_stale).await
+        self.delete_flows(family, is_stale).await
     }
-}
 
-impl Firewall {
     /// Deletes the conntrack entries of UDP flows to published ports, unless the flow is already
     /// translated to the endpoint that publishes the port.
     pub(crate) async fn redirect_flows(
@@ -168,21 +159,42 @@ impl Firewall {
         family: Family,
         mut is_stale: impl FnMut(&Flow) -> bool,
     ) -> Result<(), NetlinkError> {
+        let mut found = self.flows(family).await?;
+        found.retain(|entry| Flow::decode(entry).is_some_and(|flow| is_stale(&flow)));
+        for entry in &found {
+            self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// `conntrack --dump`.
+    pub(super) async fn flows(&mut self, family: Family) -> Result<Vec<NftMessage>, NetlinkError> {
         // Skip the dump if this namespace has no entries. Counting is cheap, whereas a dump walks
         // the entries of all namespaces.
         let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
         let counted = self.socket.request(|| "count connections".to_owned(), (count, 0)).await?;
-        if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {
-            return Ok(());
+        if counted.iter().any(|one| one.number(COUNT) == Some(0)) {
+            return Ok(Vec::new());
         }
         let get = NftMessage::of_connections(Tracked::Get, family, Attributes::default());
-        let mut found = self.socket.dump(|| "list connections".to_owned(), get).await?;
-        found.retain(|entry| Flow::decode(entry).is_some_and(|flow| is_stale(&flow)));
-        for delete in found.iter().filter_map(deletion) {
-            let deleted = self.socket.change(|| "delete a conntrack entry".to_owned(), (delete, 0));
-            deleted.await.tolerate(&[Errno::ENOENT])?;
-        }
-        Ok(())
+        self.socket.dump(|| "list connections".to_owned(), get).await
+    }
+
+    /// Updates or deletes a listed conntrack entry, if it still exists.
+    pub(super) async fn change_flow(
+        &mut self,
+        verb: Tracked,
+        entry: &NftMessage,
+        changes: Attributes,
+    ) -> Result<(), NetlinkError> {
+        let Some((family, tuple)) = entry.family().zip(entry.attribute(ORIGINAL)) else {
+            return Ok(());
+        };
+        let zone = entry.attribute(ZONE).into_iter();
+        let key = zone.fold(changes.nested(ORIGINAL, tuple), |key, zone| key.bytes(ZONE, zone));
+        let request = (NftMessage::of_connections(verb, family, key), 0);
+        let changed = self.socket.change(|| "change a conntrack entry".to_owned(), request);
+        changed.await.tolerate(&[Errno::ENOENT])
     }
 }
 
@@ -206,34 +218,23 @@ impl UdpPorts {
 }
 
 impl Flow {
-    fn decode(entry: &NftMessage) -> Option<Self> {
+    pub(super) fn decode(entry: &NftMessage) -> Option<Self> {
         let (original, reply) = (entry.attribute(ORIGINAL)?, entry.attribute(REPLY)?);
         Some(Self {
             from: socket_address(original, SOURCE)?,
             to: socket_address(original, DESTINATION)?,
             backend: socket_address(reply, SOURCE)?,
             is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
-            status: u32::from_be_bytes(*entry.attribute(STATUS)?.first_chunk()?),
+            status: entry.number(STATUS)?,
         })
     }
 }
 
 fn socket_address(tuple: &[u8], [v4, v6, port]: [u16; 3]) -> Option<SocketAddr> {
     let addresses = find(tuple, 1)?;
-    let ip = match find(addresses, v4) {
-        Some(octets) => IpAddr::from(*octets.first_chunk::<4>()?),
-        None => IpAddr::from(*find(addresses, v6)?.first_chunk::<16>()?),
-    };
+    let ip = set::address(find(addresses, v4).or_else(|| find(addresses, v6))?)?;
     let port = find(find(tuple, 2)?, port).and_then(<[u8]>::first_chunk);
     Some(SocketAddr::new(ip, port.copied().map_or(0, u16::from_be_bytes)))
-}
-
-fn deletion(entry: &NftMessage) -> Option<NftMessage> {
-    let mut key = Attributes::default().nested(ORIGINAL, entry.attribute(ORIGINAL)?);
-    if let Some(zone) = entry.attribute(ZONE) {
-        key = key.bytes(ZONE, zone);
-    }
-    Some(NftMessage::of_connections(Tracked::Delete, entry.family()?, key))
 }
 
 async fn local_addresses(host: &mut Connection) -> Result<BTreeSet<IpAddr>, NetlinkError> {

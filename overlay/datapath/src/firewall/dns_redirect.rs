@@ -30,7 +30,6 @@ use std::time::Duration;
 use nix::errno::Errno;
 use weft_collections::SortedMap;
 
-use super::connections::Connections;
 use super::expression::{Expressions, Is, Side};
 use super::message::{Change, Family};
 use super::reconcile::{recreate, removal};
@@ -182,7 +181,7 @@ impl DnsRedirect {
         // Delete the conntrack entries of earlier queries. Otherwise a client that reuses its
         // source port would still be translated to the previous resolver.
         let server = BTreeSet::from([self.to.server.into()]);
-        Connections::of(&mut self.firewall).end_waiting(Family::Ip, &server, &BTreeMap::new()).await
+        self.firewall.end_waiting(Family::Ip, &server, &BTreeMap::new()).await
     }
 
     fn table(&self, redirect: Redirect) -> Table {

@@ -120,9 +120,7 @@ async fn counters(
 fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
     const KEY: u16 = 1;
     const EXPRESSION: u16 = 7;
-    let key = find(find(element, KEY)?, 1)?;
-    let v4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
-    let host = v4.or_else(|_| <[u8; 16]>::try_from(key).map(IpAddr::from)).ok()?;
+    let host = set::address(find(find(element, KEY)?, 1)?)?;
     let counter = find(find(element, EXPRESSION)?, 2)?;
     let number = |kind| Some(u64::from_be_bytes(find(counter, kind)?.try_into().ok()?));
     let (bytes, packets) = (number(1)?, number(2)?);

@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::balancing::{self, Selection};
-use super::connections::Connections;
 use super::expression::Expressions;
 use super::installed::{self, InstalledTable};
 use super::message::Family;
@@ -191,14 +190,14 @@ impl Services {
         let written = self.written.clone().unwrap_or_default();
         while let Some((family, moved)) = self.moved.pop() {
             let of = of_family(&written, family);
-            Connections::of(&mut self.firewall).end_waiting(family, &moved, &of).await?;
+            self.firewall.end_waiting(family, &moved, &of).await?;
         }
         Ok(())
     }
 }
 
 fn of_family(behind: &ServiceBackends, family: Family) -> ServiceBackends {
-    let is_of = |address: &IpAddr| address.is_ipv6() == (family == Family::Ip6);
+    let is_of = |address: &IpAddr| Family::of(*address) == family;
     let services = behind.iter().filter(|(address, _)| is_of(address));
     let services = services.map(|(address, all)| {
         let all = all.iter().copied().filter(is_of).take(BEHIND_MAX);

@@ -246,3 +246,9 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
         IpAddr::V6(address) => address.octets().to_vec(),
     }
 }
+
+/// The inverse of [`octets`].
+pub(super) fn address(octets: &[u8]) -> Option<IpAddr> {
+    let v6 = || <[u8; 16]>::try_from(octets).ok().map(IpAddr::from);
+    <[u8; 4]>::try_from(octets).ok().map(IpAddr::from).or_else(v6)
+}

@@ -69,7 +69,7 @@ impl StaleFlows {
         backend: IpAddr,
         goes_to: impl Fn(&Destination) -> bool,
     ) -> bool {
-        let family = if client.is_ipv4() { Family::Ip } else { Family::Ip6 };
+        let family = Family::of(client);
         let Some(table) = self.tables.get(&family) else { return false };
         self.pending.iter().any(|(pending_family, destination)| {
             *pending_family == family

@@ -21,7 +21,7 @@ use super::reconcile::reconcile;
 use super::rule::{self, ChainId};
 use super::table::{Hook, Table};
 use super::untracked::{has_legacy_rules, is_ours};
-use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use super::{FORWARD_HOOK, Firewall, INPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, set};
 use crate::kernel::error::{NetlinkError, Tolerate};
 use crate::kernel::identifiers::{CONNECTION_MARK, GATEWAY_BRIDGE};
 use crate::kernel::message::{messages, subscribe};
@@ -91,10 +91,7 @@ impl Event {
 
 /// Appends an address as an attribute of the IPv4 type or the IPv6 type.
 fn with_address(attributes: Attributes, [v4, v6]: [u16; 2], ip: IpAddr) -> Attributes {
-    match ip {
-        IpAddr::V4(ip) => attributes.bytes(v4, &ip.octets()),
-        IpAddr::V6(ip) => attributes.bytes(v6, &ip.octets()),
-    }
+    attributes.bytes(if ip.is_ipv4() { v4 } else { v6 }, &set::octets(ip))
 }
 
 /// The conntrack tuple of a UDP flow with [`SOURCE_PORT`] at both ends (enum ctattr_tuple).

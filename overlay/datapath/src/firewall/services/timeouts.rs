@@ -4,24 +4,20 @@
 //! entry expires. An entry that outlives its socket does harm too: the next connection from the
 //! same source port inherits the backend, which may be gone.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 use std::{fs, io};
 
-use nix::errno::Errno;
 use weft_collections::SortedSet;
 
 use super::ServiceBackends;
-use crate::firewall::Firewall;
+use crate::firewall::connections::Flow;
 use crate::firewall::message::{Attributes, Family, NftMessage, Tracked, find};
+use crate::firewall::{Firewall, set};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 use crate::kernel::sysctl;
 
-/// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
-const TUPLE_ORIGINAL: u16 = 1;
-/// `CTA_TUPLE_REPLY`: the addresses and ports in the reply direction.
-const TUPLE_REPLY: u16 = 2;
 /// `CTA_PROTOINFO`: the protocol's state.
 const PROTOCOL_INFO: u16 = 4;
 /// `CTA_TIMEOUT`: the seconds until the entry expires.
@@ -77,32 +73,32 @@ pub(super) async fn renew(
     // whichever is shorter. The retransmission timeout matters even for an idle connection, because
     // conntrack also applies it while a receive window is zero.
     let mut interval = Duration::from_secs((idle_seconds.min(RETRANSMITTING_SECONDS) / 3).into());
-    let list = NftMessage::of_connections(Tracked::Get, Family::Any, Attributes::default());
-    let listed = firewall.socket.dump(|| "list conntrack entries".to_owned(), list).await?;
-    let entries: Vec<Entry<'_>> = listed.iter().filter_map(Entry::decode).collect();
+    let listed = firewall.flows(Family::Any).await?;
+    let entries: Vec<_> = listed.iter().filter_map(Entry::decode).collect();
     if entries.is_empty() {
         return Ok(interval);
     }
     let sockets = run_in(namespace, sockets)?
         .map_err(|error| NetlinkError::io("list TCP sockets".to_owned(), error))?;
-    for entry in entries {
+    for Entry { message, flow, state, seconds_left } in entries {
         let is_draining =
-            backends.get(&entry.service.ip()).is_some_and(|all| !all.contains(&entry.backend));
+            backends.get(&flow.to.ip()).is_some_and(|all| !all.contains(&flow.backend.ip()));
         if is_draining {
             interval = DRAINING_INTERVAL;
         }
-        let seconds = if sockets.contains(&(entry.client, entry.service)) {
+        let seconds = if sockets.contains(&(flow.from, flow.to)) {
             // The socket still exists, so keep its conntrack entry alive. Use a short timeout,
             // because the socket may close without sending a packet, and the entry should then
             // expire soon.
-            entry.seconds_left.max(RETRANSMITTING_SECONDS)
-        } else if is_draining && entry.state != ESTABLISHED {
-            entry.seconds_left.min(ORPHAN_SECONDS)
+            seconds_left.max(RETRANSMITTING_SECONDS)
+        } else if is_draining && state != ESTABLISHED {
+            seconds_left.min(ORPHAN_SECONDS)
         } else {
-            entry.seconds_left
+            seconds_left
         };
-        if seconds != entry.seconds_left {
-            entry.set_timeout(firewall, seconds).await?;
+        if seconds != seconds_left {
+            let timeout = Attributes::default().number(TIMEOUT, seconds);
+            firewall.change_flow(Tracked::New, message, timeout).await?;
         }
     }
     Ok(interval)
@@ -110,53 +106,21 @@ pub(super) async fn renew(
 
 /// An open or half-closed TCP connection whose destination was translated.
 struct Entry<'m> {
-    tuple: &'m [u8],
-    client: SocketAddr,
-    service: SocketAddr,
-    backend: IpAddr,
+    message: &'m NftMessage,
+    flow: Flow,
     state: u8,
     seconds_left: u32,
 }
 
 impl<'m> Entry<'m> {
     fn decode(message: &'m NftMessage) -> Option<Self> {
-        let tuple = message.attribute(TUPLE_ORIGINAL)?;
-        let (client, service) = decode_tuple(tuple)?;
-        let backend = decode_tuple(message.attribute(TUPLE_REPLY)?)?.0.ip();
+        let flow = Flow::decode(message).filter(|flow| flow.backend.ip() != flow.to.ip())?;
         // Read `CTA_PROTOINFO_TCP_STATE` (type 1), which is nested in `CTA_PROTOINFO_TCP` (also
         // type 1).
         let state = *find(find(message.attribute(PROTOCOL_INFO)?, 1)?, 1)?.first()?;
-        let seconds_left = u32::from_be_bytes(message.attribute(TIMEOUT)?.try_into().ok()?);
-        let entry = Self { tuple, client, service, backend, state, seconds_left };
-        (backend != service.ip() && (ESTABLISHED..=CLOSE_WAIT).contains(&state)).then_some(entry)
+        let entry = Self { message, flow, state, seconds_left: message.number(TIMEOUT)? };
+        (ESTABLISHED..=CLOSE_WAIT).contains(&state).then_some(entry)
     }
-
-    /// `conntrack --update --timeout SECONDS`.
-    async fn set_timeout(&self, firewall: &mut Firewall, seconds: u32) -> Result<(), NetlinkError> {
-        let family = if self.service.is_ipv4() { Family::Ip } else { Family::Ip6 };
-        let attributes =
-            Attributes::default().nested(TUPLE_ORIGINAL, self.tuple).number(TIMEOUT, seconds);
-        let update = NftMessage::of_connections(Tracked::New, family, attributes);
-        match firewall.socket.change(|| "set a conntrack timeout".to_owned(), (update, 0)).await {
-            Err(error) if error.is(Errno::ENOENT) => Ok(()),
-            result => result,
-        }
-    }
-}
-
-/// Returns source and destination (enums ctattr_tuple, ctattr_ip and ctattr_l4proto).
-fn decode_tuple(tuple: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
-    let (addresses, ports) = (find(tuple, 1)?, find(tuple, 2)?);
-    let end = |v4, v6, port| {
-        let address = address(find(addresses, v4).or_else(|| find(addresses, v6))?)?;
-        Some(SocketAddr::new(address, u16::from_be_bytes(find(ports, port)?.try_into().ok()?)))
-    };
-    end(1, 3, 2).zip(end(2, 4, 3))
-}
-
-fn address(octets: &[u8]) -> Option<IpAddr> {
-    let v6 = || <[u8; 16]>::try_from(octets).ok().map(|octets| IpAddr::from(octets).to_canonical());
-    <[u8; 4]>::try_from(octets).ok().map(IpAddr::from).or_else(v6)
 }
 
 /// The local and remote address of each TCP socket in this thread's namespace. Sockets that are
@@ -188,5 +152,8 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     for start in (0..words.len()).step_by(8) {
         octets.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
     }
-    Some(SocketAddr::new(address(&octets)?, u16::from_str_radix(port, 16).ok()?))
+    Some(SocketAddr::new(
+        set::address(&octets)?.to_canonical(),
+        u16::from_str_radix(port, 16).ok()?,
+    ))
 }
