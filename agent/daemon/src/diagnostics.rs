@@ -12,8 +12,11 @@ mod events;
 mod inventory;
 mod metrics;
 mod monitor;
+#[path = "peer_calls.rs"]
 mod peer_client;
+#[path = "peer_calls/server.rs"]
 mod peer_server;
+#[path = "policies/surveys.rs"]
 mod policies;
 mod trace;
 mod traffic;

@@ -1,7 +1,9 @@
 //! Collects from all nodes what policy requests need: containers, flows, and whether a policy is in
 //! force.
 
+#[path = "surveys/containers.rs"]
 mod containers;
+#[path = "surveys/local.rs"]
 mod local;
 
 use std::borrow::Cow;
