@@ -35,7 +35,7 @@ mod socket;
 pub(crate) mod stale_flows;
 mod table;
 pub(crate) mod trace;
-mod untracked;
+pub(crate) mod untracked;
 pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;

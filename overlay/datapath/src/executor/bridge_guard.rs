@@ -15,7 +15,7 @@ use weft_planner::op::{Origin, Vxlan};
 
 use super::{Executor, Netfilter};
 use crate::connections::Connections;
-use crate::firewall::guard::HostGuard;
+use crate::firewall::guard::{self, HostGuard};
 use crate::firewall::removed_hosts::RemovedHosts;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
@@ -100,6 +100,6 @@ impl Netfilter {
         if self.standing_guard.is_some() || sockets.has_networks()? {
             return Ok(());
         }
-        HostGuard::remove(sockets.outside().await?.1).await
+        sockets.outside().await?.1.remove_table(guard::TABLE).await
     }
 }

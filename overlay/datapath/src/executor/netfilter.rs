@@ -7,9 +7,9 @@ use weft_planner::op::{KernelOp, Origin};
 use super::batch::Batch;
 use super::bridge_guard::Target;
 use crate::connections::Connections;
-use crate::firewall::Firewall;
 use crate::firewall::guard::NetworkGuard;
 use crate::firewall::removed_hosts::RemovedHosts;
+use crate::firewall::{Firewall, untracked};
 use crate::kernel::error::NetlinkError;
 
 #[derive(Debug, Default)]
@@ -118,7 +118,7 @@ impl Netfilter {
         }
         super::peer_counters::remove(sockets).await;
         self.untracked = None;
-        sockets.outside().await?.1.track().await
+        sockets.outside().await?.1.remove_table(untracked::TABLE).await
     }
 }
 

@@ -97,7 +97,7 @@ impl Executor {
 }
 
 pub(super) async fn remove(sockets: &mut Connections) {
-    let stopped = async { peers::remove(sockets.outside().await?.1).await };
+    let stopped = async { sockets.outside().await?.1.remove_table(peers::TABLE).await };
     if let Err(error) = stopped.await {
         tracing::warn!(%error, "cannot remove the per-peer traffic counters");
     }

@@ -44,7 +44,8 @@ impl Executor {
     pub async fn shut_down(&mut self) {
         self.filters.disable_fast_path();
         self.stop_counting().await;
-        let removed = async { wireguard::remove(self.connections.outside().await?.1).await };
+        let removed =
+            async { self.connections.outside().await?.1.remove_table(wireguard::TABLE).await };
         if let Err(error) = removed.await {
             tracing::warn!(%error, "cannot remove the rule for WireGuard's source address");
         }

@@ -30,7 +30,7 @@ use weft_planner::access::{HOST_V4, NetworkAccess, PublishedService};
 use weft_planner::publish::Protocol;
 
 use super::balancing::{self, Selection};
-use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::expression::{Expressions, Is, Meta, Side, TCP, UDP, Verdict};
 use super::matches::refused_connection;
 use super::message::Family;
 use super::reconcile::reconcile;
@@ -106,7 +106,7 @@ impl AccessRules {
                 }
             }
         }
-        let is_in_family = |address: IpAddr| address.is_ipv6() == (family == Family::Ip6);
+        let is_in_family = |address| Family::of(address) == family;
         all.retain(|destination, _| match destination {
             Destination::VirtualIp(address) => is_in_family(*address),
             Destination::Port(port) => port.address.is_none_or(is_in_family),
@@ -244,9 +244,10 @@ struct Builder {
 impl Builder {
     fn build(family: Family, rules: &AccessRules) -> Table {
         let mut builder = Self { family, host: rules.host, table: Table::new(family, TABLE) };
-        let networks = rules.networks.iter().filter(|(_, (pools, _))| {
-            pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
-        });
+        let networks = rules
+            .networks
+            .iter()
+            .filter(|(_, (pools, _))| pools.iter().any(|pool| Family::of(pool.ip()) == family));
         let networks: Vec<_> = networks.map(|(link, (_, access))| (link, access)).collect();
         if networks.is_empty() {
             return builder.table;
@@ -262,7 +263,7 @@ impl Builder {
     }
 
     fn has(&self, address: IpAddr) -> bool {
-        address.is_ipv6() == (self.family == Family::Ip6)
+        Family::of(address) == self.family
     }
 
     /// Adds the rules that look up the verdict maps. Filter chains cost every packet of the host
@@ -279,17 +280,16 @@ impl Builder {
             self.table.rule("replies", "weft refused", from_backend.jump(REFUSED));
         }
         let new = Expressions::default;
-        let (tcp, udp) = (Protocol::Tcp as u8, Protocol::Udp as u8);
         for (chain, map, key) in [
             (PUBLISHED, PUBLISHED, new().load_destination_port()),
-            ("input", WAITING, new().transport(tcp).load_destination_port()),
-            ("input", UNMATCHED, new().invalid_connection().transport(tcp).load_destination_port()),
-            (REFUSED, REFUSED, new().transport(tcp).load_original_port(Side::Destination)),
+            ("input", WAITING, new().transport(TCP).load_destination_port()),
+            ("input", UNMATCHED, new().invalid_connection().transport(TCP).load_destination_port()),
+            (REFUSED, REFUSED, new().transport(TCP).load_original_port(Side::Destination)),
             (REFUSED, REFUSED_SERVICE, new().load_original_destination(self.family)),
             ("postrouting", LEAVING, new().load_meta(Meta::OutName)),
             (CONTAINERS, BRIDGES, new().load_meta(Meta::InName)),
-            (HAIRPIN, HAIRPIN, new().transport(tcp).load_original_port(Side::Destination)),
-            (HAIRPIN, HAIRPIN, new().transport(udp).load_original_port(Side::Destination)),
+            (HAIRPIN, HAIRPIN, new().transport(TCP).load_original_port(Side::Destination)),
+            (HAIRPIN, HAIRPIN, new().transport(UDP).load_original_port(Side::Destination)),
         ] {
             if used.contains(map) {
                 self.table.rule(chain, &format!("weft {map}"), key.vmap(map));
@@ -398,29 +398,19 @@ impl Builder {
         port: PortMapping,
         slots: &[IpAddr],
     ) {
-        let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp } as u8;
+        let protocol = if port.is_udp { UDP } else { TCP };
         let comment = format!("weft port {port}");
         let key = || Key::Port(port.port);
         let mut matching = Expressions::default().destination_port(protocol, port.port);
         if let Some(address) = port.address.filter(|address| !address.is_unspecified()) {
             matching = matching.own_address(Side::Destination, Is::Equal, address.into());
         }
-        if !port.is_udp && service.awaits_replacement && service.backends.is_empty() {
-            self.table.keyed_rule(
-                WAITING,
-                key(),
-                &comment,
-                matching.clone().verdict(Verdict::Drop),
-            );
-        } else if !port.is_udp {
-            // Drop TCP segments that conntrack considers invalid. They skip DNAT, so the host would
-            // answer with a reset that ends the client's connection.
-            self.table.keyed_rule(
-                UNMATCHED,
-                key(),
-                &comment,
-                matching.clone().verdict(Verdict::Drop),
-            );
+        if !port.is_udp {
+            // `UNMATCHED` drops TCP segments that conntrack considers invalid. They skip DNAT, so
+            // the host would answer with a reset that ends the client's connection.
+            let waits = service.awaits_replacement && service.backends.is_empty();
+            let map = if waits { WAITING } else { UNMATCHED };
+            self.table.keyed_rule(map, key(), &comment, matching.clone().verdict(Verdict::Drop));
         }
         if slots.is_empty() {
             return;

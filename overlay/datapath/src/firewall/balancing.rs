@@ -62,17 +62,24 @@ impl Expressions {
                 self.load_address(Side::Source, family).push("hash", hash)
             }
         };
-        let (found, nat) = (slot.look_up(Set::numbered(family, backends)), nat(DNAT, family));
-        let Some(port) = port else { return found.push("nat", nat) };
-        found.load(PORT_REGISTER, &port.to_be_bytes()).push("nat", nat.number(5, PORT_REGISTER))
+        slot.look_up(Set::numbered(family, backends)).nat(DNAT, family, port)
+    }
+
+    /// `dnat ip to ADDRESS:PORT`.
+    pub(super) fn dnat(self, to: IpAddr, port: u16) -> Self {
+        self.load(REGISTER, &set::octets(to)).nat(DNAT, Family::of(to), Some(port))
     }
 
     /// `snat to ADDRESS`.
     pub(super) fn snat(self, to: IpAddr) -> Self {
-        self.load(REGISTER, &set::octets(to)).push("nat", nat(SNAT, Family::of(to)))
+        self.load(REGISTER, &set::octets(to)).nat(SNAT, Family::of(to), None)
     }
-}
 
-fn nat(kind: u32, family: Family) -> Attributes {
-    Attributes::default().number(1, kind).number(2, family as u32).number(3, REGISTER)
+    /// Translates to the last loaded address.
+    fn nat(self, kind: u32, family: Family, port: Option<u16>) -> Self {
+        let nat = Attributes::default().number(1, kind).number(2, family as u32);
+        let nat = nat.number(3, REGISTER);
+        let Some(port) = port else { return self.push("nat", nat) };
+        self.load(PORT_REGISTER, &port.to_be_bytes()).push("nat", nat.number(5, PORT_REGISTER))
+    }
 }

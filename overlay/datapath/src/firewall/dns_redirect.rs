@@ -30,7 +30,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use weft_collections::SortedMap;
 
-use super::expression::{Expressions, Is, Side};
+use super::expression::{Expressions, Is, Side, TCP, UDP};
 use super::message::{Change, Family};
 use super::reconcile::{recreate, removal};
 use super::rule::{self, ChainId};
@@ -75,8 +75,6 @@ const QUERIES: &str = "queries";
 const ANSWERS: &str = "answers";
 /// The DNS port (RFC 1035).
 const DNS: u16 = 53;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
 
 /// Where a resolver listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,12 +199,8 @@ impl DnsRedirect {
         if redirect == Redirect::Rewrite {
             let hook = Hook::filter(POSTROUTING_HOOK, REWRITE_ANSWERS);
             attach("postrouting", hook, ANSWERS, Side::Source);
-            attach(
-                "output",
-                Hook::filter(OUTPUT_HOOK, REWRITE_QUERIES),
-                QUERIES,
-                Side::Destination,
-            );
+            let hook = Hook::filter(OUTPUT_HOOK, REWRITE_QUERIES);
+            attach("output", hook, QUERIES, Side::Destination);
         } else {
             attach("output", Hook::nat(OUTPUT_HOOK, DNAT_QUERIES), QUERIES, Side::Destination);
         }

@@ -1,11 +1,13 @@
 //! nftables expressions: register loads, comparisons and verdicts.
 
-use std::net::IpAddr;
-
 use ipnetwork::IpNetwork;
+use weft_planner::publish::Protocol;
 
 use super::message::{Attributes, Family};
 use super::set::{self, Set};
+
+pub(super) const TCP: u8 = Protocol::Tcp as u8;
+pub(super) const UDP: u8 = Protocol::Udp as u8;
 
 /// An element of a list (NFTA_LIST_ELEM).
 const ELEMENT: u16 = 1;
@@ -75,6 +77,23 @@ impl Field {
     pub(crate) const fn transport(offset: u32, length: u32) -> Self {
         Self { base: 2, offset, length }
     }
+
+    pub(super) const fn address(side: Side, family: Family) -> Self {
+        match (family, side) {
+            (Family::Ip6, Side::Source) => Self::network(8, 16),
+            (Family::Ip6, Side::Destination) => Self::network(24, 16),
+            (_, Side::Source) => Self::network(12, 4),
+            (_, Side::Destination) => Self::network(16, 4),
+        }
+    }
+
+    pub(super) const fn port(side: Side) -> Self {
+        Self::transport(if matches!(side, Side::Source) { 0 } else { 2 }, 2)
+    }
+
+    fn append_to(self, payload: Attributes) -> Attributes {
+        payload.number(2, self.base).number(3, self.offset).number(4, self.length)
+    }
 }
 
 /// A verdict (linux/netfilter.h).
@@ -123,10 +142,8 @@ impl Expressions {
 
     pub(super) fn compare(self, is: Is, value: &[u8]) -> Self {
         let value = Attributes::default().bytes(VALUE, value);
-        self.push(
-            "cmp",
-            Attributes::default().number(1, REGISTER).number(2, is as u32).nest(3, value),
-        )
+        let operator = Attributes::default().number(1, REGISTER).number(2, is as u32);
+        self.push("cmp", operator.nest(3, value))
     }
 
     pub(super) fn mask(self, mask: &[u8]) -> Self {
@@ -177,18 +194,7 @@ impl Expressions {
 
     /// Loads an address of a packet of this family.
     pub(super) fn load_address(self, side: Side, family: Family) -> Self {
-        let (offset, length) = match (family, side) {
-            (Family::Ip6, Side::Source) => (8, 16),
-            (Family::Ip6, Side::Destination) => (24, 16),
-            (_, Side::Source) => (12, 4),
-            (_, Side::Destination) => (16, 4),
-        };
-        let payload = Attributes::default()
-            .number(1, REGISTER)
-            .number(2, 1) // base: network header
-            .number(3, offset)
-            .number(4, length);
-        self.push("payload", payload)
+        self.load_field(Field::address(side, family), REGISTER)
     }
 
     /// The last loaded value is in a set: `@SET`. The lookup reads as many bytes as the set's key
@@ -206,7 +212,7 @@ impl Expressions {
 
     /// Loads `th dport`.
     pub(super) fn load_destination_port(self) -> Self {
-        self.load_field(Field::transport(2, 2), REGISTER)
+        self.load_field(Field::port(Side::Destination), REGISTER)
     }
 
     /// Loads fields as a concatenation. Each field starts at a register boundary.
@@ -230,12 +236,13 @@ impl Expressions {
     }
 
     fn load_field(self, field: Field, register: u32) -> Self {
-        let payload = Attributes::default()
-            .number(1, register)
-            .number(2, field.base)
-            .number(3, field.offset)
-            .number(4, field.length);
-        self.push("payload", payload)
+        self.push("payload", field.append_to(Attributes::default().number(1, register)))
+    }
+
+    /// Rewrites a field, and updates a [`checksum`].
+    pub(super) fn set_field(self, field: Field, value: &[u8], checksum: &Attributes) -> Self {
+        let write = field.append_to(Attributes::default()).number(5, REGISTER).join(checksum);
+        self.load(REGISTER, value).push("payload", write)
     }
 
     /// The frame has this EtherType: `ether type NUMBER`.
@@ -253,33 +260,17 @@ impl Expressions {
         self.load_meta(Meta::Transport).compare(Is::Equal, &[protocol])
     }
 
-    /// The packet belongs to a known connection: `ct state established,related`.
-    pub(crate) fn known_connection(self) -> Self {
-        const STATE_KEY: u32 = 0;
-        const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
-        self.push("ct", Attributes::default().number(1, REGISTER).number(2, STATE_KEY))
-            .mask(&ESTABLISHED_OR_RELATED.to_ne_bytes())
-            .compare(Is::Other, &0u32.to_ne_bytes())
-    }
-
-    /// The packet's connection has DNAT applied: `ct status dnat`.
-    pub(crate) fn redirected(self) -> Self {
-        const STATUS_KEY: u32 = 2;
-        const DESTINATION_CHANGED: u32 = 1 << 5;
-        self.push("ct", Attributes::default().number(1, REGISTER).number(2, STATUS_KEY))
-            .mask(&DESTINATION_CHANGED.to_ne_bytes())
-            .compare(Is::Other, &0u32.to_ne_bytes())
-    }
-
     /// Compares a bit of the connection's mark: `ct mark and BIT == BIT`.
     pub(crate) fn connection_mark(self, is: Is, bit: u32) -> Self {
-        self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(is, &bit.to_ne_bytes())
+        self.load_connection(CONNECTION_MARK)
+            .mask(&bit.to_ne_bytes())
+            .compare(is, &bit.to_ne_bytes())
     }
 
     /// Sets a bit in the conntrack mark: `ct mark set ct mark or BIT`.
     pub(crate) fn mark_connection(self, bit: u32) -> Self {
         let kept = Attributes::default().number(2, CONNECTION_MARK).number(4, REGISTER);
-        self.load_connection_mark().with_bit(bit).push("ct", kept)
+        self.load_connection(CONNECTION_MARK).with_bit(bit).push("ct", kept)
     }
 
     /// Sets a bit in the packet mark: `meta mark set mark or BIT`.
@@ -294,21 +285,12 @@ impl Expressions {
         self.load(REGISTER, &[1]).push("meta", kept)
     }
 
-    fn load_connection_mark(self) -> Self {
-        self.push("ct", Attributes::default().number(1, REGISTER).number(2, CONNECTION_MARK))
+    pub(super) fn load_connection(self, key: u32) -> Self {
+        self.push("ct", Attributes::default().number(1, REGISTER).number(2, key))
     }
 
     fn with_bit(self, bit: u32) -> Self {
         self.bitwise(&(!bit).to_ne_bytes(), &bit.to_ne_bytes())
-    }
-
-    /// The destination is a local address: `fib daddr type local`.
-    pub(crate) fn local_destination(self) -> Self {
-        const ADDRESS_TYPE: u32 = 3;
-        const OF_DESTINATION: u32 = 2;
-        const LOCAL: u32 = 2;
-        let lookup = Attributes::default().number(1, REGISTER).number(2, ADDRESS_TYPE);
-        self.push("fib", lookup.number(3, OF_DESTINATION)).compare(Is::Equal, &LOCAL.to_ne_bytes())
     }
 
     /// The packet is of this version of IP: `meta nfproto ipv4`.
@@ -323,21 +305,13 @@ impl Expressions {
 
     /// The packet comes from or goes to a port: `meta l4proto PROTOCOL th sport PORT`.
     pub(crate) fn port(self, side: Side, protocol: u8, port: u16) -> Self {
-        let payload = port_field(Attributes::default().number(1, REGISTER), side);
-        self.transport(protocol).push("payload", payload).compare(Is::Equal, &port.to_be_bytes())
+        self.transport(protocol).field(Field::port(side), &port.to_be_bytes())
     }
 
     /// Rewrites a port: `udp dport set PORT`.
     pub(crate) fn set_port(self, side: Side, protocol: u8, port: u16) -> Self {
-        const TCP: u8 = 6;
-        const INTERNET_CHECKSUM: u32 = 1;
-        // The checksum's offset in the transport header.
-        let checksum = if protocol == TCP { 16 } else { 6 };
-        let payload = port_field(Attributes::default(), side)
-            .number(5, REGISTER)
-            .number(6, INTERNET_CHECKSUM)
-            .number(7, checksum);
-        self.load(REGISTER, &port.to_be_bytes()).push("payload", payload)
+        let offset = if protocol == TCP { 16 } else { 6 };
+        self.set_field(Field::port(side), &port.to_be_bytes(), &checksum(Some(offset)))
     }
 
     /// The packet does not have this mark: `meta mark != MARK`.
@@ -348,18 +322,6 @@ impl Expressions {
     /// Exempts the packet from conntrack: `notrack`.
     pub(crate) fn untracked(self) -> Self {
         self.push("notrack", Attributes::default())
-    }
-
-    /// Applies DNAT: `dnat ip to ADDRESS:PORT`.
-    pub(crate) fn dnat(self, to: IpAddr, port: u16) -> Self {
-        const DESTINATION: u32 = 1;
-        let octets = set::octets(to);
-        let change = Attributes::default()
-            .number(1, DESTINATION)
-            .number(2, Family::of(to) as u32)
-            .number(3, REGISTER)
-            .number(5, PORT_REGISTER);
-        self.load(REGISTER, &octets).load(PORT_REGISTER, &port.to_be_bytes()).push("nat", change)
     }
 
     /// Looks up the last loaded value in a verdict map: `vmap @MAP`.
@@ -397,14 +359,7 @@ impl Expressions {
     }
 }
 
-/// Appends the payload attributes that select the source or destination port: header, offset and
-/// length.
-fn port_field(before: Attributes, side: Side) -> Attributes {
-    let offset = match side {
-        Side::Source => 0,
-        Side::Destination => 2,
-    };
-    // The attributes are 2 (payload base, where the value 2 selects the transport header), 3
-    // (offset) and 4 (length, 2 bytes).
-    before.number(2, 2).number(3, offset).number(4, 2)
+/// Selects the Internet checksum at an offset in the rewritten header, or no checksum.
+pub(super) fn checksum(offset: Option<u32>) -> Attributes {
+    Attributes::default().number(6, offset.is_some().into()).number(7, offset.unwrap_or(0))
 }

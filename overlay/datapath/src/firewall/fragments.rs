@@ -12,11 +12,9 @@
 
 use std::net::IpAddr;
 
-use weft_planner::publish::Protocol;
-
 use super::access::{AccessRules, TABLE};
-use super::expression::{Expressions, Field, REGISTER, Side};
-use super::message::{Attributes, Family};
+use super::expression::{Expressions, Field, Side, UDP, checksum};
+use super::message::Family;
 use super::set::{self, DataType, Set};
 use super::table::{Hook, Table};
 
@@ -24,9 +22,9 @@ const PEERS: &str = "peers";
 const PORTS: &str = "ports";
 const INGRESS_HOOK: u32 = 0;
 const IPV4: u16 = 0x0800;
-const UDP: u8 = Protocol::Udp as u8;
-/// The offset of the flags in the IPv4 header.
-const FLAGS: u32 = 6;
+/// The flags and the fragment offset in the IPv4 header.
+const FLAGS: Field = Field::network(6, 2);
+const CHECKSUM_OFFSET: u32 = 10;
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 
 pub(super) fn table(rules: &AccessRules) -> Table {
@@ -40,22 +38,13 @@ pub(super) fn table(rules: &AccessRules) -> Table {
     let ports = services.flat_map(|service| &service.publication.ports).filter(|port| port.is_udp);
     let ports = ports.map(|port| port.port.to_be_bytes().to_vec()).collect();
     let to_port = Expressions::default().transport(UDP).load_destination_port().among(PORTS);
-    let whole = to_port.ether_type(IPV4).field(Field::network(FLAGS, 2), &DONT_FRAGMENT);
+    let whole = to_port.ether_type(IPV4).field(FLAGS, &DONT_FRAGMENT);
     let from_peer = whole.load_address(Side::Source, Family::Ip).among(PEERS);
+    let clear_flags = from_peer.set_field(FLAGS, &[0, 0], &checksum(Some(CHECKSUM_OFFSET)));
     table.set(PEERS, Set::of(DataType::address(Family::Ip), peers));
     table.set(PORTS, Set::of(DataType::PORT, ports));
     let hook = Hook { device: rules.uplink.clone(), ..Hook::filter(INGRESS_HOOK, 0) };
     table.base_chain("ingress", hook);
-    table.rule("ingress", "weft peers", clear_flags(from_peer));
+    table.rule("ingress", "weft peers", clear_flags);
     table
-}
-
-/// `ip frag-off set 0`.
-fn clear_flags(matching: Expressions) -> Expressions {
-    const NETWORK_HEADER: u32 = 1;
-    const INTERNET_CHECKSUM: u32 = 1;
-    const CHECKSUM_OFFSET: u32 = 10;
-    let field = Attributes::default().number(2, NETWORK_HEADER).number(3, FLAGS).number(4, 2);
-    let write = field.number(5, REGISTER).number(6, INTERNET_CHECKSUM).number(7, CHECKSUM_OFFSET);
-    matching.load(REGISTER, &[0, 0]).push("payload", write)
 }

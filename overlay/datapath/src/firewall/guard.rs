@@ -15,16 +15,16 @@
 //! also keeps Weft's containers out of Docker's user-defined bridge networks.
 
 use ipnetwork::IpNetwork;
-use weft_planner::publish::Protocol;
 
-use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::access::is_docker_bridge;
+use super::expression::{Expressions, Is, Meta, Side, UDP, Verdict};
 use super::message::Family;
 use super::reconcile::reconcile;
 use super::removed_hosts::{self, RemovedHosts};
 use super::table::{Hook, Table, TableId};
 use super::{EGRESS_GROUP, FORWARD_HOOK, Firewall, INPUT_HOOK, NetlinkError, installed};
 
-pub(super) const TABLE: &str = "weft-guard";
+pub(crate) const TABLE: &str = "weft-guard";
 pub(super) const INPUT: &str = "input";
 const SOURCES: &str = "sources";
 const MULTIHOMED: &str = "multihomed";
@@ -38,14 +38,9 @@ pub(super) const ENGINE_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "nerdct
 /// looks like such a bridge. The uplink and the operator's own `br-` bridges are exempt, because
 /// they may carry other nodes' traffic.
 pub(super) fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
-    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
-    let is_operators = name.strip_prefix("br-").is_some_and(|id| !is_network_id(id));
+    let is_operators = name.starts_with("br-") && !is_docker_bridge(name);
     let matches = ENGINE_BRIDGES.iter().any(|prefix| name.starts_with(prefix));
     is_operators || matches && uplink == Some(name)
-}
-
-fn to_port(matching: Expressions, port: u16) -> Expressions {
-    matching.destination_port(Protocol::Udp as u8, port)
 }
 
 /// What may leave a network's namespace for the host. The rules' comments store these values,
@@ -87,7 +82,7 @@ impl NetworkGuard {
             table.rule(SOURCES, "weft forged source", leaving().counter().verdict(Verdict::Drop));
         }
         if let Some(port) = self.vxlan_port {
-            let drop = to_port(leaving(), port).counter().verdict(Verdict::Drop);
+            let drop = leaving().destination_port(UDP, port).counter().verdict(Verdict::Drop);
             table.base_chain(VXLAN, Hook::filter(FORWARD_HOOK, 0));
             table.rule(VXLAN, &format!("{VXLAN_PORT}{port}"), drop);
         }
@@ -115,10 +110,6 @@ impl HostGuard<'_> {
             return Ok(());
         }
         reconcile(firewall, &table).await.map(drop)
-    }
-
-    pub(crate) async fn remove(firewall: &mut Firewall) -> Result<(), NetlinkError> {
-        reconcile(firewall, &Table::new(Family::Inet, TABLE)).await.map(drop)
     }
 
     fn table(&self) -> Table {
@@ -153,7 +144,7 @@ impl HostGuard<'_> {
             [(INPUT, INPUT_HOOK, BY_INPUT), ("forward", FORWARD_HOOK, BY_OUTPUT)]
         {
             table.base_chain(chain, Hook::filter(number, 0));
-            table.rule(chain, &comment, to_port(new(), self.port).jump(target));
+            table.rule(chain, &comment, new().destination_port(UDP, self.port).jump(target));
         }
         table
     }

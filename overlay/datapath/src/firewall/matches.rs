@@ -18,8 +18,7 @@ pub(super) const TRANSLATED: u32 = SNAT | DNAT;
 pub(super) fn refused_connection() -> Expressions {
     const ASSURED: u32 = 1 << 2;
     const DYING: u32 = 1 << 9;
-    let dying = Expressions::default().connection_has(STATUS, DYING);
-    dying.connection_bits(STATUS, ASSURED).compare(Is::Equal, &[0; 4])
+    Expressions::default().connection_has(STATUS, DYING).status_lacks(ASSURED)
 }
 
 impl Expressions {
@@ -31,9 +30,20 @@ impl Expressions {
     /// `fib daddr oifname "PREFIX*"`.
     pub(super) fn routed_to(self, prefix: &str) -> Self {
         const OUTPUT_NAME: u32 = 2;
+        self.route_has(OUTPUT_NAME, prefix.as_bytes())
+    }
+
+    /// `fib daddr type local`.
+    pub(super) fn local_destination(self) -> Self {
+        const ADDRESS_TYPE: u32 = 3;
+        const LOCAL: u32 = 2;
+        self.route_has(ADDRESS_TYPE, &LOCAL.to_ne_bytes())
+    }
+
+    fn route_has(self, result: u32, value: &[u8]) -> Self {
         const OF_DESTINATION: u32 = 2;
-        let lookup = Attributes::default().number(1, REGISTER).number(2, OUTPUT_NAME);
-        self.push("fib", lookup.number(3, OF_DESTINATION)).compare(Is::Equal, prefix.as_bytes())
+        let lookup = Attributes::default().number(1, REGISTER).number(2, result);
+        self.push("fib", lookup.number(3, OF_DESTINATION)).compare(Is::Equal, value)
     }
 
     /// `meta mark & BITS == VALUE`.
@@ -61,6 +71,17 @@ impl Expressions {
         self.push("ct", field.bytes(3, &ORIGINAL))
     }
 
+    /// `ct state established,related`.
+    pub(super) fn known_connection(self) -> Self {
+        const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
+        self.connection_has(STATE, ESTABLISHED_OR_RELATED)
+    }
+
+    /// `ct status dnat`.
+    pub(super) fn redirected(self) -> Self {
+        self.connection_has(STATUS, DNAT)
+    }
+
     /// `ct status snat,dnat`.
     pub(super) fn translated_connection(self) -> Self {
         self.connection_has(STATUS, TRANSLATED)
@@ -73,7 +94,7 @@ impl Expressions {
 
     /// `ct status & dnat == 0`.
     pub(super) fn direct_connection(self) -> Self {
-        self.connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
+        self.status_lacks(DNAT)
     }
 
     /// `ct state new ct status & dnat == 0`.
@@ -89,11 +110,10 @@ impl Expressions {
     }
 
     fn connection_has(self, key: u32, bits: u32) -> Self {
-        self.connection_bits(key, bits).compare(Is::Other, &[0; 4])
+        self.load_connection(key).mask(&bits.to_ne_bytes()).compare(Is::Other, &[0; 4])
     }
 
-    fn connection_bits(self, key: u32, bits: u32) -> Self {
-        self.push("ct", Attributes::default().number(1, REGISTER).number(2, key))
-            .mask(&bits.to_ne_bytes())
+    fn status_lacks(self, bits: u32) -> Self {
+        self.load_connection(STATUS).mask(&bits.to_ne_bytes()).compare(Is::Equal, &[0; 4])
     }
 }

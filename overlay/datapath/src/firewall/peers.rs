@@ -16,9 +16,9 @@ use std::net::IpAddr;
 use weft_collections::SortedMap;
 use weft_planner::mtu;
 
-use super::expression::{Expressions, Field, Side};
+use super::expression::{Expressions, Field, Side, UDP};
 use super::message::{Family, find};
-use super::reconcile::{is_current, reconcile, recreate};
+use super::reconcile::{is_current, recreate};
 use super::set::{self, Set};
 use super::table::{Hook, Table, TableId};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, installed};
@@ -26,8 +26,7 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::probe;
 use crate::kernel::traffic::{ETHERNET_HEADER_BYTES, Flow, Traffic};
 
-pub(super) const TABLE: &str = "weft-peers";
-const UDP: u8 = 17;
+pub(crate) const TABLE: &str = "weft-peers";
 /// The VNI, after the UDP header and the VXLAN flags.
 pub(super) const VNI: Field = Field::transport(12, 3);
 /// The priorities of the two counting chains: one runs before the filter chains and one after them.
@@ -76,10 +75,6 @@ pub(crate) async fn count(
         return Ok(false);
     }
     recreate(firewall, &table).await.map(|_| true)
-}
-
-pub(crate) async fn remove(firewall: &mut Firewall) -> Result<(), NetlinkError> {
-    reconcile(firewall, &Table::new(Family::Inet, TABLE)).await.map(drop)
 }
 
 /// Reads the counters. While packets flow, drops may be undercounted.

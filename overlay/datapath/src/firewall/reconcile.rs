@@ -8,7 +8,7 @@ use weft_collections::SortedMap;
 
 use super::expression::{Dependency, Verdict};
 use super::installed::{self, InstalledRule, InstalledTable};
-use super::message::{Attributes, Change, NftMessage, Verb};
+use super::message::{Attributes, Change, Family, NftMessage, Verb};
 use super::rule::{self, ChainId, Place};
 use super::table::{Hook, Rule, Table, TableId};
 use super::{Firewall, NetlinkError, set};
@@ -45,6 +45,13 @@ pub(super) async fn reconcile(
     firewall.transact(&doing(table), changes).await?;
     tracing::warn!(%error, "recreated an nftables table, because its update was refused");
     Ok(true)
+}
+
+impl Firewall {
+    /// Removes a table of the family `inet`, if it exists.
+    pub(crate) async fn remove_table(&mut self, name: &str) -> Result<(), NetlinkError> {
+        reconcile(self, &Table::new(Family::Inet, name)).await.map(drop)
+    }
 }
 
 /// Replaces a table, which resets its counters. Returns `false` if the table is neither desired nor

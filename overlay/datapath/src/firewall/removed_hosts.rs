@@ -18,9 +18,8 @@ use std::net::IpAddr;
 
 use weft_api::Vni;
 use weft_collections::SortedSet;
-use weft_planner::publish::Protocol;
 
-use super::expression::{Expressions, Side, Verdict};
+use super::expression::{Expressions, Side, UDP, Verdict};
 use super::guard::INPUT;
 use super::message::Family;
 use super::peers::VNI;
@@ -45,7 +44,7 @@ impl RemovedHosts {
             let hosts = self.hosts.iter().copied().filter(|host| Family::of(*host) == family);
             let keys: Vec<_> = hosts.map(set::octets).collect();
             if !keys.is_empty() {
-                let vxlan = Expressions::default().destination_port(Protocol::Udp as u8, port);
+                let vxlan = Expressions::default().destination_port(UDP, port);
                 let from = vxlan.version(family).load_address(Side::Source, family).among(name);
                 table.set(name, Set::counting(family, keys));
                 table.rule(INPUT, &format!("weft {name} {port}"), from.jump(CHAIN));

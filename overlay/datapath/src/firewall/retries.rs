@@ -12,10 +12,8 @@
 //! }
 //! ```
 
-use weft_planner::publish::Protocol;
-
-use super::expression::{Expressions, Field, REGISTER, Verdict};
-use super::message::{Attributes, Family};
+use super::expression::{Expressions, Field, REGISTER, Side, TCP, Verdict};
+use super::message::Attributes;
 use super::set::{DataType, Set};
 use super::table::Table;
 
@@ -38,9 +36,8 @@ pub(super) fn add(table: &mut Table) {
     for (name, timeout_ms) in [(RETRIED, RETRIED_MS), (REFUSING, REFUSING_MS)] {
         table.set(name, Set::expiring(DataType::address(family).and(DataType::PORT), timeout_ms));
     }
-    let source = if family == Family::Ip6 { Field::network(8, 16) } else { Field::network(12, 4) };
-    let key = [source, Field::transport(0, 2)];
-    let backend = || Expressions::default().transport(Protocol::Tcp as u8).together(&key);
+    let key = [Field::address(Side::Source, family), Field::port(Side::Source)];
+    let backend = || Expressions::default().transport(TCP).together(&key);
     let write = |set, how| Attributes::default().text(1, set).number(3, how).number(4, REGISTER);
     // If the set is full, the rule ends here, so the reset passes.
     let noted = backend().push("dynset", write(REFUSING, UPDATE));

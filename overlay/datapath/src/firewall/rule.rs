@@ -56,6 +56,8 @@ pub(crate) struct Rule {
     pub(crate) effect: Effect,
     /// The first value that the rule compares with, read as an interface name.
     pub(crate) link: Option<String>,
+    /// The content of `NFTA_RULE_EXPRESSIONS`.
+    pub(crate) expressions: Vec<u8>,
 }
 
 /// Where in its chain a new rule goes.
@@ -93,11 +95,6 @@ pub(super) fn add_rule(
     (NftMessage::new(Verb::NewRule, chain.family, attributes), flags)
 }
 
-/// `nft -a list chain FAMILY TABLE NAME`.
-pub(crate) fn list_rules(chain: &ChainId) -> NftMessage {
-    NftMessage::new(Verb::GetRule, chain.family, chain.attributes())
-}
-
 /// `nft delete rule FAMILY TABLE CHAIN handle NUMBER`.
 pub(super) fn delete_rule(chain: &ChainId, handle: u64) -> Change {
     (NftMessage::new(Verb::DelRule, chain.family, chain.attributes().number64(3, handle)), 0)
@@ -113,7 +110,7 @@ impl Firewall {
 
     /// Reads the rules of a chain; an absent chain has none: `nft -a list chain`.
     pub(crate) async fn rules(&mut self, chain: &ChainId) -> Result<Vec<Rule>, NetlinkError> {
-        let request = list_rules(chain);
+        let request = NftMessage::new(Verb::GetRule, chain.family, chain.attributes());
         match self.socket.dump(|| "list nftables rules".to_owned(), request).await {
             Ok(found) => Ok(found.iter().filter_map(decode_rule).collect()),
             Err(error) if error.is(Errno::ENOENT) => Ok(Vec::new()),
@@ -147,6 +144,7 @@ fn decode_rule(message: &NftMessage) -> Option<Rule> {
         is_restored: data("comment").is_some(),
         effect: Effect::of(expressions),
         link: data("cmp").and_then(|(_, data)| find_text(find(data, 3)?, 1)).map(str::to_owned),
+        expressions: expressions.to_vec(),
     })
 }
 

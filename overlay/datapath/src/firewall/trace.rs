@@ -243,6 +243,6 @@ impl Tracer {
 
     /// Removes the table.
     pub(crate) async fn stop(&mut self) -> Result<(), NetlinkError> {
-        reconcile(&mut self.firewall, &Table::new(Family::Inet, TABLE)).await.map(drop)
+        self.firewall.remove_table(TABLE).await
     }
 }

@@ -14,33 +14,28 @@
 
 use std::fs;
 
-use nix::errno::Errno;
-
-use super::expression::Expressions;
+use super::expression::{Expressions, UDP};
 use super::message::Family;
 use super::reconcile::reconcile;
-use super::rule::{self, Chain, ChainId};
+use super::rule::{Chain, ChainId, Rule};
 use super::table::{Hook, Table};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, run_in};
 
-pub(super) const TABLE: &str = "weft-tunnels";
+pub(crate) const TABLE: &str = "weft-tunnels";
 /// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
 /// VXLAN port, but match only the VNIs of Docker's own encrypted networks.
 const DOCKER_OVERLAY_TABLE: &str = "docker-overlay";
 /// The chain priority `raw`, which runs before conntrack.
 const RAW: i32 = -300;
-const UDP: u8 = 17;
-/// NFTA_RULE_EXPRESSIONS (linux/netfilter/nf_tables.h).
-const EXPRESSIONS: u16 = 4;
 /// Kernel names of the expressions and matches that use conntrack state.
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
 /// Byte patterns in an encoded rule that indicate an expression that may apply DNAT.
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
 /// Byte patterns in an encoded rule that indicate that it may drop a packet: the verdict `drop` as
 /// a nested attribute, rejections, and map lookups, which can yield a verdict.
-pub(super) const DROPS: [&[u8]; 4] =
+const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
 fn table(port: u16) -> Table {
@@ -68,14 +63,9 @@ impl Firewall {
             || self.is_stateful().await?
             || self.watches_tunnels(port).await?
         {
-            return self.track().await.map(|()| false);
+            return self.remove_table(TABLE).await.map(|()| false);
         }
         reconcile(self, &table(port)).await.map(|_| true)
-    }
-
-    /// Removes the exemption.
-    pub(crate) async fn track(&mut self) -> Result<(), NetlinkError> {
-        reconcile(self, &Table::new(Family::Inet, TABLE)).await.map(drop)
     }
 
     /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
@@ -87,33 +77,41 @@ impl Firewall {
             mentions_port(rule, port)
                 || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))
         };
-        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], predicate).await
+        Ok(self.find_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], predicate).await?.is_some())
     }
 
     /// Whether the host's firewall may drop any packet that the host sends.
     pub(crate) async fn filters_output(&mut self, host: &Namespace) -> Result<bool, NetlinkError> {
         let hooks = [OUTPUT_HOOK, POSTROUTING_HOOK];
-        let by_policy = |chain: &Chain| chain.drops && hooks.map(Some).contains(&chain.hook);
+        Ok(has_legacy_rules(host)? || self.dropping_chain(&hooks).await?.is_some())
+    }
+
+    /// Finds a third-party chain whose rules or policy may drop packets at these hooks.
+    pub(super) async fn dropping_chain(
+        &mut self,
+        hooks: &[u32],
+    ) -> Result<Option<ChainId>, NetlinkError> {
         let by_rule = |_: &Chain, rule: &[u8]| DROPS.iter().any(|drop| has(rule, drop));
-        if has_legacy_rules(host)? || self.chains().await?.iter().any(by_policy) {
-            return Ok(true);
+        if let Some(chain) = self.find_rule(hooks, by_rule).await? {
+            return Ok(Some(chain));
         }
-        self.any_rule(&hooks, by_rule).await
+        let by_policy = |it: &Chain| it.drops && it.hook.is_some_and(|hook| hooks.contains(&hook));
+        Ok(self.chains().await?.into_iter().find(by_policy).map(|chain| chain.id))
     }
 
     /// Whether the host's input or output rules use conntrack state.
     async fn is_stateful(&mut self) -> Result<bool, NetlinkError> {
         let uses_state = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
-        self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await
+        Ok(self.find_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await?.is_some())
     }
 
-    /// Whether `predicate` matches any third-party IP rule that is reachable from these hooks. The
-    /// predicate receives the rule's chain and its encoded expressions.
-    pub(super) async fn any_rule(
+    /// Finds the chain of a third-party IP rule that is reachable from these hooks, and matches
+    /// `predicate`. The predicate receives the rule's chain and its encoded expressions.
+    async fn find_rule(
         &mut self,
         hooks: &[u32],
         predicate: impl Fn(&Chain, &[u8]) -> bool,
-    ) -> Result<bool, NetlinkError> {
+    ) -> Result<Option<ChainId>, NetlinkError> {
         let of_ip = [Family::Ip, Family::Ip6, Family::Inet];
         let mut others = self.chains().await?;
         let is_ignored = |table: &str| is_ours(table) || table == DOCKER_OVERLAY_TABLE;
@@ -122,9 +120,9 @@ impl Firewall {
         let (mut met, mut called): (Vec<_>, Vec<_>) = others.into_iter().partition(is_begun);
         called.retain(|chain| chain.hook.is_none());
         while let Some(chain) = met.pop() {
-            for rule in self.expressions(&chain.id).await? {
+            for Rule { expressions: rule, .. } in self.rules(&chain.id).await? {
                 if predicate(&chain, &rule) {
-                    return Ok(true);
+                    return Ok(Some(chain.id));
                 }
                 let (table, family) = (&chain.id.table, chain.id.family);
                 let is_jump_target = |other: &Chain| {
@@ -137,19 +135,7 @@ impl Firewall {
                 met.extend::<Vec<Chain>>(next);
             }
         }
-        Ok(false)
-    }
-
-    async fn expressions(&mut self, chain: &ChainId) -> Result<Vec<Vec<u8>>, NetlinkError> {
-        let request = rule::list_rules(chain);
-        match self.socket.dump(|| "list nftables rules".to_owned(), request).await {
-            Err(error) if error.is(Errno::ENOENT) => Ok(Vec::new()),
-            found => {
-                let found = found?;
-                let found = found.iter().filter_map(|rule| rule.attribute(EXPRESSIONS));
-                Ok(found.map(<[u8]>::to_vec).collect())
-            }
-        }
+        Ok(None)
     }
 }
 
@@ -157,7 +143,7 @@ pub(super) fn is_ours(table: &str) -> bool {
     table == super::TABLE || table.starts_with("weft-")
 }
 
-pub(super) fn has(expressions: &[u8], octets: &[u8]) -> bool {
+fn has(expressions: &[u8], octets: &[u8]) -> bool {
     expressions.windows(octets.len()).any(|window| window == octets)
 }
 
@@ -168,13 +154,14 @@ fn mentions_port(expressions: &[u8], port: u16) -> bool {
 
 /// Whether the host has `iptables-legacy` rules, which nftables cannot read.
 pub(super) fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
-    run_in(host, || {
-        let tables = ["ip_tables_names", "ip6_tables_names"];
-        tables.iter().any(|name| {
-            let found = fs::read_to_string(format!("/proc/thread-self/net/{name}"));
-            found.is_ok_and(|found| !found.trim().is_empty())
-        })
-    })
+    Ok(!legacy_tables(host)?.is_empty())
+}
+
+/// Lists the `iptables-legacy` tables, which exist only once a program has used them.
+pub(super) fn legacy_tables(namespace: &Namespace) -> Result<Vec<String>, NetlinkError> {
+    let read = |family| fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
+    let lists = run_in(namespace, || ["ip", "ip6"].map(read))?;
+    Ok(lists.iter().flatten().flat_map(|list| list.lines()).map(str::to_owned).collect())
 }
 
 #[cfg(test)]

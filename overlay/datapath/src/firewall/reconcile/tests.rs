@@ -1,7 +1,6 @@
 use super::*;
 use crate::firewall::FORWARD_HOOK;
 use crate::firewall::expression::Expressions;
-use crate::firewall::message::Family;
 use crate::firewall::table::Key;
 use crate::kernel::namespace::make_anonymous;
 
