@@ -9,74 +9,81 @@ mod sync;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
 use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
 use weft_agent_diagnostics::doctor::access::missing_family;
-use weft_api::access::Publication;
+use weft_agent_diagnostics::peer_messages::Call;
+use weft_api::access::{PortMapping, Publication};
 use weft_api::control::{ControlError, ServiceResource};
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
+use weft_node::release;
 
-use crate::control::{AccessApi, Answer, NetworkRef};
+use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
 use crate::dns_state::DnsState;
 use crate::journal::Journal;
+use crate::peer_calls::{NODES_LISTED_MAX, PeerCalls, Timeouts, combine};
 use crate::settings::Settings;
-use crate::supervisor::RequestTasks;
 
 pub(crate) use labels::LabelPublisher;
 pub(crate) use sync::AccessSync;
 
+const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
+
 /// Serves the requests for exposed networks and published services.
 #[derive(Debug)]
 pub(crate) struct HostAccess {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    journal: Journal,
-    tasks: RequestTasks,
-    access_changes: watch::Sender<()>,
-    dns: Arc<DnsState>,
-    definitions: Arc<Definitions>,
-    services: Arc<Services>,
-    diagnostics: Arc<Diagnostics>,
-    sync: Arc<AccessSync>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) journal: Journal,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) sync: Arc<AccessSync>,
     /// Locked from the check for port conflicts until the service's published ports are written, so
     /// that two concurrent requests cannot publish the same port.
-    publishing: Mutex<()>,
+    pub(crate) publishing: Mutex<()>,
 }
 
 impl HostAccess {
-    #[expect(clippy::too_many_arguments, reason = "the handles have distinct types")]
-    pub(crate) fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        journal: Journal,
-        tasks: RequestTasks,
-        access_changes: watch::Sender<()>,
-        dns: Arc<DnsState>,
-        definitions: Arc<Definitions>,
-        services: Arc<Services>,
-        diagnostics: Arc<Diagnostics>,
-        sync: Arc<AccessSync>,
-    ) -> Self {
-        Self {
-            core,
-            settings,
-            journal,
-            tasks,
-            access_changes,
-            dns,
-            definitions,
-            services,
-            diagnostics,
-            sync,
-            publishing: Mutex::new(()),
-        }
+    pub(crate) async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
+        let all = self.core.with_node(|node, _| {
+            let all = access::exposures(node).into_iter();
+            let active = all.map(|((id, host), one)| ((node.network_name(id), host, one), false));
+            let all = active.chain(access::waiting::list(node).into_iter().map(|one| (one, true)));
+            let all = all.map(|((network, host, exposure), waiting)| ExposureResource {
+                network,
+                node: node.member_name(host),
+                kubernetes: exposure.kubernetes,
+                waiting,
+            });
+            all.collect::<Vec<_>>()
+        });
+        let mut all = all.await?;
+        all.shared_sort_by(|one, other| {
+            (&one.network, &one.node).cmp(&(&other.network, &other.node))
+        });
+        Ok(all)
+    }
+
+    /// Reads a service's locality on a node of its network, because only those know the labels.
+    pub(crate) async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
+        let network = self.definitions.resolve(&network).await?.id;
+        let source = self.core.with_node(move |node, _| {
+            let attached =
+                node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+            let usable =
+                attached.filter(|it| it.state.is_live() && !release::is_older(it.boot.nonce));
+            usable.map(|it| it.id).min_by_key(|id| *id != node.id()).unwrap_or(node.id())
+        });
+        let call = Call::PrefersLocal(network, service);
+        Ok(Locality { prefer_local: self.peers.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
     }
 
     async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
@@ -99,7 +106,7 @@ impl HostAccess {
         self.core.with_node(own).await
     }
 
-    async fn expose_network(
+    pub(crate) async fn expose_network(
         &self,
         network: NetworkRef,
         request: ExposeRequest,
@@ -110,7 +117,7 @@ impl HostAccess {
         let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
         let exposure = Exposure { kubernetes, local_address: self.sync.address_behind_nat() };
         if before != Some(exposure) {
-            self.diagnostics.check_access_on_members(Vec::new()).await?;
+            self.check_members(Vec::new()).await?;
             if let Err(error) = self.set_exposure(definition.id, Some(exposure)).await {
                 drop(self.set_exposure(definition.id, before).await);
                 return Err(error);
@@ -136,7 +143,7 @@ impl HostAccess {
         Ok(is_removed)
     }
 
-    async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
+    pub(crate) async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
         if self.unexpose_name(network.as_str()).await? {
             return Ok(());
         }
@@ -152,7 +159,7 @@ impl HostAccess {
         Ok(())
     }
 
-    async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
+    pub(crate) async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
         let ServiceSpec { service, addresses, published } = spec;
         let services = &self.services;
         let Some(publication) = published else {
@@ -195,7 +202,18 @@ impl HostAccess {
                 format!("use another port, or run `weft service rm {name} --network {network}`");
             return Err(ControlError::conflict(error).with_hint(hint));
         }
-        self.diagnostics.check_access_on_members(publication.ports.clone()).await
+        self.check_members(publication.ports.clone()).await
+    }
+
+    /// Checks that every live node can load the eBPF programs that route replies, and can open
+    /// these ports.
+    async fn check_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
+        let errors = self.peers.call_all::<()>(Call::CheckAccess(ports)).await?.errors;
+        combine(&errors).map_err(|mut error| {
+            let more = errors.len().saturating_sub(NODES_LISTED_MAX);
+            error.error.extend((more > 0).then(|| format!("; and {more} more nodes")));
+            error
+        })
     }
 
     async fn publish(
@@ -228,60 +246,4 @@ fn check_gateway(network: &Definition) -> Answer<()> {
         return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
     }
     Ok(())
-}
-
-/// Changes run on their own tasks, so that they finish even if the client disconnects.
-#[async_trait]
-impl AccessApi for HostAccess {
-    async fn expose(
-        self: Arc<Self>,
-        network: NetworkRef,
-        request: ExposeRequest,
-    ) -> Answer<ExposureResource> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.expose_network(network, request).await }).await?
-    }
-
-    async fn unexpose(self: Arc<Self>, network: NetworkRef) -> Answer<()> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.unexpose_network(network).await }).await?
-    }
-
-    async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
-        let all = self.core.with_node(|node, _| {
-            let all = access::exposures(node).into_iter();
-            let active = all.map(|((id, host), one)| ((node.network_name(id), host, one), false));
-            let all = active.chain(access::waiting::list(node).into_iter().map(|one| (one, true)));
-            let all = all.map(|((network, host, exposure), waiting)| ExposureResource {
-                network,
-                node: node.member_name(host),
-                kubernetes: exposure.kubernetes,
-                waiting,
-            });
-            all.collect::<Vec<_>>()
-        });
-        let mut all = all.await?;
-        all.shared_sort_by(|one, other| {
-            (&one.network, &one.node).cmp(&(&other.network, &other.node))
-        });
-        Ok(all)
-    }
-
-    async fn create_service(self: Arc<Self>, spec: ServiceSpec) -> Answer<ServiceResource> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.create(spec).await }).await?
-    }
-
-    async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
-        self.diagnostics.locality(self.definitions.resolve(&network).await?.id, service).await
-    }
-
-    async fn set_locality(
-        &self,
-        network: NetworkRef,
-        service: String,
-        new: Locality,
-    ) -> Answer<Locality> {
-        self.services.set_locality(&network, &service, new).await.map(|()| new)
-    }
 }

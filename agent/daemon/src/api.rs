@@ -1,10 +1,13 @@
 //! Implements the control API by passing each call to its component.
 
 mod docker_networks;
+mod peer_requests;
+mod routes;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use axum::{Extension, Router};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
@@ -26,24 +29,28 @@ use crate::attachments::Attachments;
 use crate::cluster::Cluster;
 use crate::containers::list_containers;
 use crate::control::{
-    AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
-    InvitationApi, NetworkRef, PolicyApi, QuorumApi,
+    Answer, Context, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
 };
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::diagnostics::Diagnostics;
+use crate::diagnostics::{
+    Doctor, EngineWaiter, Events, Listings, Metrics, Prober, Tracer, TrafficMeter,
+};
 use crate::discovery::Services;
 use crate::docker::Plugin;
 use crate::endpoints::Endpoints;
+use crate::enforcer::Enforcer;
 use crate::engine::Holds;
 use crate::host::{HostRouting, WireGuard};
 use crate::metrics::Calls;
 use crate::networks::Networks;
+use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::PeerCalls;
 use crate::policies::Policies;
 use crate::supervisor::RequestTasks;
 use crate::tables::Tables;
 
-/// The components that serve the control API.
+/// The components that serve the control API and the requests of peers.
 #[derive(Debug)]
 pub(crate) struct Handlers {
     pub(crate) core: CoreHandle,
@@ -59,14 +66,26 @@ pub(crate) struct Handlers {
     pub(crate) holds: Arc<Holds>,
     pub(crate) tables: Arc<Tables>,
     pub(crate) services: Arc<Services>,
-    pub(crate) diagnostics: Arc<Diagnostics>,
-    pub(crate) access: Option<Arc<HostAccess>>,
-    pub(crate) policies: Option<Arc<Policies>>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) access: Arc<HostAccess>,
+    pub(crate) policies: Arc<Policies>,
+    pub(crate) listings: Arc<Listings>,
+    pub(crate) events: Arc<Events>,
+    pub(crate) traffic: Arc<TrafficMeter>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) doctor: Arc<Doctor>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) engines: EngineWaiter,
     pub(crate) docker: Option<Arc<Plugin>>,
 }
 
 /// A source of [`Handlers`]. It lets `compat::Api` share their implementation of the API.
 pub(crate) trait HandlerSource: Send + Sync + 'static {
+    const HAS_BACKGROUND_TASKS: bool = false;
+
     fn handlers(&self) -> Arc<Handlers>;
 
     /// Runs an operation on its own task, so that it finishes even if the client disconnects.
@@ -82,6 +101,8 @@ pub(crate) trait HandlerSource: Send + Sync + 'static {
 }
 
 impl HandlerSource for Arc<Handlers> {
+    const HAS_BACKGROUND_TASKS: bool = true;
+
     fn handlers(&self) -> Self {
         self.clone()
     }
@@ -91,24 +112,9 @@ type Detached<T> = BoxFuture<'static, Answer<T>>;
 
 #[async_trait]
 impl<S: HandlerSource> ControlApi for S {
-    fn views(&self) -> Option<Arc<dyn ClusterViews>> {
-        Some(self.handlers().diagnostics.clone())
-    }
-
-    fn access(&self) -> Option<Arc<dyn AccessApi>> {
-        Some(self.handlers().access.clone()?)
-    }
-
-    fn quorum(&self) -> Option<Arc<dyn QuorumApi>> {
-        Some(self.handlers().cluster.clone())
-    }
-
-    fn invitations(&self) -> Option<Arc<dyn InvitationApi>> {
-        Some(self.handlers().cluster.clone())
-    }
-
-    fn policies(&self) -> Option<Arc<dyn PolicyApi>> {
-        Some(self.handlers().policies.clone()?)
+    fn routes(&self) -> Router<Context> {
+        let more = if S::HAS_BACKGROUND_TASKS { routes::data_path() } else { Router::new() };
+        routes::cluster().merge(more).layer(Extension(self.handlers()))
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
@@ -159,15 +165,15 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
-        self.run(|api| async move { api.diagnostics.ping(&member, request).await }).await
+        self.run(|api| async move { api.prober.ping(&member, request).await }).await
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        self.handlers().diagnostics.trace(request).await
+        self.handlers().tracer.trace(request).await.map(|trace| trace.report)
     }
 
     async fn doctor(&self) -> Answer<DoctorReport> {
-        Ok(DoctorReport { checks: self.handlers().diagnostics.diagnose(DoctorDepth::Full).await? })
+        Ok(DoctorReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
     }
 
     async fn ipam(&self) -> Answer<Vec<IpamPool>> {
@@ -264,7 +270,7 @@ impl<S: HandlerSource> ControlApi for S {
         endpoint: EndpointRef,
     ) -> Answer<EndpointResource> {
         let found = self.handlers().endpoints.find(network.as_ref(), &endpoint).await?;
-        let added = self.handlers().diagnostics.added_to(&found).await?;
+        let added = self.handlers().doctor.added_to(&found).await?;
         let found = EndpointResource { added, ..found.resource() };
         let named = self.handlers().endpoints.with_container_ids(vec![found.clone()]).await;
         Ok(named.into_iter().next().unwrap_or(found))
@@ -403,25 +409,19 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn traffic(&self) -> Answer<TrafficReport> {
-        self.handlers().diagnostics.read_traffic().await
+        self.handlers().traffic.read_traffic().await
     }
 
     async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
-        Ok(self
-            .handlers()
-            .diagnostics
-            .list_events(query)
-            .await
-            .into_iter()
-            .map(Into::into)
-            .collect())
+        let events = self.handlers().events.list_events(query).await;
+        Ok(events.into_iter().map(Into::into).collect())
     }
 
     async fn follow_events(
         &self,
         query: EventQuery,
     ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
-        self.handlers().diagnostics.clone().watch_events(query).await
+        self.handlers().events.clone().watch_events(query).await
     }
 
     async fn watch(

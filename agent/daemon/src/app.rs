@@ -28,7 +28,7 @@ use weft_datapath::routing::uplink;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_planner::{Host, Planner};
 
-use crate::access::{AccessSync, HostAccess, LabelPublisher};
+use crate::access::{HostAccess, LabelPublisher};
 use crate::addresses::Addresses;
 use crate::api::Handlers;
 use crate::capacities;
@@ -46,7 +46,6 @@ use crate::ipam_driver::{self, WeftIpam};
 use crate::journal::{Journal, JournalWriter};
 use crate::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::plugins::{PluginTimeouts, Plugins};
-use crate::policies::Policies;
 use crate::readiness::Readiness;
 use crate::registry::Registry;
 use crate::restore::RestoreOutcome;
@@ -256,7 +255,7 @@ impl App {
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
-        let diagnostics = controller.new_diagnostics(plugin.clone());
+        let api = controller.new_handlers(plugin);
         let mut tasks =
             Supervisor::start(controller.tasks.clone(), |stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
@@ -271,56 +270,21 @@ impl App {
             streams::listen_with(self.listener, self.secrets, self.incoming, Some(issuer))
         });
         let (started, starting) = watch::channel(false);
-        let sync = Arc::new(AccessSync::new(
-            controller.core.clone(),
-            controller.settings.clone(),
-            controller.overlay.clone(),
-            controller.dns.clone(),
-            controller.access_changes.clone(),
-        ));
-        let access = Arc::new(HostAccess::new(
-            controller.core.clone(),
-            controller.settings.clone(),
-            controller.journal.clone(),
-            controller.tasks.clone(),
-            controller.access_changes.clone(),
-            controller.dns.clone(),
-            controller.definitions.clone(),
-            controller.services.clone(),
-            diagnostics.clone(),
-            sync.clone(),
-        ));
-        let labels = LabelPublisher::new(access.clone());
-        let policies = Arc::new(Policies::new(
-            controller.core.clone(),
-            controller.settings.clone(),
-            controller.tasks.clone(),
-            controller.access_changes.clone(),
-            controller.enforcer.clone(),
-            controller.definitions.clone(),
-            diagnostics.clone(),
-        ));
-        let api = Arc::new(Handlers {
-            access: Some(access),
-            policies: Some(policies),
-            docker: plugin,
-            ..controller.new_handlers(diagnostics.clone())
-        });
-        tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
+        tasks.servers.spawn(|stop| self.server.run(Arc::new(api.clone()), starting, stop));
         if let Err(error) = restore(&controller).await {
             // Abort the start. Otherwise the reconciler would treat the endpoints that were not
             // restored as orphans, and delete their devices.
             tasks.abort().await;
             anyhow::bail!("cannot restore endpoints: {error}");
         }
-        diagnostics.start(&mut tasks.background);
-        start_access(&sync, labels, self.catalog.clone(), &mut tasks.background).await;
+        start_diagnostics(&api, &mut tasks.background);
+        start_access(&api.access, self.catalog.clone(), &mut tasks.background).await;
         start_maintenance(&controller, self.catalog.clone(), &mut tasks.background).await;
         started.send_replace(true);
         ExitReason::forget(&config.socket);
         runtime_info::clear_restart_marker(&config.socket);
         if let Some(metrics) = self.metrics {
-            tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
+            tasks.servers.spawn(|stop| metrics.run(api.metrics.clone(), stop));
         }
         start_discovery(&controller, self.catalog, &mut tasks.background);
         let discovered = start_docker(self.docker, &config.start_up, &controller, &mut tasks).await;
@@ -359,17 +323,28 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
     }
 }
 
-async fn start_access(
-    sync: &Arc<AccessSync>,
-    labels: LabelPublisher,
-    catalog: CatalogHandle,
-    tasks: &mut TaskGroup,
-) {
+/// Starts the background checks, and answers the probes and requests of peers.
+fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
+    let monitor = &api.doctor.monitor;
+    tasks.spawn_on(&api.peers, |this, _| async move { drop(this.serve().await) });
+    tasks.spawn_on(api, |this, _| this.expire_requests());
+    tasks.spawn_on(&api.events, |this, _| this.publish());
+    tasks.spawn_on(&api.doctor, |this, stop| async move { this.stalls.run(stop).await });
+    tasks.spawn_on(&api.prober, |this, stop| async move { this.answer_probes(stop).await });
+    tasks.spawn_on(monitor, |this, _| this.monitor_vxlan());
+    tasks.spawn_on(monitor, |this, _| this.monitor_wireguard());
+    tasks.spawn_on(monitor, |this, _| this.monitor_failed_peers());
+    tasks.spawn_on(monitor, |this, _| this.report_failed_hosts());
+    tasks.spawn_on(monitor, |this, _| this.monitor_networks());
+}
+
+async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &mut TaskGroup) {
+    let sync = &access.sync;
     if let Err(error) = sync.apply_and_wait().await {
         tracing::warn!(%error, "cannot restore exposed networks and published services");
     }
     tasks.spawn_on(sync, |this, _| async move { this.run(catalog).await });
-    tasks.spawn(|_| labels.run());
+    tasks.spawn_on(access, |access, _| LabelPublisher::new(access).run());
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {

@@ -24,10 +24,10 @@ use crate::store::Store;
 pub struct Api(pub Arc<Controller>);
 
 impl HandlerSource for Api {
-    /// Creates a new `Diagnostics` for each call. No state is lost: `Diagnostics` keeps state
-    /// between calls only for its background tasks, which run only in an `App`.
+    /// Creates new handlers for each call. No state is lost: they keep state between calls only for
+    /// their background tasks, which run only in an `App`.
     fn handlers(&self) -> Arc<Handlers> {
-        Arc::new(self.0.new_handlers(self.0.new_diagnostics(None)))
+        self.0.new_handlers(None)
     }
 }
 

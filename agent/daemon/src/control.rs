@@ -5,21 +5,15 @@
 //! its content (names, addresses, state).
 
 mod access;
-mod access_api;
-mod extract;
-mod invitation_api;
+pub(crate) mod extract;
 mod listening;
-mod policy_api;
-mod quorum_api;
-mod respond;
-mod routes;
+pub(crate) mod respond;
+pub(crate) mod routes;
 mod server;
 mod starting;
-mod views;
-
-use std::sync::Arc;
 
 use async_trait::async_trait;
+use axum::Router;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_api::control::{
@@ -35,15 +29,9 @@ use weft_api::control::{
 
 pub use access::BindError;
 pub(crate) use access::{Owner, Peer, is_authorized};
-pub use access_api::AccessApi;
-pub use invitation_api::InvitationApi;
 pub use listening::{Bounds, Listening, drive, serve_each};
-pub use policy_api::PolicyApi;
-#[doc(hidden)]
-pub use quorum_api::QuorumApi;
 pub use respond::{Refusal, Reply};
-pub use server::{Server, ServerLimits};
-pub use views::ClusterViews;
+pub use server::{Context, Server, ServerLimits};
 pub use weft_agent_client::client::{Detail, HeldByEngine};
 pub use weft_agent_client::reference::{EndpointRef, NetworkRef, resolve};
 pub use weft_api::control::{ControlError, ErrorKind};
@@ -57,37 +45,10 @@ pub type Answer<T> = Result<T, ControlError>;
 /// implementation completes or rolls back the operation on a separate task.
 #[async_trait]
 pub trait ControlApi: Send + Sync + 'static {
-    /// Returns the operations that gather data from all nodes. Only Weft's own agent has them;
-    /// other implementations return `None`.
+    /// Returns the further routes that only Weft's own agent serves.
     #[doc(hidden)]
-    fn views(&self) -> Option<Arc<dyn ClusterViews>> {
-        None
-    }
-
-    /// Returns the operations on exposed networks. Only Weft's own agent has them; other
-    /// implementations return `None`.
-    #[doc(hidden)]
-    fn access(&self) -> Option<Arc<dyn AccessApi>> {
-        None
-    }
-
-    /// Returns the operations on the quorum. Only Weft's own agent has them.
-    #[doc(hidden)]
-    fn quorum(&self) -> Option<Arc<dyn QuorumApi>> {
-        None
-    }
-
-    /// Returns the operations on invitations. Only Weft's own agent has them.
-    #[doc(hidden)]
-    fn invitations(&self) -> Option<Arc<dyn InvitationApi>> {
-        None
-    }
-
-    /// Returns the operations on network policies. Only Weft's own agent has them; other
-    /// implementations return `None`.
-    #[doc(hidden)]
-    fn policies(&self) -> Option<Arc<dyn PolicyApi>> {
-        None
+    fn routes(&self) -> Router<Context> {
+        Router::new()
     }
 
     /// Creates a single-node cluster. Fails with a conflict if the node is already in a cluster.

@@ -3,12 +3,14 @@
 //! Only `app` and `compat` may use this module. A component receives its dependencies when it is
 //! created, and cannot look up others later.
 
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, Weak};
+use std::time::{Instant, UNIX_EPOCH};
 
 use tokio::sync::watch;
 use weft_agent_client::config;
+use weft_agent_diagnostics::tunnels::Tunnels;
 
+use crate::access::{AccessSync, HostAccess};
 use crate::addresses::Addresses;
 use crate::api::Handlers;
 use crate::attachments::Attachments;
@@ -16,7 +18,9 @@ use crate::cluster::Cluster;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::diagnostics::Diagnostics;
+use crate::diagnostics::{
+    Doctor, EngineWaiter, Events, Listings, Metrics, Monitor, Prober, Tracer, TrafficMeter,
+};
 use crate::discovery::Services;
 use crate::dispatch::EventRouter;
 use crate::dns_state::DnsState;
@@ -31,6 +35,8 @@ use crate::metrics::Calls;
 use crate::networks::Networks;
 use crate::operations::Operations;
 use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::PeerCalls;
+use crate::policies::{Policies, Surveys};
 use crate::registry::Registry;
 use crate::restore::Restorer;
 use crate::subscriptions::Subscriptions;
@@ -256,28 +262,142 @@ impl Controller {
         )
     }
 
-    pub(crate) fn new_diagnostics(&self, docker: Option<Arc<Plugin>>) -> Arc<Diagnostics> {
-        Arc::new(Diagnostics::new(
-            self.core.clone(),
-            self.settings.clone(),
-            self.overlay.clone(),
-            self.tasks.clone(),
-            self.calls.clone(),
-            self.dns.clone(),
-            self.enforcer.clone(),
-            self.definitions.clone(),
-            self.uplink.clone(),
-            self.wireguard.clone(),
-            self.cluster.clone(),
-            self.networks.clone(),
-            self.endpoints.clone(),
-            self.services.clone(),
-            docker,
-        ))
+    /// Creates the components that serve the control API and the requests of peers.
+    pub(crate) fn new_handlers(&self, docker: Option<Arc<Plugin>>) -> Arc<Handlers> {
+        Arc::new_cyclic(|this: &Weak<Handlers>| {
+            let peers = PeerCalls::new(self.core.clone(), self.tasks.clone(), this.clone());
+            self.handlers_with(Arc::new(peers), docker)
+        })
     }
 
-    /// Creates the handlers of the control API, without those for host access and policies.
-    pub(crate) fn new_handlers(&self, diagnostics: Arc<Diagnostics>) -> Handlers {
+    fn handlers_with(&self, peers: Arc<PeerCalls>, docker: Option<Arc<Plugin>>) -> Handlers {
+        let surveys = Arc::new(Surveys {
+            core: self.core.clone(),
+            overlay: self.overlay.clone(),
+            enforcer: self.enforcer.clone(),
+            peers: peers.clone(),
+        });
+        let listings = Arc::new(Listings {
+            core: self.core.clone(),
+            definitions: self.definitions.clone(),
+            enforcer: self.enforcer.clone(),
+            peers: peers.clone(),
+            surveys: surveys.clone(),
+        });
+        let events = Arc::new(Events {
+            core: self.core.clone(),
+            journal: self.journal.clone(),
+            tasks: self.tasks.clone(),
+            peers: peers.clone(),
+            subscribers: Default::default(),
+        });
+        let traffic = Arc::new(TrafficMeter {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            overlay: self.overlay.clone(),
+            wireguard: self.wireguard.clone(),
+            tasks: self.tasks.clone(),
+            peers: peers.clone(),
+            waiters: Default::default(),
+        });
+        let prober = Arc::new(Prober {
+            core: self.core.clone(),
+            uplink: self.uplink.clone(),
+            cluster: self.cluster.clone(),
+            networks: self.networks.clone(),
+            peers: peers.clone(),
+            tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port),
+            started_at: UNIX_EPOCH.elapsed().unwrap_or_default(),
+        });
+        let monitor = Arc::new(Monitor {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            overlay: self.overlay.clone(),
+            wireguard: self.wireguard.clone(),
+            prober: prober.clone(),
+            results: Default::default(),
+        });
+        let doctor = Arc::new(Doctor {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            overlay: self.overlay.clone(),
+            dns: self.dns.clone(),
+            definitions: self.definitions.clone(),
+            uplink: self.uplink.clone(),
+            wireguard: self.wireguard.clone(),
+            cluster: self.cluster.clone(),
+            networks: self.networks.clone(),
+            services: self.services.clone(),
+            docker: docker.clone(),
+            peers: peers.clone(),
+            prober: prober.clone(),
+            monitor: monitor.clone(),
+            surveys: surveys.clone(),
+            host_paths: Default::default(),
+            stalls: Default::default(),
+        });
+        let tracer = Arc::new(Tracer {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            overlay: self.overlay.clone(),
+            dns: self.dns.clone(),
+            enforcer: self.enforcer.clone(),
+            uplink: self.uplink.clone(),
+            wireguard: self.wireguard.clone(),
+            cluster: self.cluster.clone(),
+            endpoints: self.endpoints.clone(),
+            peers: peers.clone(),
+            prober: prober.clone(),
+            listings: listings.clone(),
+            surveys: surveys.clone(),
+            host_paths: doctor.host_paths.clone(),
+            watches: Default::default(),
+        });
+        let metrics = Arc::new(Metrics {
+            core: self.core.clone(),
+            overlay: self.overlay.clone(),
+            calls: self.calls.clone(),
+            cluster: self.cluster.clone(),
+            wireguard: self.wireguard.clone(),
+            prober: prober.clone(),
+            traffic: traffic.clone(),
+            monitor,
+        });
+        let sync = Arc::new(AccessSync {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            overlay: self.overlay.clone(),
+            dns: self.dns.clone(),
+            access_changes: self.access_changes.clone(),
+            state: Default::default(),
+        });
+        let access = Arc::new(HostAccess {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            journal: self.journal.clone(),
+            access_changes: self.access_changes.clone(),
+            dns: self.dns.clone(),
+            definitions: self.definitions.clone(),
+            services: self.services.clone(),
+            peers: peers.clone(),
+            sync,
+            publishing: Default::default(),
+        });
+        let policies = Arc::new(Policies {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            access_changes: self.access_changes.clone(),
+            enforcer: self.enforcer.clone(),
+            definitions: self.definitions.clone(),
+            surveys,
+            editing: Default::default(),
+        });
+        let engines = EngineWaiter {
+            core: self.core.clone(),
+            settings: self.settings.clone(),
+            docker: docker.clone(),
+            peers: peers.clone(),
+        };
         Handlers {
             core: self.core.clone(),
             tasks: self.tasks.clone(),
@@ -292,10 +412,20 @@ impl Controller {
             holds: self.holds.clone(),
             tables: self.tables.clone(),
             services: self.services.clone(),
-            diagnostics,
-            access: None,
-            policies: None,
-            docker: None,
+            overlay: self.overlay.clone(),
+            enforcer: self.enforcer.clone(),
+            peers,
+            access,
+            policies,
+            listings,
+            events,
+            traffic,
+            prober,
+            doctor,
+            tracer,
+            metrics,
+            engines,
+            docker,
         }
     }
 }

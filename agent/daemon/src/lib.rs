@@ -45,6 +45,7 @@ mod networks;
 mod operations;
 pub mod overlay_driver;
 pub mod panics;
+mod peer_calls;
 pub mod plugins;
 mod policies;
 mod quorum;

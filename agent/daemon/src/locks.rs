@@ -1,11 +1,16 @@
 //! Keyed locks for operations that span several calls.
 
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::OwnedMutexGuard;
 use weft_api::control::AttachmentKey;
 use weft_collections::SortedMap;
+
+/// Locks a mutex. A panic ends the process, so no code ever sees poisoned data.
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The locks of resources outside the node's state machine, which itself needs none. Attachments
 /// and endpoints share one set, so that the order of their locks is checked.

@@ -1,9 +1,12 @@
-//! Sends diagnostic requests to peers. A request is retransmitted until its whole response has
-//! arrived; the peer runs it only once.
+//! Calls between agents, over the gossip port. A request is retransmitted until its whole response
+//! has arrived; the peer runs it only once.
 
-use std::sync::Mutex;
+mod server;
+
+use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -11,34 +14,44 @@ use weft_agent_diagnostics::peer_messages::{Call, PeerMessage, Reassembler, WIND
 use weft_api::NodeId;
 use weft_api::control::ControlError;
 use weft_collections::SortedMap;
+use weft_networkdb::MemberState;
 
-use super::{Diagnostics, locked};
 use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
+use crate::errors::stopping;
+use crate::locks::locked;
+use crate::supervisor::RequestTasks;
+
+pub(crate) use server::{Handler, RequestKey};
 
 /// Capacity of each request's reply queue. A peer sends up to `WINDOW` response chunks at a time,
 /// and may send each chunk twice.
 const REPLIES_QUEUED_MAX: usize = 2 * WINDOW;
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// They leave time for a node to load its eBPF programs, or to compile large policies.
+pub(crate) const SLOW_CALL: Timeouts = Timeouts::from_millis(3000, 14_000);
+const CONCURRENT_CALLS: usize = 64;
+pub(crate) const NODES_LISTED_MAX: usize = 5;
 
 /// How long a requester waits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Timeouts {
+pub(crate) struct Timeouts {
     /// The time to wait for any sign that the peer has received the request. A peer of an older
     /// release ignores request types that it does not know.
-    pub(super) ack: Duration,
+    pub(crate) ack: Duration,
     /// The time to wait for the whole response.
-    pub(super) response: Duration,
+    pub(crate) response: Duration,
 }
 
 impl Timeouts {
-    pub(super) const fn from_millis(ack: u64, response: u64) -> Self {
+    pub(crate) const fn from_millis(ack: u64, response: u64) -> Self {
         Self { ack: Duration::from_millis(ack), response: Duration::from_millis(response) }
     }
 }
 
 /// Why a request has no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RequestError {
+pub(crate) enum RequestError {
     /// Nothing arrived from the peer.
     Silent,
     /// The peer reported this error, or did not finish in time.
@@ -61,7 +74,7 @@ impl From<RequestError> for ControlError {
 
 /// A message for an outstanding request.
 #[derive(Debug)]
-pub(super) enum Reply {
+enum Reply {
     /// The peer is handling the request.
     Ack,
     Failure(String),
@@ -69,36 +82,97 @@ pub(super) enum Reply {
     Chunk(usize, usize, String),
 }
 
-/// The outstanding requests, by peer and request id.
-#[derive(Debug, Default)]
-pub(super) struct Outgoing(Mutex<SortedMap<(NodeId, u64), mpsc::Sender<Reply>>>);
+/// The responses of all nodes to one call, by node name.
+pub(crate) struct Responses<T> {
+    pub(crate) received: Vec<(String, T)>,
+    /// The live nodes that did not respond, or responded with an error.
+    pub(crate) errors: Vec<(String, ControlError)>,
+    pub(crate) failed_nodes: Vec<String>,
+}
 
-impl Outgoing {
-    pub(super) fn deliver(&self, request: (NodeId, u64), reply: Reply) {
-        // The requester may have timed out.
-        drop(locked(&self.0).get(&request).map(|replies| replies.try_send(reply)));
-    }
+/// Combines the first [`NODES_LISTED_MAX`] errors of nodes into one.
+pub(crate) fn combine(errors: &[(String, ControlError)]) -> Answer<()> {
+    let Some((_, first)) = errors.first() else { return Ok(()) };
+    let listed = errors.iter().take(NODES_LISTED_MAX);
+    let listed = Vec::from_iter(listed.map(|(name, error)| format!("node `{name}`: {error}")));
+    let hint = first.hint.as_deref().unwrap_or(if first.kind == ErrorKind::Timeout {
+        "upgrade that node, or try again once `weft members` lists it as failed"
+    } else {
+        "run `weft doctor` on that node"
+    });
+    Err(ControlError::new(first.kind, listed.join("; ")).with_hint(hint))
+}
+
+/// Sends requests to peers, and passes their requests to a [`Handler`].
+#[derive(Debug)]
+pub(crate) struct PeerCalls {
+    core: CoreHandle,
+    tasks: RequestTasks,
+    /// Weak, because the handler's components make calls too.
+    handler: Weak<dyn Handler>,
+    outgoing: Mutex<SortedMap<RequestKey, mpsc::Sender<Reply>>>,
+    incoming: server::Incoming,
 }
 
 /// Unregisters a request, also if its caller is cancelled.
-struct Registration<'a>(&'a Outgoing, (NodeId, u64));
+struct Registration<'a>(&'a PeerCalls, RequestKey);
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        locked(&self.0.0).remove(&self.1);
+        locked(&self.0.outgoing).remove(&self.1);
     }
 }
 
-impl Diagnostics {
+impl PeerCalls {
+    pub(crate) fn new(core: CoreHandle, tasks: RequestTasks, handler: Weak<dyn Handler>) -> Self {
+        Self { core, tasks, handler, outgoing: Mutex::default(), incoming: Default::default() }
+    }
+
+    /// Returns the peers that are alive.
+    pub(crate) async fn others(&self) -> Vec<NodeId> {
+        let others = self.core.with_node(|node, _| {
+            let own = node.id();
+            let there = node.db().members().filter(|member| member.state == MemberState::Alive);
+            there.map(|member| member.id).filter(|id| *id != own).collect()
+        });
+        others.await.unwrap_or_default()
+    }
+
+    /// Runs a call on all live nodes, including this one.
+    pub(crate) async fn call_all<T: DeserializeOwned>(&self, call: Call) -> Answer<Responses<T>> {
+        let members = self.core.with_node(|node, _| {
+            let all = node.db().members().filter(|member| !member.state.is_gone());
+            all.map(|one| (node.member_name(one.id), one.id, one.state.is_live()))
+                .collect::<Vec<_>>()
+        });
+        let mut members = members.await?;
+        members.sort();
+        let (live, failed): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.2);
+        let call = &call;
+        let calls = stream::iter(live).map(|(name, id, _)| async move {
+            (name, self.call(id, SLOW_CALL, call.clone()).await)
+        });
+        let failed_nodes = failed.into_iter().map(|member| member.0).collect();
+        let mut responses = Responses { received: Vec::new(), errors: Vec::new(), failed_nodes };
+        for (name, response) in calls.buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await {
+            match response {
+                Ok(response) => responses.received.push((name, response)),
+                Err(error) => responses.errors.push((name, error)),
+            }
+        }
+        Ok(responses)
+    }
+
     /// Runs a call on any node. A node that does not respond causes an [`ErrorKind::Timeout`].
-    pub(super) async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         node: NodeId,
         timeouts: Timeouts,
         call: Call,
     ) -> Answer<T> {
         if self.core.with_node(move |own, _| own.id() == node).await? {
-            let response = serde_json::from_value(self.serve_call(call).await?);
+            let handler = self.handler.upgrade().ok_or_else(stopping)?;
+            let response = serde_json::from_value(handler.serve_call(call).await?);
             return response.map_err(|error| ControlError::internal(error.to_string()));
         }
         let message = |request_id| PeerMessage::Call { request_id, call: call.clone() };
@@ -106,7 +180,7 @@ impl Diagnostics {
     }
 
     /// Sends a request to a peer, and returns the response.
-    pub(super) async fn request<T: DeserializeOwned>(
+    pub(crate) async fn request<T: DeserializeOwned>(
         &self,
         peer: NodeId,
         timeouts: Timeouts,
@@ -115,8 +189,8 @@ impl Diagnostics {
         let request_id = crate::identity::random().map(u64::from_be_bytes);
         let request_id = request_id.map_err(|error| RequestError::Failed(error.to_string()))?;
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
-        locked(&self.outgoing.0).insert((peer, request_id), sender);
-        let _registration = Registration(&self.outgoing, (peer, request_id));
+        locked(&self.outgoing).insert((peer, request_id), sender);
+        let _registration = Registration(self, (peer, request_id));
         let (begun, mut chunks, mut is_acked) = (Instant::now(), Reassembler::default(), false);
         while begun.elapsed() < if is_acked { timeouts.response } else { timeouts.ack } {
             let resend =
@@ -146,7 +220,7 @@ impl Diagnostics {
         Err(RequestError::Silent)
     }
 
-    pub(super) async fn send_to_peer(&self, to: NodeId, message: PeerMessage) {
+    pub(crate) async fn send_to_peer(&self, to: NodeId, message: PeerMessage) {
         let bytes = message.encode();
         // This fails only while the agent is stopping.
         drop(self.core.with_core(move |core, now| core.send_to_peer(to, bytes, now)).await);

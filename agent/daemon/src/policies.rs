@@ -3,15 +3,13 @@
 mod dry_run;
 mod editing;
 mod learning;
+mod surveys;
 mod waiting;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
-use weft_agent_client::policy::{
-    Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
-};
+use weft_agent_client::policy::{CheckRequest, FlowQuery, Flows, PolicySummary};
 use weft_agent_client::text::nearest;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
@@ -20,48 +18,80 @@ use weft_node::Node;
 use weft_node::policies::{self, Version};
 use weft_policy::{Prediction, ScopedPolicy};
 
-use crate::control::{Answer, NetworkRef, PolicyApi};
+use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
-use crate::diagnostics::Diagnostics;
 use crate::enforcer::{Enforced, Enforcer, compiling};
 use crate::settings::Settings;
-use crate::supervisor::RequestTasks;
+
+pub(crate) use surveys::Surveys;
 
 /// Serves the requests for network policies.
 #[derive(Debug)]
 pub(crate) struct Policies {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    tasks: RequestTasks,
-    access_changes: watch::Sender<()>,
-    enforcer: Arc<Enforcer>,
-    definitions: Arc<Definitions>,
-    diagnostics: Arc<Diagnostics>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) surveys: Arc<Surveys>,
     /// Locked from the review of a policy until it is stored, so that its tests still hold.
-    editing: Mutex<()>,
+    pub(crate) editing: Mutex<()>,
 }
 
 impl Policies {
-    pub(crate) fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        tasks: RequestTasks,
-        access_changes: watch::Sender<()>,
-        enforcer: Arc<Enforcer>,
-        definitions: Arc<Definitions>,
-        diagnostics: Arc<Diagnostics>,
-    ) -> Self {
-        Self {
-            core,
-            settings,
-            tasks,
-            access_changes,
-            enforcer,
-            definitions,
-            diagnostics,
-            editing: Mutex::new(()),
+    pub(crate) async fn list(&self) -> Answer<Vec<PolicySummary>> {
+        self.enforcer.update().await;
+        let networks = self.enforcer.networks();
+        let summaries = self.core.with_node(move |node, _| {
+            let versions = policies::versions(node);
+            let all = networks.iter().flat_map(|(id, it)| it.scoped().map(move |p| (id, p)));
+            let summaries = all.filter_map(|(id, policy)| {
+                let version = versions.get(id)?.get(&policy.name)?;
+                let error = networks[id].error.clone();
+                Some(PolicySummary { error, ..summary(node, policy, version) })
+            });
+            let unbound = policies::waiting::unbound(node);
+            let waiting = unbound.iter().filter(|one| !one.is_lost).filter_map(|one| {
+                let policy = waiting::decode(one).ok()?;
+                Some(PolicySummary { waiting: true, ..summary(node, &policy, &one.version) })
+            });
+            summaries.chain(waiting).collect::<Vec<_>>()
+        });
+        let mut all = summaries.await?;
+        all.shared_sort_by(|one, other| {
+            (&one.network, &one.name).cmp(&(&other.network, &other.name))
+        });
+        Ok(all)
+    }
+
+    pub(crate) async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy> {
+        if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
+            return waiting::decode(&unbound);
         }
+        let network = self.definitions.resolve(&network).await?;
+        let current = self.current(network.id).await;
+        let found = current.and_then(|it| it.scoped().find(|p| p.name == name).cloned());
+        match found {
+            Some(policy) => Ok(policy),
+            None => Err(self.no_such(&network, &name).await),
+        }
+    }
+
+    pub(crate) async fn check(
+        &self,
+        network: NetworkRef,
+        request: CheckRequest,
+    ) -> Answer<Vec<Prediction>> {
+        let network = self.definitions.resolve(&network).await?;
+        self.surveys.predict(&network, (request.from, request.to), request.port).await
+    }
+
+    pub(crate) async fn flows(&self, mut query: FlowQuery) -> Answer<Flows> {
+        if let Some(network) = &query.network {
+            query.network = Some(self.definitions.resolve(&NetworkRef::new(network)).await?.name);
+        }
+        self.surveys.cluster_flows(query).await
     }
 
     async fn current(&self, network: NetworkId) -> Option<Arc<Enforced>> {
@@ -95,78 +125,5 @@ fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySumma
         overruled: version.overruled.iter().map(|id| node.member_name(*id)).collect(),
         error: None,
         waiting: false,
-    }
-}
-
-/// Changes run on their own tasks, so that they finish even if the client disconnects.
-#[async_trait]
-impl PolicyApi for Policies {
-    async fn apply(self: Arc<Self>, request: ApplyRequest) -> Answer<Applied> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.apply_policy(request).await }).await?
-    }
-
-    async fn remove(self: Arc<Self>, network: NetworkRef, name: String) -> Answer<Applied> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.remove_policy(network, name).await }).await?
-    }
-
-    async fn list(&self) -> Answer<Vec<PolicySummary>> {
-        self.enforcer.update().await;
-        let networks = self.enforcer.networks();
-        let summaries = self.core.with_node(move |node, _| {
-            let versions = policies::versions(node);
-            let all = networks.iter().flat_map(|(id, it)| it.scoped().map(move |p| (id, p)));
-            let summaries = all.filter_map(|(id, policy)| {
-                let version = versions.get(id)?.get(&policy.name)?;
-                let error = networks[id].error.clone();
-                Some(PolicySummary { error, ..summary(node, policy, version) })
-            });
-            let unbound = policies::waiting::unbound(node);
-            let waiting = unbound.iter().filter(|one| !one.is_lost).filter_map(|one| {
-                let policy = waiting::decode(one).ok()?;
-                Some(PolicySummary { waiting: true, ..summary(node, &policy, &one.version) })
-            });
-            summaries.chain(waiting).collect::<Vec<_>>()
-        });
-        let mut all = summaries.await?;
-        all.shared_sort_by(|one, other| {
-            (&one.network, &one.name).cmp(&(&other.network, &other.name))
-        });
-        Ok(all)
-    }
-
-    async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy> {
-        if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
-            return waiting::decode(&unbound);
-        }
-        let network = self.definitions.resolve(&network).await?;
-        let current = self.current(network.id).await;
-        let found = current.and_then(|it| it.scoped().find(|p| p.name == name).cloned());
-        match found {
-            Some(policy) => Ok(policy),
-            None => Err(self.no_such(&network, &name).await),
-        }
-    }
-
-    async fn check(&self, network: NetworkRef, request: CheckRequest) -> Answer<Vec<Prediction>> {
-        let network = self.definitions.resolve(&network).await?;
-        self.diagnostics.predict(&network, (request.from, request.to), request.port).await
-    }
-
-    async fn audit(self: Arc<Self>, network: NetworkRef) -> Answer<Applied> {
-        let tasks = self.tasks.clone();
-        tasks.run(async move { self.start_audit(network).await }).await?
-    }
-
-    async fn learn(&self, network: NetworkRef, request: LearnRequest) -> Answer<Learned> {
-        self.learn_policy(network, request).await
-    }
-
-    async fn flows(&self, mut query: FlowQuery) -> Answer<Flows> {
-        if let Some(network) = &query.network {
-            query.network = Some(self.definitions.resolve(&NetworkRef::new(network)).await?.name);
-        }
-        self.diagnostics.cluster_flows(query).await
     }
 }

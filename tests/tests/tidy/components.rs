@@ -9,8 +9,8 @@ const DAEMON: &str = "agent/daemon/src/";
 const METHODS_MAX: usize = 60;
 /// The directories whose types are limited, each with one type that the count must find.
 const LIMITED: [(&str, &str); 2] = [(DAEMON, "Controller"), ("overlay/datapath/src/", "Executor")];
-/// These types have a method for each call of Docker's protocol, or for each observation.
-const EXEMPT: [&str; 2] = ["Plugin", "Diagnostics"];
+/// This type has a method for each call of Docker's protocol.
+const EXEMPT: [&str; 1] = ["Plugin"];
 
 /// Returns the files below `directory`, without comments, tests and `compat`.
 fn production_code(directory: &str) -> Vec<(String, String)> {

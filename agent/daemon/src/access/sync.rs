@@ -37,17 +37,17 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Applies the records of exposed networks and published services to this host's data path.
 #[derive(Debug)]
 pub(crate) struct AccessSync {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    overlay: OverlayDriver,
-    dns: Arc<DnsState>,
-    access_changes: watch::Sender<()>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
-    state: Mutex<State>,
+    pub(crate) state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+pub(crate) struct State {
     /// The state that was last applied to the data path.
     applied: Option<Access>,
     /// The networks that this node was last told to stay attached to, because it forwards host
@@ -77,16 +77,6 @@ impl State {
 }
 
 impl AccessSync {
-    pub(crate) fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        overlay: OverlayDriver,
-        dns: Arc<DnsState>,
-        access_changes: watch::Sender<()>,
-    ) -> Self {
-        Self { core, settings, overlay, dns, access_changes, state: Mutex::default() }
-    }
-
     /// Returns this host's own address if it differs from the address that peers use, as it does
     /// behind NAT.
     pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {

@@ -11,7 +11,7 @@ use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 
 use super::Handlers;
-use crate::control::{Answer, ClusterViews, Detail, NetworkRef};
+use crate::control::{Answer, Detail, NetworkRef};
 
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The time for the removal of a container or of a Swarm service to reach this node.
@@ -76,7 +76,7 @@ impl Handlers {
             ));
         }
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
-        let containers = ClusterViews::containers(&*self.diagnostics, query).await?.items;
+        let containers = self.listings.containers(query).await?.items;
         let hosts: SortedSet<_> = containers.into_iter().map(|one| one.container.host).collect();
         if hosts.is_empty() {
             return Ok(());

@@ -11,7 +11,7 @@ use weft_networkdb::Key;
 
 use super::{Cluster, state_of};
 use crate::clock::now_s;
-use crate::control::{Answer, InvitationApi};
+use crate::control::Answer;
 use crate::core::Core;
 use crate::errors::no_cluster;
 use crate::gossip::noise::{NoiseError, OK, UNKNOWN_KEY};
@@ -45,9 +45,8 @@ impl Cluster {
     }
 }
 
-#[async_trait]
-impl InvitationApi for Cluster {
-    async fn create(&self, request: InviteRequest) -> Answer<InviteResponse> {
+impl Cluster {
+    pub(crate) async fn invite(&self, request: InviteRequest) -> Answer<InviteResponse> {
         self.definitions.wait_for_sync().await?;
         let (id, secret) = (InvitationId(random_id()?), random_id()?);
         let issued = self.core.with_core(move |core, _| -> Answer<InviteResponse> {
@@ -66,7 +65,7 @@ impl InvitationApi for Cluster {
         Ok(issued)
     }
 
-    async fn list(&self) -> Answer<Vec<InvitationResource>> {
+    pub(crate) async fn list_invitations(&self) -> Answer<Vec<InvitationResource>> {
         let listed = self.core.with_core(|core, _| {
             let conditions = conditions(core.node()?.db().key_ring().primary().1);
             Some(core.invitations.list(conditions))
@@ -74,7 +73,7 @@ impl InvitationApi for Cluster {
         listed.await?.ok_or_else(no_cluster)
     }
 
-    async fn revoke(&self, id: String) -> Answer<()> {
+    pub(crate) async fn revoke_invitation(&self, id: String) -> Answer<()> {
         let id = self.core.with_core(move |core, _| core.invitations.revoke(&id)).await??;
         self.record_invitation(id, "was revoked");
         Ok(())

@@ -2,28 +2,26 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_api::control::ControlError;
 
 use super::Cluster;
-use crate::control::{Answer, QuorumApi};
+use crate::control::Answer;
 use crate::{failed_nodes, quorum};
 
 /// A little longer than the node repeats its proposal.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(6);
 
-#[async_trait]
-impl QuorumApi for Cluster {
-    async fn status(&self) -> Answer<QuorumStatus> {
+impl Cluster {
+    pub(crate) async fn quorum_status(&self) -> Answer<QuorumStatus> {
         self.core.with_node(|node, _| quorum::status(node)).await
     }
 
-    async fn enable(&self) -> Answer<QuorumStatus> {
+    pub(crate) async fn enable_quorum(&self) -> Answer<QuorumStatus> {
         self.definitions.wait_for_sync().await?;
         self.core.with_node(propose).await??;
         if self.core.wait_until(ENABLE_TIMEOUT, |node, _| quorum::status(node).enabled).await? {
-            return QuorumApi::status(self).await;
+            return self.quorum_status().await;
         }
         Err(ControlError::unavailable(
             "the quorum is not enabled yet, because not all members have agreed",

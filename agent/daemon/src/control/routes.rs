@@ -1,18 +1,13 @@
 //! The control API's routes. Each handler makes one call.
 
-mod access;
 mod attachment;
 mod cluster;
 mod endpoint;
 mod event;
-mod invitation;
-mod methods;
+pub(crate) mod methods;
 mod network;
-mod policy;
-mod quorum;
 mod service;
-mod table;
-mod view;
+pub(crate) mod table;
 
 use axum::Extension;
 use axum::Router;
@@ -32,7 +27,9 @@ const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
 
 /// Returns the routes for an authorized client.
 pub(crate) fn open(context: Context, started: Started) -> Router {
-    Router::new()
+    context
+        .api
+        .routes()
         .route("/cluster/init", post(cluster::init))
         .route("/cluster/join", post(cluster::join))
         .route("/cluster/leave", post(cluster::leave))
@@ -40,25 +37,12 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/evict", post(cluster::evict))
         .route("/cluster/keys", get(cluster::keys).merge(post(cluster::rotate_key)))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
-        .route("/cluster/quorum", get(quorum::status).merge(post(quorum::enable)))
         .route("/cluster/token", get(cluster::token))
-        .route("/cluster/invitations", get(invitation::list).merge(post(invitation::create)))
-        .route("/cluster/invitations/{id}", delete(invitation::revoke))
-        .route("/cluster/containers", get(view::containers))
-        .route("/cluster/services", get(view::services))
-        .route("/cluster/inventory", get(view::inventory))
-        .route("/cluster/doctor", get(view::doctor))
-        .route("/cluster/docker-networks", post(view::await_engines))
-        .route("/cluster/failed", get(view::failed_nodes))
-        .route("/cluster/trace", post(view::trace))
-        .route("/cluster/events", get(view::events))
-        .route("/cluster/events/follow", get(view::follow_events))
         .route("/members", get(cluster::members))
         .route("/members/{member}/ping", post(cluster::ping))
         .route("/trace", post(cluster::trace))
         .route("/traffic", get(cluster::traffic))
         .route("/status", get(cluster::status))
-        .route("/status/ebpf", get(view::ebpf_maps))
         .route("/doctor", get(cluster::doctor))
         .route("/ipam", get(cluster::ipam))
         .route("/networks", get(network::list).merge(post(network::create)))
@@ -85,22 +69,6 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/events/follow", get(event::follow))
         .route("/services", get(service::list).merge(post(service::create)))
         .route("/networks/{network}/services/{service}", delete(service::remove))
-        .route(
-            "/networks/{network}/services/{service}/locality",
-            get(access::locality).merge(put(access::set_locality)),
-        )
-        .route("/services/configured", post(access::create_service))
-        .route("/exposures", get(access::list))
-        .route("/networks/{network}/exposure", put(access::expose).merge(delete(access::unexpose)))
-        .route("/policies", get(policy::list).merge(post(policy::apply)))
-        .route(
-            "/networks/{network}/policies/{name}",
-            get(policy::inspect).merge(delete(policy::remove)),
-        )
-        .route("/networks/{network}/policy-check", post(policy::check))
-        .route("/networks/{network}/policy-audit", post(policy::audit))
-        .route("/networks/{network}/policy-learn", post(policy::learn))
-        .route("/flows", get(policy::flows))
         .route("/endpoints", get(endpoint::list))
         .route("/endpoints/{endpoint}", get(endpoint::inspect))
         .route("/attach", post(endpoint::attach))

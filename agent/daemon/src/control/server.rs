@@ -46,8 +46,9 @@ impl Default for ServerLimits {
 }
 
 /// State shared by all handlers.
+#[doc(hidden)]
 #[derive(Clone)]
-pub(crate) struct Context {
+pub struct Context {
     pub(crate) api: Arc<dyn ControlApi>,
     pub(crate) limits: ServerLimits,
     pub(crate) stop: CancellationToken,

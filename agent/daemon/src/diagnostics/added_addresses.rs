@@ -17,13 +17,13 @@ use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Endpoint, Endpoints};
 use weft_planner::{PEER_TABLE, PeerRecord};
 
+use super::Doctor;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// The loopback interface's index. Swarm puts service addresses there on purpose.
 const LOOPBACK: u32 = 1;
 
-impl Diagnostics {
+impl Doctor {
     /// Checks the namespace of every local endpoint.
     pub(super) async fn added_address_checks(&self) -> Answer<Vec<Check>> {
         let mut checks = Vec::new();

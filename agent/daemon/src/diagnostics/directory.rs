@@ -1,23 +1,27 @@
 //! Lists the containers and services of all networks. A node has only the tables of the networks
 //! that it is attached to, so it requests the others from a node that is attached.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
-use weft_agent_client::views::{ContainerView, ServiceView, UnknownNetwork};
+use weft_agent_client::views::{ContainerView, Listing, ServiceView, UnknownNetwork};
 use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::peer_messages::Call;
-use weft_api::control::{ContainerResource, ControlError};
+use weft_api::control::{ContainerQuery, ContainerResource, ControlError, ServiceQuery};
 use weft_api::{NetworkId, NodeId};
 use weft_collections::SharedSort;
 use weft_networkdb::MemberState;
-use weft_node::{Node, services};
+use weft_node::{Node, access, services};
 
-use super::Diagnostics;
-use super::peer_client::Timeouts;
-use crate::containers::{container_views, containers, with_reachability};
+use crate::containers::{container_views, containers, is_called, with_reachability};
 use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::enforcer::Enforcer;
+use crate::peer_calls::{PeerCalls, Timeouts};
+use crate::policies::Surveys;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
 /// Maximum number of attached nodes that are asked for one network's containers.
@@ -80,7 +84,38 @@ impl Directory {
     }
 }
 
-impl Diagnostics {
+/// Lists the containers and services of the whole cluster.
+#[derive(Debug)]
+pub(crate) struct Listings {
+    pub(crate) core: CoreHandle,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) surveys: Arc<Surveys>,
+}
+
+impl Listings {
+    pub(crate) async fn containers(&self, query: ContainerQuery) -> Answer<Listing<ContainerView>> {
+        let directory = self.directory(query.network).await?;
+        let mut items = directory.containers;
+        if let Some(name) = query.name {
+            let name = name.trim_end_matches('.').to_ascii_lowercase();
+            items.retain(|one| is_called(&one.container, &name));
+        }
+        Ok(Listing { items, unknown: directory.unknown })
+    }
+
+    pub(crate) async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
+        let directory = self.directory(query.network).await?;
+        let mut published = self.core.with_node(|node, _| access::published(node)).await?;
+        let mut items = directory.services;
+        for view in &mut items {
+            let key = (view.service.network_id, view.service.name.to_ascii_lowercase());
+            view.published = published.remove(&key).map(|record| record.publication);
+        }
+        Ok(Listing { items, unknown: directory.unknown })
+    }
+
     /// Lists one network, or all.
     pub(super) async fn directory(&self, network: Option<String>) -> Answer<Directory> {
         let only = match network {
@@ -110,7 +145,7 @@ impl Diagnostics {
             }
             requests.push(async move {
                 tokio::time::sleep(NEXT_SOURCE_DELAY * position).await;
-                let response = self.call(id, TIMEOUTS, Call::Containers(network)).await;
+                let response = self.peers.call(id, TIMEOUTS, Call::Containers(network)).await;
                 response.map_err(|error| format!("`{name}`: {}", error.error))
             });
         }
@@ -125,7 +160,7 @@ impl Diagnostics {
     }
 
     /// Lists a network's containers for a peer.
-    pub(super) async fn attached_containers(
+    pub(crate) async fn attached_containers(
         &self,
         id: NetworkId,
     ) -> Answer<Vec<ContainerResource>> {

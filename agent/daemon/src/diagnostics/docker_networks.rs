@@ -1,5 +1,6 @@
 //! Waits for the engines of all nodes to create or remove a network with `--docker`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -10,9 +11,11 @@ use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_node::{Node, release};
 
-use super::Diagnostics;
-use super::peer_client::Timeouts;
 use crate::control::Answer;
+use crate::core::CoreHandle;
+use crate::docker::Plugin;
+use crate::peer_calls::{PeerCalls, Timeouts};
+use crate::settings::Settings;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
 /// How long one call waits for the engine. It is below the time limit for a peer's request.
@@ -21,8 +24,17 @@ const CALLS_MAX: usize = 3;
 const CONCURRENT_NODES: usize = 128;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Diagnostics {
-    pub(super) async fn await_all_engines(
+/// Waits for the Docker Engines of this node and of its peers.
+#[derive(Debug)]
+pub(crate) struct EngineWaiter {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) docker: Option<Arc<Plugin>>,
+    pub(crate) peers: Arc<PeerCalls>,
+}
+
+impl EngineWaiter {
+    pub(crate) async fn await_all_engines(
         &self,
         network: DockerNetwork,
     ) -> Answer<Vec<NodeEngine>> {
@@ -55,7 +67,8 @@ impl Diagnostics {
             return state;
         }
         for _ in 0..CALLS_MAX {
-            let response = self.call(member.id, TIMEOUTS, Call::AwaitEngine(change.clone())).await;
+            let response =
+                self.peers.call(member.id, TIMEOUTS, Call::AwaitEngine(change.clone())).await;
             state = response.unwrap_or_else(|_| unreachable());
             if !matches!(state, EngineState::Pending(_)) {
                 break;
@@ -65,7 +78,7 @@ impl Diagnostics {
     }
 
     /// Waits until a change has reached this node and its engine.
-    pub(super) async fn await_engine(&self, change: NetworkChange) -> Answer<EngineState> {
+    pub(crate) async fn await_engine(&self, change: NetworkChange) -> Answer<EngineState> {
         let NetworkChange { id, name, is_deleted } = change;
         let has_socket = self.settings.docker.as_ref().is_some_and(|it| it.engine.exists());
         let is_held = self.core.with_endpoints(move |all| all.holds().any(|it| it.network == id));

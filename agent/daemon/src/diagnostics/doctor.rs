@@ -10,6 +10,7 @@ mod swarm;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
@@ -17,6 +18,7 @@ use weft_agent_client::config::SystemHost;
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
 use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_diagnostics::stall::StallDetector;
 use weft_api::control::{Check, CheckStatus, ListFilter};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
@@ -27,15 +29,48 @@ pub(super) use self::engine::ENGINE_TIMEOUT;
 pub(super) use self::host_paths::HostPaths;
 use super::directory::Directory;
 use super::monitor::pool_usage;
+use super::{Monitor, Prober};
+use crate::cluster::Cluster;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::discovery::{monitored, without_pending_tasks};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::discovery::{Services, monitored, without_pending_tasks};
+use crate::dns_state::DnsState;
+use crate::docker::Plugin;
+use crate::host::{Uplink, WireGuard};
+use crate::networks::Networks;
+use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::PeerCalls;
+use crate::policies::Surveys;
+use crate::settings::Settings;
 use crate::startup::{Membership, next_start_failure};
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
 
-impl Diagnostics {
+/// Runs the checks of `weft doctor`.
+#[derive(Debug)]
+pub(crate) struct Doctor {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) docker: Option<Arc<Plugin>>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) surveys: Arc<Surveys>,
+    pub(crate) host_paths: Arc<HostPaths>,
+    pub(crate) stalls: StallDetector,
+}
+
+impl Doctor {
     pub(crate) async fn diagnose(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
         let mut checks = vec![doctor::privileges(&read("/proc/self/status"))];
         if depth == DoctorDepth::Full {
@@ -114,7 +149,12 @@ impl Diagnostics {
         if !SystemHost::lacks_address(self.settings.local_address) {
             let (gossip, tunnels) = tokio::join!(
                 self.gossip_checks(depth),
-                self.tunnel_checks(&members, &networks, depth)
+                self.prober.tunnel_checks(
+                    &members,
+                    &networks,
+                    self.monitor.failing_tunnels(),
+                    depth
+                )
             );
             checks.extend([gossip?, tunnels?].concat());
         }
@@ -160,7 +200,7 @@ impl Diagnostics {
         checks.extend(health.await?.concat());
         checks.extend(self.services.label_checks());
         checks.extend(self.access_checks().await?);
-        checks.extend(self.policy_checks().await?);
+        checks.extend(self.surveys.checks().await?);
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
@@ -181,7 +221,7 @@ impl Diagnostics {
         // VXLAN devices from before the agent's restart may not have been removed yet.
         let pinned = std::fs::read_dir(self.settings.run_dir.join("netns"));
         let ours = joined
-            || self.tunnels.broken().is_none()
+            || self.prober.tunnels.broken().is_none()
             || pinned.is_ok_and(|mut pinned| pinned.next().is_some());
         let holder =
             if ours { PortHolder::Us } else { port_holder(self.settings.local_address, tunnels) };

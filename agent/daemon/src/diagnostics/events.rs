@@ -1,10 +1,11 @@
 //! Gathers and follows the events of all nodes, for `weft events`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at};
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_agent_diagnostics::peer_messages::{EventPage, PeerMessage};
@@ -13,10 +14,12 @@ use weft_api::control::{ControlError, EventQuery, WatchLine};
 use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 
-use super::peer_client::Timeouts;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::journal::now_ms;
+use crate::core::CoreHandle;
+use crate::journal::{Journal, now_ms};
+use crate::locks::locked;
+use crate::peer_calls::{PeerCalls, Timeouts};
+use crate::supervisor::RequestTasks;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
 /// Capacity of each watcher's event queue.
@@ -31,10 +34,28 @@ const DUPLICATES_MAX: usize = 1024;
 const RENEW_EVERY: Duration = Duration::from_secs(5);
 /// Reports of the same cluster-wide change within this window count as one event.
 const DEDUP_WINDOW_MS: u64 = 30_000;
+/// If a response would have more membership events than this, all of them are omitted.
+///
+/// The requester has recorded the same membership changes itself, and they would displace the
+/// events that only this node has.
+const MEMBER_EVENTS_MAX: usize = 64;
+/// Lifetime of an event subscription that is not renewed.
+const SUBSCRIPTION_TTL: Duration = Duration::from_secs(15);
 const NOT_FOLLOWED: &str = "sends no events while it is unreachable; when it returns, list the \
      missed events with `--since`";
 
-impl Diagnostics {
+/// Reads the events of all nodes, and sends this node's events to subscribed peers.
+#[derive(Debug)]
+pub(crate) struct Events {
+    pub(crate) core: CoreHandle,
+    pub(crate) journal: Journal,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) peers: Arc<PeerCalls>,
+    /// When each peer's subscription expires.
+    pub(crate) subscribers: Mutex<SortedMap<NodeId, Instant>>,
+}
+
+impl Events {
     /// Returns the events of all nodes, with a gap event for each incomplete list.
     pub(crate) async fn list_events(&self, query: EventQuery) -> Vec<Event> {
         self.gather_events(query, Instant::now() + PAGING_TIMEOUT).await
@@ -51,7 +72,7 @@ impl Diagnostics {
         // Limit concurrency, because the responses share a socket with gossip.
         let asked =
             stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
-        let (own, others) = tokio::join!(self.settings.journal.events(query.clone()), asked);
+        let (own, others) = tokio::join!(self.journal.events(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())
     }
 
@@ -69,7 +90,7 @@ impl Diagnostics {
                         request_id,
                         query: query.clone().into(),
                     };
-                    self.request::<EventPage>(id, TIMEOUTS, message).await.ok()
+                    self.peers.request::<EventPage>(id, TIMEOUTS, message).await.ok()
                 }
                 MemberState::Failed => None,
                 MemberState::Left | MemberState::Forgotten => return events,
@@ -91,19 +112,9 @@ impl Diagnostics {
     }
 
     async fn subscribe_to_peers(&self) {
-        for host in self.others().await {
-            self.send_to_peer(host, PeerMessage::Subscribe {}).await;
+        for host in self.peers.others().await {
+            self.peers.send_to_peer(host, PeerMessage::Subscribe {}).await;
         }
-    }
-
-    /// Returns the peers that are alive.
-    pub(super) async fn others(&self) -> Vec<NodeId> {
-        let others = self.core.with_node(|node, _| {
-            let own = node.id();
-            let there = node.db().members().filter(|member| member.state == MemberState::Alive);
-            there.map(|member| member.id).filter(|id| *id != own).collect()
-        });
-        others.await.unwrap_or_default()
     }
 
     /// Streams the newest stored events that match the query, then live events.
@@ -113,14 +124,13 @@ impl Diagnostics {
     ) -> Answer<mpsc::Receiver<WatchLine<E>>> {
         // Subscribe before reading, so that no event is missed in between.
         let mut live = self
-            .settings
             .journal
             .subscribe()
             .ok_or_else(|| ControlError::unavailable("this agent has no event journal"))?;
         self.subscribe_to_peers().await;
         let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);
-        let diagnostics = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
             let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
             // Events that occurred during the read also arrive on the subscription.
@@ -135,7 +145,7 @@ impl Diagnostics {
                 let line = tokio::select! {
                     () = sender.closed() => return,
                     _ = renewal.tick() => {
-                        diagnostics.subscribe_to_peers().await;
+                        this.subscribe_to_peers().await;
                         continue;
                     }
                     event = live.recv() => match event {
@@ -150,13 +160,13 @@ impl Diagnostics {
                         }
                         Ok(event) if !event.matches(&query) || read.contains(&event) => continue,
                         Ok(event) => WatchLine::Event(event.into()),
-                        Err(broadcast::error::RecvError::Lagged(_)) => WatchLine::Error(
+                        Err(RecvError::Lagged(_)) => WatchLine::Error(
                             ControlError::unavailable(
                                 "events were dropped because the client read too slowly"
                             )
                                 .with_hint("run `weft events` again with `--since`"),
                         ),
-                        Err(broadcast::error::RecvError::Closed) => return,
+                        Err(RecvError::Closed) => return,
                     },
                 };
                 let is_last = matches!(line, WatchLine::Error(_));
@@ -166,6 +176,46 @@ impl Diagnostics {
             }
         });
         Ok(lines)
+    }
+
+    /// Returns the newest events that fit in one response.
+    pub(crate) async fn event_page(&self, query: EventQuery) -> EventPage {
+        let mut events = self.journal.events(query).await;
+        let is_of_member = |event: &Event| event.kind == Topic::Member;
+        if events.iter().filter(|event| is_of_member(event)).count() > MEMBER_EVENTS_MAX {
+            events.retain(|event| !is_of_member(event));
+        }
+        EventPage::newest_of(events)
+    }
+
+    /// Sends local events to subscribed peers.
+    pub(crate) async fn publish(self: Arc<Self>) {
+        let Some(mut events) = self.journal.subscribe_own() else { return };
+        loop {
+            match events.recv().await {
+                // Every node detects membership changes itself.
+                Ok(event) if event.kind == Topic::Member => {}
+                Ok(event) => {
+                    for subscriber in self.subscribers() {
+                        let message = PeerMessage::Event { event: event.clone() };
+                        self.peers.send_to_peer(subscriber, message).await;
+                    }
+                }
+                Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return,
+            }
+        }
+    }
+
+    /// Starts or renews a peer's subscription.
+    pub(crate) fn subscribe(&self, peer: NodeId) {
+        locked(&self.subscribers).insert(peer, Instant::now() + SUBSCRIPTION_TTL);
+    }
+
+    fn subscribers(&self) -> Vec<NodeId> {
+        let mut subscribers = locked(&self.subscribers);
+        subscribers.retain(|_, until| *until > Instant::now());
+        subscribers.keys().copied().collect()
     }
 }
 

@@ -9,18 +9,17 @@ use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
-use super::Diagnostics;
-use super::peer_client::Timeouts;
+use super::Listings;
 use crate::control::Answer;
 use crate::enforcer::compiling;
+use crate::peer_calls::SLOW_CALL;
 
-const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
 const CONCURRENT_NETWORKS: usize = 4;
 const CONCURRENT_NODES: usize = 16;
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 
-impl Diagnostics {
-    pub(super) async fn cluster_inventory(&self) -> Answer<Inventory> {
+impl Listings {
+    pub(crate) async fn inventory(&self) -> Answer<Inventory> {
         let networks =
             self.core.with_node(|node, _| Vec::from_iter(node.db().definitions().map(|it| it.id)));
         let parts = stream::iter(networks.await?).map(|id| self.network_inventory(id));
@@ -44,7 +43,7 @@ impl Diagnostics {
         let (name, nodes) = read.await?;
         let calls = stream::iter(nodes).map(|(id, node)| async move {
             let call = Call::Survey(network, SurveyDepth::Members);
-            (node, self.call::<Survey>(id, TIMEOUTS, call).await.ok())
+            (node, self.peers.call::<Survey>(id, SLOW_CALL, call).await.ok())
         });
         let (mut surveys, mut missing) = (Vec::new(), BTreeSet::new());
         for (node, survey) in calls.buffer_unordered(CONCURRENT_NODES).collect::<Vec<_>>().await {
@@ -53,7 +52,7 @@ impl Diagnostics {
             }
             surveys.extend(survey.map(|survey| (node, survey)));
         }
-        let site = self.assemble(network, surveys).await?.site;
+        let site = self.surveys.assemble(network, surveys).await?.site;
         let enforced = self.enforcer.networks().remove(&network);
         compiling(move || {
             let all = enforced.iter().flat_map(|it| it.scoped()).flat_map(|it| it.selectors());

@@ -3,6 +3,7 @@
 pub(crate) mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
@@ -14,10 +15,14 @@ use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
 use weft_node::swarm::has_swarm_ipam;
 
+use super::{Monitor, Prober, TrafficMeter};
+use crate::cluster::Cluster;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::metrics::Page;
+use crate::core::CoreHandle;
+use crate::host::WireGuard;
 use crate::metrics::families as f;
+use crate::metrics::{Calls, Page};
+use crate::overlay_driver::OverlayDriver;
 
 const STATES: [(ClusterState, &str); 5] = [
     (ClusterState::None, "none"),
@@ -94,7 +99,20 @@ const fn number(count: u64) -> f64 {
     count as f64
 }
 
-impl Diagnostics {
+/// Collects the values for a scrape.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    pub(crate) core: CoreHandle,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) calls: Arc<Calls>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) traffic: Arc<TrafficMeter>,
+}
+
+impl Metrics {
     /// Reads all metrics.
     pub(crate) async fn read_metrics(&self) -> Answer<Page> {
         let mut page = Page::default();
@@ -108,7 +126,7 @@ impl Diagnostics {
             .await?;
         let name = [status.name.clone(), status.version.clone()];
         page.each(&f::NODE_INFO, ["name", "version"], [(name, 1.0)]);
-        page.one(&f::START_TIME, self.started_at.as_secs_f64());
+        page.one(&f::START_TIME, self.prober.started_at.as_secs_f64());
         let states = STATES.map(|(one, name)| ([name.to_owned()], f64::from(one == status.state)));
         page.each(&f::NODE_STATE, ["state"], states);
         page.one(&f::ALARMS, number(alarms));
@@ -126,7 +144,7 @@ impl Diagnostics {
             let (pools, traffic, peers, encrypted) = tokio::join!(
                 self.cluster.list_ipam(),
                 traffic,
-                self.traffic_by_member(),
+                self.traffic.traffic_by_member(),
                 self.wireguard.tunnels()
             );
             let denials = self.overlay.policy_status().await.denials;

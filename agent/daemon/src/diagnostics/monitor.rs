@@ -8,35 +8,46 @@ mod tunnels;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
 use weft_collections::SortedMap;
 
-use super::{Diagnostics, locked};
+use super::Prober;
+use crate::core::CoreHandle;
+use crate::host::WireGuard;
+use crate::locks::locked;
 use crate::metrics::Page;
 use crate::metrics::families as f;
+use crate::overlay_driver::OverlayDriver;
+use crate::settings::Settings;
 
 pub(super) use networks::pool_usage;
 
-/// Interval at which unused responses and captures are released.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
-
 /// The latest results of the background checks.
 #[derive(Debug, Default)]
-pub(super) struct Monitor {
+pub(crate) struct Results {
     tunnels: Mutex<SortedMap<(NodeId, tunnels::Kind), tunnels::Status>>,
     networks: Mutex<networks::Gauges>,
     /// The peers whose hosts have stopped answering all probes.
     lost: Mutex<BTreeSet<NodeId>>,
 }
 
+/// Runs the background checks.
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) results: Results,
+}
+
 impl Monitor {
     /// Returns the check of each unencrypted tunnel that failed its last probe.
     pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Check> {
-        let all = locked(&self.tunnels);
+        let all = locked(&self.results.tunnels);
         let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
         vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
     }
@@ -47,7 +58,7 @@ impl Monitor {
             !status.is_narrow
                 && status.problem.as_ref().is_some_and(|check| check.status == CheckStatus::Fail)
         };
-        let all = locked(&self.tunnels);
+        let all = locked(&self.results.tunnels);
         all.iter()
             .filter(|(key, status)| key.1 == kind && is_down(status))
             .map(|(key, _)| key.0)
@@ -56,42 +67,20 @@ impl Monitor {
 
     /// Returns the samples of `weft_pool_addresses` for the subnets that the Swarm allocates.
     pub(super) fn swarm_addresses(&self) -> Vec<([String; 3], f64)> {
-        locked(&self.networks).swarm_addresses.clone()
+        locked(&self.results.networks).swarm_addresses.clone()
     }
 
     /// Adds the background checks' metrics to `page`. `peers` maps each peer to the value of its
     /// `peer` label.
     pub(super) fn write_metrics(&self, page: &mut Page, peers: &SortedMap<NodeId, String>) {
-        let tunnels = locked(&self.tunnels);
+        let tunnels = locked(&self.results.tunnels);
         let up = tunnels.iter().filter_map(|((peer, kind), status)| {
             let labels = [peers.get(peer)?.clone(), kind.name().to_owned()];
             Some((labels, f64::from(status.problem.is_none())))
         });
         page.each(&f::TUNNEL_UP, ["peer", "kind"], up);
-        let gauges = locked(&self.networks);
+        let gauges = locked(&self.results.networks);
         page.each(&f::SERVICE_BACKENDS, ["network", "service", "state"], gauges.backends.clone());
         page.each(&f::POOL_AVAILABLE, ["network", "pool"], gauges.available.clone());
-    }
-}
-
-impl Diagnostics {
-    /// Runs the background checks until `stop`.
-    pub(crate) async fn monitor(self: Arc<Self>, stop: CancellationToken) {
-        let expire = async {
-            loop {
-                tokio::time::sleep(EXPIRY_INTERVAL).await;
-                self.incoming.expire();
-                self.watches.expire();
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.monitor_vxlan() => {}
-            () = self.monitor_wireguard() => {}
-            () = self.monitor_failed_peers() => {}
-            () = self.report_failed_hosts() => {}
-            () = self.monitor_networks() => {}
-            () = expire => {}
-        }
     }
 }

@@ -22,12 +22,13 @@ mod policy;
 mod probe_flows;
 mod published;
 mod record;
-pub(super) mod sidecar;
+pub(crate) mod sidecar;
 mod source;
 mod targets;
 mod walk;
-pub(super) mod watches;
+mod watches;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
@@ -35,24 +36,50 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{ControlError, HopState, TraceHop, TraceReport, TraceRequest};
 
 use self::ends::{Resolved, matching, single};
-use super::Diagnostics;
 use super::directory::Directory;
-use super::peer_client::Timeouts;
+use super::doctor::HostPaths;
+use super::{Listings, Prober};
+use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
+use crate::diagnostics::tunnels::find_member;
+use crate::dns_state::DnsState;
+use crate::endpoints::Endpoints;
+use crate::enforcer::Enforcer;
+use crate::host::{Uplink, WireGuard};
+use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::{PeerCalls, Timeouts};
+use crate::policies::Surveys;
+use crate::settings::Settings;
 
 /// How long a trace waits for peers to list the containers of other networks, if this node already
 /// knows the source container.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(400);
 const CONNECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 15_000);
 
-impl Diagnostics {
-    /// Runs a trace, and returns only the `TraceReport` that the released API defines.
-    pub(crate) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        self.trace_any(request).await.map(|trace| trace.report)
-    }
+/// Runs traces, and inspects this host for the traces of peers.
+#[derive(Debug)]
+pub(crate) struct Tracer {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) listings: Arc<Listings>,
+    pub(crate) surveys: Arc<Surveys>,
+    pub(crate) host_paths: Arc<HostPaths>,
+    pub(crate) watches: watches::Watches,
+}
 
+impl Tracer {
     /// Traces a connection, or a packet's path.
-    pub(super) async fn trace_any(&self, request: TraceRequest) -> Answer<Trace> {
+    pub(crate) async fn trace(&self, request: TraceRequest) -> Answer<Trace> {
         let destination = Destination::parse(&request.to)?;
         let request = TraceRequest { to: destination.host.clone(), ..request };
         let has_port = destination.port.is_some();
@@ -85,7 +112,7 @@ impl Diagnostics {
             destination.port = port.map(|number| Port { number, protocol: Protocol::Tcp });
         }
         let Some(port) = destination.port else {
-            if from.is_err() && self.find_member(&request.from).await.is_ok() {
+            if from.is_err() && find_member(&self.cluster, &request.from).await.is_ok() {
                 let error = format!("a trace from node `{}` needs a port", request.from);
                 return Err(
                     ControlError::invalid(error).with_hint("add `:PORT` to the destination")
@@ -108,12 +135,13 @@ impl Diagnostics {
                 };
                 (host.id, None)
             }
-            Err(error) => {
-                (self.find_member(&request.from).await.map_err(|_| error.clone())?.id, None)
-            }
+            Err(error) => (
+                find_member(&self.cluster, &request.from).await.map_err(|_| error.clone())?.id,
+                None,
+            ),
         };
         let call = Call::Connect(endpoint, destination);
-        let error = match self.call(node, CONNECT_TIMEOUTS, call).await {
+        let error = match self.peers.call(node, CONNECT_TIMEOUTS, call).await {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
             Ok(trace) if lacks_a_host(&trace) => {
                 // The source's node got no response from an agent on the path. Trace the path from
@@ -157,9 +185,11 @@ impl Diagnostics {
         let knows =
             |text| !matching(local.containers.iter().map(|one| &one.container), text).is_empty();
         if !knows(&request.from) || !(has_port || knows(&request.to)) {
-            return self.directory(None).await;
+            return self.listings.directory(None).await;
         }
-        tokio::time::timeout(DIRECTORY_TIMEOUT, self.directory(None)).await.unwrap_or(Ok(local))
+        tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None))
+            .await
+            .unwrap_or(Ok(local))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -16,9 +16,14 @@ use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
-use super::peer_client::Timeouts;
-use super::{Diagnostics, locked};
 use crate::control::Answer;
+use crate::core::CoreHandle;
+use crate::host::WireGuard;
+use crate::locks::locked;
+use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::{PeerCalls, RequestKey, Timeouts};
+use crate::settings::Settings;
+use crate::supervisor::RequestTasks;
 
 /// The measurement interval.
 const SPAN: Duration = Duration::from_secs(1);
@@ -45,7 +50,20 @@ fn by_address(node: &Node) -> SortedMap<IpAddr, NodeId> {
     members.into_iter().map(|member| (at(member.addr.ip()), member.id)).collect()
 }
 
-impl Diagnostics {
+/// Measures the traffic between hosts.
+#[derive(Debug)]
+pub(crate) struct TrafficMeter {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) peers: Arc<PeerCalls>,
+    /// The requests that wait for the current measurement.
+    pub(crate) waiters: Mutex<Vec<RequestKey>>,
+}
+
+impl TrafficMeter {
     /// Reads the traffic counters per peer for unencrypted networks. Returns `None` if the agent is
     /// stopping.
     pub(super) async fn traffic_by_member(&self) -> Option<SortedMap<NodeId, Traffic>> {
@@ -93,25 +111,32 @@ impl Diagnostics {
 
     /// Measures this host's receive rates once, and sends the result to every peer whose request
     /// arrived before the measurement ended.
-    pub(super) async fn answer_traffic(self: Arc<Self>) {
-        let received = self.measure_received().await;
-        let waiters = std::mem::take(&mut *locked(&self.incoming.traffic_waiters));
-        for key in waiters {
-            self.respond(key, chunks(key.1, &received)).await;
+    pub(crate) fn answer(self: Arc<Self>, request: RequestKey) {
+        let mut waiters = locked(&self.waiters);
+        waiters.push(request);
+        if waiters.len() > 1 {
+            return;
         }
+        let this = self.clone();
+        self.tasks.spawn(async move {
+            let received = this.measure_received().await;
+            let waiters = std::mem::take(&mut *locked(&this.waiters));
+            for key in waiters {
+                this.peers.respond(key, chunks(key.1, &received)).await;
+            }
+        });
     }
 
     /// Requests a peer's receive rates.
     async fn query_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
         let request = |request_id| PeerMessage::TrafficRequest { request_id };
-        (host, self.request(host, TIMEOUTS, request).await.unwrap_or_default())
+        (host, self.peers.request(host, TIMEOUTS, request).await.unwrap_or_default())
     }
 
     /// Collects the receive rates of all nodes.
     pub(crate) async fn read_traffic(&self) -> Answer<TrafficReport> {
         let own = self.core.with_node(|node, _| node.id()).await?;
-        let others = self.others().await;
-        let mut asked = others;
+        let mut asked = self.peers.others().await;
         let unasked = asked.split_off(asked.len().min(PEERS_QUERIED_MAX));
         let asked = stream::iter(asked).map(|host| self.query_traffic(host));
         let asked = asked.buffer_unordered(PEERS_QUERIED_MAX).collect::<Vec<_>>();

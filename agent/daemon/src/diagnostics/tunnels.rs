@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
@@ -10,21 +11,24 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
-use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
+use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
     Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
     PingResource,
 };
 use weft_api::{Definition, NodeId};
-use weft_collections::SharedSort;
+use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
 use weft_networkdb::MemberState as Standing;
 
+use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::diagnostics::Diagnostics;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::core::CoreHandle;
+use crate::host::Uplink;
+use crate::networks::Networks;
+use crate::peer_calls::{PeerCalls, Timeouts};
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
 pub(super) const CONCURRENT_PROBES_MAX: usize = 64;
@@ -40,7 +44,20 @@ const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 const START_GRACE: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Diagnostics {
+/// Sends and answers tunnel probes.
+#[derive(Debug)]
+pub(crate) struct Prober {
+    pub(crate) core: CoreHandle,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) tunnels: Tunnels,
+    /// The agent's start time, since the Unix epoch.
+    pub(crate) started_at: Duration,
+}
+
+impl Prober {
     /// Responds to peers' probes until `stop`.
     pub(crate) async fn answer_probes(&self, stop: CancellationToken) {
         self.tunnels.run(|| self.member_addresses(), stop).await;
@@ -70,11 +87,13 @@ impl Diagnostics {
         ProbeSettings { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
     }
 
-    /// Sends a full-size probe to each live peer, and evaluates the results.
+    /// Sends a full-size probe to each live peer, and evaluates the results. `known` has the
+    /// tunnels that failed their last background check.
     pub(super) async fn tunnel_checks(
         &self,
         members: &[MemberResource],
         networks: &[NetworkResource],
+        mut known: SortedMap<NodeId, Check>,
         depth: DoctorDepth,
     ) -> Answer<Vec<Check>> {
         let settings =
@@ -87,7 +106,6 @@ impl Diagnostics {
         let size = settings.size;
         let mut alive = members.to_vec();
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
-        let mut known = self.monitor.failing_tunnels();
         let mut unprobed = Vec::new();
         if depth == DoctorDepth::Quick {
             // Probe failing tunnels first. Then begin with the peer whose id follows this node's
@@ -152,9 +170,14 @@ impl Diagnostics {
         self.tunnels.broken()
     }
 
+    /// Returns this node's response to [`Self::probe_status`].
+    pub(crate) fn status(&self) -> Option<u64> {
+        u64::try_from(self.started_at.as_millis()).ok().filter(|_| self.tunnels.broken().is_none())
+    }
+
     /// Returns the start time of a peer's agent, or `None` while that agent cannot receive probes.
     pub(super) async fn probe_status(&self, peer: NodeId) -> Answer<Option<u64>> {
-        self.call(peer, STATUS_TIMEOUTS, Call::ProbeStatus).await
+        self.peers.call(peer, STATUS_TIMEOUTS, Call::ProbeStatus).await
     }
 
     /// Probes the tunnel to a peer, and discards failures while the peer cannot receive probes.
@@ -191,25 +214,6 @@ impl Diagnostics {
         timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
     }
 
-    /// Finds a member that has not left, by name, id or id prefix.
-    pub(super) async fn find_member(&self, member: &str) -> Answer<MemberResource> {
-        let members = self.cluster.members().await?;
-        let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
-        let present = members
-            .iter()
-            .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
-        // Prefer a live member, because a reinstalled host has the same name as its failed former
-        // node.
-        let live = crate::cluster::only_named(member, &members, MemberState::is_live);
-        let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
-        resolve("member", &member, present.cloned(), describe).map_err(|error| {
-            if error.kind == ErrorKind::NotFound {
-                return error.with_hint("`weft members` lists the members");
-            }
-            error
-        })
-    }
-
     /// Reads the uplink's transmit queue. An unreadable queue counts as empty.
     pub(super) async fn uplink_queue(&self) -> Queue {
         let read = async {
@@ -222,7 +226,7 @@ impl Diagnostics {
 
     /// Sends one probe to a peer and waits for the reply.
     pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
-        let member = self.find_member(member).await?;
+        let member = find_member(&self.cluster, member).await?;
         if member.this {
             let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
             return Err(ControlError::invalid(error).with_hint("`weft members` lists the peers"));
@@ -268,4 +272,22 @@ impl Diagnostics {
         ping.time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
         Ok(ping)
     }
+}
+
+/// Finds a member that has not left, by name, id or id prefix.
+pub(super) async fn find_member(cluster: &Cluster, member: &str) -> Answer<MemberResource> {
+    let members = cluster.members().await?;
+    let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
+    let present =
+        members.iter().filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
+    // Prefer a live member, because a reinstalled host has the same name as its failed former
+    // node.
+    let live = crate::cluster::only_named(member, &members, MemberState::is_live);
+    let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
+    resolve("member", &member, present.cloned(), describe).map_err(|error| {
+        if error.kind == ErrorKind::NotFound {
+            return error.with_hint("`weft members` lists the members");
+        }
+        error
+    })
 }

@@ -7,7 +7,7 @@ use weft_agent_diagnostics::peer_messages::Connections;
 use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{PolicySet, Predictor, Selector, Site, TooLarge, Verdict, Via, Zone};
 
-use crate::diagnostics::ClusterSurvey;
+use super::surveys::ClusterSurvey;
 use crate::enforcer::{now_ms, selector_at};
 
 const PARTIAL_LISTED_MAX: usize = 50;

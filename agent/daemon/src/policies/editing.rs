@@ -23,7 +23,7 @@ use crate::control::{Answer, NetworkRef};
 const DATAGRAM_FLOW_S: u64 = 180;
 
 impl Policies {
-    pub(super) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
+    pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run, before_network } = request;
         policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
         if let Some(member) = self.older_member().await?.filter(|_| policy.covers_all()) {
@@ -46,7 +46,7 @@ impl Policies {
         check_editable(&network, &policy.name)?;
         policy.network.clone_from(&network.name);
         let depth = if dry_run { SurveyDepth::Connections } else { SurveyDepth::Enforcement };
-        let mut survey = self.diagnostics.survey_cluster(&network, depth).await?;
+        let mut survey = self.surveys.survey_cluster(&network, depth).await?;
         survey.check_complete()?;
         let editing = self.editing.lock().await;
         let current = self.current(network.id).await;
@@ -74,7 +74,7 @@ impl Policies {
             }
             let (network, within_s) = (Some(network.name), Some(DATAGRAM_FLOW_S));
             let query = FlowQuery { network, denied: false, within_s };
-            let mut recent = self.diagnostics.cluster_flows(query).await?.items;
+            let mut recent = self.surveys.cluster_flows(query).await?.items;
             recent.retain(|it| {
                 it.key.port.protocol != Protocol::TCP && it.key.verdict != Verdict::Denied
             });
@@ -92,11 +92,11 @@ impl Policies {
             self.store((network.id, &network.name), &name, Some(Arc::new(policy))).await?;
         drop(editing);
         let waiting = key.0 == BY_NAME;
-        let pending = self.diagnostics.await_edit(key, stamp).await?;
+        let pending = self.surveys.await_edit(key, stamp).await?;
         Ok(Applied { changed, warnings, pending, waiting, ..Applied::default() })
     }
 
-    pub(super) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
+    pub(crate) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
         if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
             return self.remove_unbound(unbound).await;
         }
@@ -111,7 +111,7 @@ impl Policies {
         check_editable(&network, &name)?;
         let (key, stamp) = self.store((network.id, &network.name), &name, None).await?;
         drop(editing);
-        let pending = self.diagnostics.await_edit(key, stamp).await?;
+        let pending = self.surveys.await_edit(key, stamp).await?;
         Ok(Applied { changed: true, pending, ..Applied::default() })
     }
 

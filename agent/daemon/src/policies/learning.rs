@@ -59,7 +59,7 @@ impl Policies {
     }
 
     /// Never replaces a policy: a learned policy inherits the audit's name.
-    pub(super) async fn start_audit(&self, network: NetworkRef) -> Answer<Applied> {
+    pub(crate) async fn start_audit(&self, network: NetworkRef) -> Answer<Applied> {
         let network = self.definitions.resolve(&network).await?;
         let (interfaces, mut warnings) = self.supported_interfaces().await?;
         let current = self.current(network.id).await;
@@ -83,14 +83,14 @@ impl Policies {
         Ok(applied)
     }
 
-    pub(super) async fn learn_policy(
+    pub(crate) async fn learn_policy(
         &self,
         network: NetworkRef,
         request: LearnRequest,
     ) -> Answer<Learned> {
         let network = self.definitions.resolve(&network).await?;
         let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
-        let Flows { mut items, missing } = self.diagnostics.cluster_flows(query).await?;
+        let Flows { mut items, missing } = self.surveys.cluster_flows(query).await?;
         let denied = items.extract_if(.., |flow| flow.key.verdict == Verdict::Denied);
         let closed = denied.filter(|flow| flow.key.source == Selector::Host);
         let closed = closed.map(|flow| (flow.key.destination, flow.key.port)).collect();
@@ -105,7 +105,7 @@ impl Policies {
             Isolation { ingress: all(), egress: if request.egress { all() } else { Vec::new() } };
         let flows = items.into_iter().map(|it| (it.key.source, it.key.destination, it.key.port));
         // The filter does not record connections that are idle, or whose direction it cannot infer.
-        let survey = self.diagnostics.survey_cluster(&network, SurveyDepth::Connections).await?;
+        let survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
         let (interfaces, mut warnings) = self.supported_interfaces().await?;
         let has_bridge = survey.uses_bridge == Some(true) && !network.internal;
         if has_bridge && warnings.is_empty() && !current.scoped().any(ScopedPolicy::covers_all) {

@@ -1,19 +1,16 @@
 //! Collects from all nodes what policy requests need: containers, flows, and whether a policy is in
 //! force.
 
-#[path = "surveys/containers.rs"]
 mod containers;
-#[path = "surveys/local.rs"]
 mod local;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
-use futures_util::StreamExt;
-use serde::de::DeserializeOwned;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
 use weft_agent_diagnostics::doctor::policy::Unmatched;
 use weft_agent_diagnostics::peer_messages::{Call, Connections, Survey, SurveyDepth};
-use weft_api::control::{ControlError, ErrorKind};
+use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, Stamp};
 use weft_collections::SortedMap;
 use weft_node::access::exposures;
@@ -21,32 +18,19 @@ use weft_node::policies::TopologySource;
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_policy::{Port, Prediction, Predictor, Selector, Site, Topology, Verdict, Via};
 
-use super::Diagnostics;
-use super::peer_client::Timeouts;
 use crate::control::Answer;
-use crate::enforcer::compiling;
+use crate::core::CoreHandle;
+use crate::enforcer::{Enforcer, compiling};
+use crate::overlay_driver::OverlayDriver;
+use crate::peer_calls::{PeerCalls, Responses, combine};
 
-/// They leave time for a node to load its eBPF program, or to compile large policies.
-const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
-const CONCURRENT_CALLS: usize = 64;
-const NODES_LISTED_MAX: usize = 5;
 /// The maximum number of predictions per verdict.
 const PREDICTIONS_MAX: usize = 100;
 
-/// The responses of all nodes to one call, by node name.
-struct Responses<T> {
-    received: Vec<(String, T)>,
-    /// The live nodes that did not respond, or responded with an error.
-    errors: Vec<(String, ControlError)>,
-    failed_nodes: Vec<String>,
-}
-
-impl<T> Responses<T> {
-    fn missing(&self) -> Vec<MissingNode> {
-        let errors = self.errors.iter().map(|(node, error)| (node, error.error.as_str()));
-        let all = errors.chain(self.failed_nodes.iter().map(|node| (node, "it is unreachable")));
-        all.map(|(node, why)| MissingNode { node: node.clone(), reason: why.to_owned() }).collect()
-    }
+fn missing<T>(responses: &Responses<T>) -> Vec<MissingNode> {
+    let errors = responses.errors.iter().map(|(node, error)| (node, error.error.as_str()));
+    let all = errors.chain(responses.failed_nodes.iter().map(|node| (node, "it is unreachable")));
+    all.map(|(node, why)| MissingNode { node: node.clone(), reason: why.to_owned() }).collect()
 }
 
 /// What all nodes report about one network.
@@ -64,45 +48,23 @@ pub(crate) struct ClusterSurvey {
 impl ClusterSurvey {
     /// Fails if a live node did not confirm that its release supports policies.
     pub(crate) fn check_complete(&self) -> Answer<()> {
-        let Some((_, first)) = self.errors.first() else { return Ok(()) };
-        let listed = self.errors.iter().take(NODES_LISTED_MAX);
-        let listed: Vec<_> =
-            listed.map(|(name, error)| format!("node `{name}`: {error}")).collect();
-        let hint = first.hint.as_deref().unwrap_or(if first.kind == ErrorKind::Timeout {
-            "upgrade that node, or try again once `weft members` lists it as failed"
-        } else {
-            "run `weft doctor` on that node"
-        });
-        let error = format!("not every node can enforce the policy: {}", listed.join("; "));
-        Err(ControlError::new(first.kind, error).with_hint(hint))
+        combine(&self.errors).map_err(|mut error| {
+            error.error.insert_str(0, "not every node can enforce the policy: ");
+            error
+        })
     }
 }
 
-impl Diagnostics {
-    async fn call_all<T: DeserializeOwned>(&self, call: Call) -> Answer<Responses<T>> {
-        let members = self.core.with_node(|node, _| {
-            let all = node.db().members().filter(|member| !member.state.is_gone());
-            all.map(|one| (node.member_name(one.id), one.id, one.state.is_live()))
-                .collect::<Vec<_>>()
-        });
-        let mut members = members.await?;
-        members.sort();
-        let (live, failed): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.2);
-        let call = &call;
-        let calls = futures_util::stream::iter(live).map(|(name, id, _)| async move {
-            (name, self.call(id, TIMEOUTS, call.clone()).await)
-        });
-        let failed_nodes = failed.into_iter().map(|member| member.0).collect();
-        let mut responses = Responses { received: Vec::new(), errors: Vec::new(), failed_nodes };
-        for (name, response) in calls.buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await {
-            match response {
-                Ok(response) => responses.received.push((name, response)),
-                Err(error) => responses.errors.push((name, error)),
-            }
-        }
-        Ok(responses)
-    }
+/// Inspects the containers and flows of this host, and collects those of other nodes.
+#[derive(Debug)]
+pub(crate) struct Surveys {
+    pub(crate) core: CoreHandle,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) peers: Arc<PeerCalls>,
+}
 
+impl Surveys {
     /// Returns the containers that this node knows. It knows none unless it is in the network.
     async fn local_topology(&self, network: NetworkId) -> Answer<Topology> {
         if let Some(enforced) = self.enforcer.networks().get(&network) {
@@ -120,13 +82,13 @@ impl Diagnostics {
         network: &Definition,
         depth: SurveyDepth,
     ) -> Answer<ClusterSurvey> {
-        let responses = self.call_all::<Survey>(Call::Survey(network.id, depth)).await?;
+        let responses = self.peers.call_all::<Survey>(Call::Survey(network.id, depth)).await?;
         let survey = self.assemble(network.id, responses.received).await?;
         Ok(ClusterSurvey { errors: responses.errors, ..survey })
     }
 
     /// Combines the replicated records with the more recent surveys of some nodes.
-    pub(super) async fn assemble(
+    pub(crate) async fn assemble(
         &self,
         network: NetworkId,
         surveys: Vec<(String, Survey)>,
@@ -210,7 +172,7 @@ impl Diagnostics {
         (network, name): (NetworkId, String),
         stamp: Stamp,
     ) -> Answer<Vec<MissingNode>> {
-        Ok(self.call_all::<()>(Call::AwaitPolicy(network, name, stamp)).await?.missing())
+        Ok(missing(&self.peers.call_all::<()>(Call::AwaitPolicy(network, name, stamp)).await?))
     }
 
     /// Returns the sum of all nodes' flows.
@@ -218,8 +180,8 @@ impl Diagnostics {
         if self.enforcer.networks().is_empty() {
             return Ok(Flows::default());
         }
-        let responses = self.call_all::<Vec<Flow>>(Call::Flows(query)).await?;
-        let (missing, mut sums) = (responses.missing(), SortedMap::<_, (u64, u64)>::new());
+        let responses = self.peers.call_all::<Vec<Flow>>(Call::Flows(query)).await?;
+        let (missing, mut sums) = (missing(&responses), SortedMap::<_, (u64, u64)>::new());
         for flow in responses.received.into_iter().flat_map(|(_, flows)| flows) {
             let (count, last_ms) = sums.entry(flow.key).or_default();
             (*count, *last_ms) = (count.saturating_add(flow.count), flow.last_ms.max(*last_ms));
@@ -232,7 +194,7 @@ impl Diagnostics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::peer_client::RequestError;
+    use crate::peer_calls::RequestError;
 
     #[test]
     fn an_upgrade_is_suggested_only_for_a_silent_node() {

@@ -64,7 +64,7 @@ impl Policies {
         let (network, name) = (policy.network.clone(), policy.name.clone());
         let (key, stamp) = self.store((BY_NAME, &network), &name, Some(Arc::new(policy))).await?;
         drop(editing);
-        Ok(Applied { pending: self.diagnostics.await_edit(key, stamp).await?, ..applied })
+        Ok(Applied { pending: self.surveys.await_edit(key, stamp).await?, ..applied })
     }
 
     pub(super) async fn remove_unbound(&self, policy: Unbound) -> Answer<Applied> {
@@ -73,7 +73,7 @@ impl Policies {
         let mut applied = Applied { changed: true, ..Applied::default() };
         // A lost policy has no effect on any node, and older nodes cannot confirm its removal.
         if !is_lost {
-            applied.pending = self.diagnostics.await_edit(key, stamp).await?;
+            applied.pending = self.surveys.await_edit(key, stamp).await?;
         }
         Ok(applied)
     }

@@ -31,18 +31,18 @@ fn route<T>(method: MethodFilter, handler: impl Handler<T, Context>) -> MethodRo
     on(method, AnyHandler(Arc::new(call)))
 }
 
-pub(super) fn get<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
+pub(crate) fn get<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
     route(MethodFilter::GET, handler)
 }
 
-pub(super) fn post<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
+pub(crate) fn post<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
     route(MethodFilter::POST, handler)
 }
 
-pub(super) fn put<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
+pub(crate) fn put<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
     route(MethodFilter::PUT, handler)
 }
 
-pub(super) fn delete<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
+pub(crate) fn delete<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
     route(MethodFilter::DELETE, handler)
 }

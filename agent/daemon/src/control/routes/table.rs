@@ -73,7 +73,7 @@ pub(crate) async fn watch(
 }
 
 /// Streams lines as they arrive, until the channel closes or the agent stops.
-pub(super) fn stream_lines<T: Serialize + Send + 'static>(
+pub(crate) fn stream_lines<T: Serialize + Send + 'static>(
     lines: mpsc::Receiver<WatchLine<T>>,
     stop: CancellationToken,
 ) -> Response {

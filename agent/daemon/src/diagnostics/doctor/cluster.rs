@@ -7,21 +7,19 @@ use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_api::control::{Check, ControlError, MemberResource, MemberState};
 use weft_collections::SharedSort;
 
+use super::Doctor;
 use crate::control::{Answer, ErrorKind};
-use crate::diagnostics::Diagnostics;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::diagnostics::tunnels::find_member;
+use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(2000, 12_000);
 const CONCURRENT_REQUESTS_MAX: usize = 128;
 
-impl Diagnostics {
+impl Doctor {
     /// Returns all checks of one node, or the merged quick checks of all nodes.
-    pub(in crate::diagnostics) async fn diagnose_nodes(
-        &self,
-        only: Option<String>,
-    ) -> Answer<Findings> {
+    pub(crate) async fn diagnose_nodes(&self, only: Option<String>) -> Answer<Findings> {
         if let Some(name) = only {
-            let member = self.find_member(&name).await?;
+            let member = find_member(&self.cluster, &name).await?;
             let checks = self.checks_of(&member, DoctorDepth::Full).await.map_err(|error| {
                 let text = format!("cannot run the checks on `{}`: {}", member.name, error.error);
                 ControlError::new(error.kind, text).with_hint("run `weft doctor` on that host")
@@ -50,6 +48,6 @@ impl Diagnostics {
         if member.state == MemberState::Failed {
             return Err(ControlError::new(ErrorKind::Unavailable, "the node is unreachable"));
         }
-        self.call(member.id, TIMEOUTS, Call::Doctor(depth)).await
+        self.peers.call(member.id, TIMEOUTS, Call::Doctor(depth)).await
     }
 }

@@ -8,14 +8,14 @@ use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{Check, ContainerQuery, MemberResource, MemberState, NetworkResource};
 
+use super::Doctor;
 use crate::containers::list_containers;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 
-impl Diagnostics {
+impl Doctor {
     pub(super) async fn compose_checks(
         &self,
         members: &[MemberResource],
@@ -33,7 +33,7 @@ impl Diagnostics {
         own.retain(|_, id| networks.iter().any(|one| one.id == *id && is_engine_local(&one.name)));
         if !own.is_empty() {
             let peers = alive().filter(|member| !member.this).map(|member| async move {
-                let theirs = self.call(member.id, TIMEOUTS, Call::EngineNetworks).await;
+                let theirs = self.peers.call(member.id, TIMEOUTS, Call::EngineNetworks).await;
                 (member.name.clone(), theirs.unwrap_or_default())
             });
             let peers: Vec<_> = peers.collect();
@@ -43,7 +43,7 @@ impl Diagnostics {
     }
 
     /// Lists the Weft networks in which this host's engine runs containers.
-    pub(in crate::diagnostics) async fn networks_by_name(&self) -> Answer<NetworksByName> {
+    pub(crate) async fn networks_by_name(&self) -> Answer<NetworksByName> {
         let names: BTreeMap<String, String> = {
             let containers = self.dns.containers();
             containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()

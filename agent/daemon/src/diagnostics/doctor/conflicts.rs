@@ -6,9 +6,9 @@ use weft_api::EndpointId;
 use weft_node::{NAMES_TABLE, Node};
 use weft_planner::{Claimant, Conflict, Subject};
 
-use crate::diagnostics::Diagnostics;
+use super::Doctor;
 
-impl Diagnostics {
+impl Doctor {
     /// Describes each address conflict, and names the endpoints that have the address.
     pub(super) async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
         if conflicts.is_empty() {

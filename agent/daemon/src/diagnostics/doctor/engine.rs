@@ -12,14 +12,14 @@ use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;
 
+use super::Doctor;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// Timeout for the engine's API. An engine does not respond while it starts, or while it is a Swarm
 /// manager without a quorum.
 pub(in crate::diagnostics) const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Diagnostics {
+impl Doctor {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
         let networks = self.engine_networks().await?;
         let plugin = match &self.settings.docker {

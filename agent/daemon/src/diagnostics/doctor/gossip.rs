@@ -14,16 +14,16 @@ use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState};
 use weft_node::release::is_older;
 
+use super::Doctor;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::diagnostics::peer_client::{RequestError, Timeouts};
 use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
+use crate::peer_calls::{RequestError, Timeouts};
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 /// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.
 const CONNECTIONS: u32 = 6;
 
-impl Diagnostics {
+impl Doctor {
     pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
         let peers = self.core.with_node(|node, _| {
             let mut peers: Vec<Member> = node.db().members().cloned().collect();
@@ -50,7 +50,7 @@ impl Diagnostics {
         let probes = probes.buffer_unordered(CONCURRENT_PROBES_MAX);
         let found: Vec<_> = probes.take_until(sleep(PROBE_TIMEOUT)).collect().await;
         // A peer that has stopped during the probes is no evidence of a firewall.
-        let alive = self.others().await;
+        let alive = self.peers.others().await;
         let found = found.into_iter().flatten().filter(|(id, _)| alive.contains(id));
         Ok(found.map(|(_, check)| check).collect())
     }
@@ -59,7 +59,7 @@ impl Diagnostics {
     async fn answers_datagrams(&self, peer: &Member) -> bool {
         let message = |request_id| PeerMessage::Call { request_id, call: Call::ProbeStatus };
         is_older(peer.boot.nonce)
-            || self.request::<serde_json::Value>(peer.id, TIMEOUTS, message).await
+            || self.peers.request::<serde_json::Value>(peer.id, TIMEOUTS, message).await
                 != Err(RequestError::Silent)
     }
 }

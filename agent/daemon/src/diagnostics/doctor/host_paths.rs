@@ -52,7 +52,7 @@ impl Clients {
 
 /// The last firewall probes. The lock also keeps two runs from overlapping.
 #[derive(Debug, Default)]
-pub(in crate::diagnostics) struct HostPaths(Mutex<Option<(Instant, Vec<Probe>)>>);
+pub(crate) struct HostPaths(Mutex<Option<(Instant, Vec<Probe>)>>);
 
 impl HostPaths {
     pub(super) async fn checks(
@@ -89,7 +89,7 @@ impl HostPaths {
     }
 
     /// Checks a sandbox's path to an IPv4 address, if that path uses Docker's gateway bridge.
-    pub(in crate::diagnostics) async fn gateway_fault(
+    pub(crate) async fn gateway_fault(
         &self,
         settings: &Settings,
         (sandbox, name): (&str, String),

@@ -8,12 +8,12 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_diagnostics::doctor::swarm;
 use weft_api::control::{Check, ServiceQuery};
 
+use super::Doctor;
 use super::engine::ENGINE_TIMEOUT;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::docker::has_unallocated;
 
-impl Diagnostics {
+impl Doctor {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
         let services = self.services.list_services(ServiceQuery { network: None }).await?;
         let mut checks = swarm::virtual_ips(&services);

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::MetricsAt;
 use weft_agent_client::failure::Failure;
 
+use super::Metrics;
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
-use crate::diagnostics::Diagnostics;
 
 /// Limits of the metrics listener. They are low because there are few scrapers, each with one
 /// connection.
@@ -63,8 +63,8 @@ impl MetricsServer {
     }
 
     /// Serves until `stop`.
-    pub(crate) async fn run(self, diagnostics: Arc<Diagnostics>, stop: CancellationToken) {
-        let router = router(diagnostics);
+    pub(crate) async fn run(self, source: Arc<Metrics>, stop: CancellationToken) {
+        let router = router(source);
         let (listener, at) = match self {
             Self::Address(listener, at) => (listener, at),
             Self::Unbound(at) => match stop.run_until_cancelled(bind_when_available(at)).await {
@@ -96,14 +96,14 @@ async fn bind_when_available(at: SocketAddr) -> TcpListener {
     }
 }
 
-fn router(diagnostics: Arc<Diagnostics>) -> Router {
+fn router(source: Arc<Metrics>) -> Router {
     let elsewhere = async || (StatusCode::NOT_FOUND, "not found; use /metrics\n");
-    Router::new().route("/metrics", get(metrics)).fallback(elsewhere).with_state(diagnostics)
+    Router::new().route("/metrics", get(metrics)).fallback(elsewhere).with_state(source)
 }
 
-async fn metrics(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+async fn metrics(State(source): State<Arc<Metrics>>) -> Response {
     let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
-    match tokio::time::timeout(READ_MAX, diagnostics.read_metrics()).await {
+    match tokio::time::timeout(READ_MAX, source.read_metrics()).await {
         Ok(Ok(page)) => match page.text() {
             Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
             Err(error) => unavailable(format!("cannot encode the metrics: {error}\n")),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -14,8 +15,9 @@ use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 use weft_planner::FailedHosts;
 
+use super::Monitor;
 use super::tunnels::{Kind, SMALL_BYTES};
-use crate::diagnostics::{Diagnostics, locked};
+use crate::locks::locked;
 
 const ROUND_MIN: Duration = Duration::from_secs(5);
 /// A host is lost after this many silent rounds, which span at least 30 s. Rounds are counted
@@ -31,8 +33,8 @@ struct Suspect {
     silent_rounds: u32,
 }
 
-impl Diagnostics {
-    pub(super) async fn monitor_failed_peers(&self) {
+impl Monitor {
+    pub(crate) async fn monitor_failed_peers(self: Arc<Self>) {
         let mut suspects: SortedMap<NodeId, Suspect> = SortedMap::new();
         loop {
             let pause = sleep(ROUND_MIN);
@@ -46,14 +48,15 @@ impl Diagnostics {
             let (asker, failed) = failed.await.unwrap_or_default();
             let probes = stream::iter(failed).map(|(id, name, address)| {
                 let mut suspect = suspects.remove(&id).unwrap_or_default();
+                let this = &self;
                 async move {
-                    self.probe_suspect(&mut suspect, asker, (&name, address)).await;
+                    this.probe_suspect(&mut suspect, asker, (&name, address)).await;
                     (id, suspect)
                 }
             });
             suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
             let lost = suspects.iter().filter(|(_, one)| one.silent_rounds >= SILENT_ROUNDS);
-            *locked(&self.monitor.lost) = lost.map(|(id, _)| *id).collect();
+            *locked(&self.results.lost) = lost.map(|(id, _)| *id).collect();
             pause.await;
         }
     }
@@ -68,7 +71,7 @@ impl Diagnostics {
     ) {
         let peer = Peer { asker, address: gossip.ip() };
         let is_silent = suspect.probe.is_silent(self.settings.local_address, gossip).await
-            && self.tunnels.ask(peer, SMALL_BYTES as usize).await.is_err();
+            && self.prober.tunnels.ask(peer, SMALL_BYTES as usize).await.is_err();
         suspect.silent_rounds = if is_silent { suspect.silent_rounds.saturating_add(1) } else { 0 };
         if suspect.silent_rounds == SILENT_ROUNDS {
             let text = "has answered no probe for 30 s; connections to its backends are reset";
@@ -77,7 +80,7 @@ impl Diagnostics {
         }
     }
 
-    pub(super) async fn report_failed_hosts(&self) {
+    pub(crate) async fn report_failed_hosts(self: Arc<Self>) {
         let mut reported = FailedHosts::default();
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -90,8 +93,8 @@ impl Diagnostics {
     }
 
     async fn failed_hosts(&self) -> FailedHosts {
-        let lost = locked(&self.monitor.lost).clone();
-        let peers = [lost, self.monitor.down(Kind::Vxlan), self.monitor.down(Kind::Wireguard)];
+        let lost = locked(&self.results.lost).clone();
+        let peers = [lost, self.down(Kind::Vxlan), self.down(Kind::Wireguard)];
         if peers.iter().all(BTreeSet::is_empty) {
             return FailedHosts::default();
         }

@@ -3,6 +3,7 @@
 //! Only one node checks each network, so that a change causes only one event. That node is the one
 //! with the lowest id among the live nodes that are attached to the network.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
@@ -18,9 +19,10 @@ use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::swarm::has_swarm_ipam;
 
+use super::Monitor;
 use crate::containers::container_views;
-use crate::diagnostics::{Diagnostics, locked};
 use crate::discovery::monitored;
+use crate::locks::locked;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -37,8 +39,8 @@ pub(super) struct Gauges {
     pub(super) swarm_addresses: Vec<([String; 3], f64)>,
 }
 
-impl Diagnostics {
-    pub(super) async fn monitor_networks(&self) {
+impl Monitor {
+    pub(crate) async fn monitor_networks(self: Arc<Self>) {
         let (mut tracker, mut version, mut pause) = (Tracker::default(), None, INTERVAL_MIN);
         let mut conditions = Vec::new();
         loop {
@@ -54,13 +56,13 @@ impl Diagnostics {
             match read.await.ok().flatten() {
                 Some(Some((current, (now, gauges), took))) => {
                     (version, conditions) = (Some(current), now);
-                    *locked(&self.monitor.networks) = gauges;
+                    *locked(&self.results.networks) = gauges;
                     pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
                 }
                 Some(None) if tracker.is_waiting() => {}
                 Some(None) => continue,
                 // The node is in no cluster.
-                None => (version, conditions, *locked(&self.monitor.networks)) = Default::default(),
+                None => (version, conditions, *locked(&self.results.networks)) = Default::default(),
             }
             for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
                 let (journal, network) = (&self.settings.journal, &subject.network);

@@ -1,6 +1,7 @@
 //! Checks the tunnel to one peer after the other.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -12,8 +13,9 @@ use weft_api::control::{Check, CheckStatus};
 use weft_collections::{SharedSort, SortedSet};
 use weft_networkdb::MemberState;
 
+use super::Monitor;
 use crate::control::Answer;
-use crate::diagnostics::{Diagnostics, locked};
+use crate::locks::locked;
 
 /// The minimum time between two probes, to any peers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,8 +64,8 @@ struct Target {
     port: u16,
 }
 
-impl Diagnostics {
-    pub(super) async fn monitor_vxlan(&self) {
+impl Monitor {
+    pub(crate) async fn monitor_vxlan(self: Arc<Self>) {
         // Delay the first round, so that peers have time to notice that this agent has started.
         let mut next_round = Instant::now() + ROUND_MIN;
         for round in 0_usize.. {
@@ -88,7 +90,8 @@ impl Diagnostics {
         });
         let networks = networks.await?;
         // Probe nothing if no network uses VXLAN, because a firewall may then block the VXLAN port.
-        if networks.iter().all(|(is_encrypted, _)| *is_encrypted) || self.tunnels.broken().is_some()
+        if networks.iter().all(|(is_encrypted, _)| *is_encrypted)
+            || self.prober.tunnels.broken().is_some()
         {
             return Ok(Default::default());
         }
@@ -105,16 +108,16 @@ impl Diagnostics {
             targets.shared_sort_by_key(|target| (target.id < asker, target.id));
             targets
         });
-        Ok((targets.await?, self.full_size(networks.into_iter().map(|(_, mtu)| mtu))))
+        Ok((targets.await?, self.prober.full_size(networks.into_iter().map(|(_, mtu)| mtu))))
     }
 
     async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {
         let key = (target.id, Kind::Vxlan);
-        let known = locked(&self.monitor.tunnels)
+        let known = locked(&self.results.tunnels)
             .get(&key)
             .and_then(|status| status.problem.as_ref().map(|_| status.is_narrow));
         let bytes = if is_full_size { size } else { SMALL_BYTES };
-        let passes = self.tunnels.ask(target.peer, bytes as usize).await.is_ok();
+        let passes = self.prober.tunnels.ask(target.peer, bytes as usize).await.is_ok();
         let status = match (passes, known) {
             (true, Some(true)) if !is_full_size => return,
             (true, _) => Status::default(),
@@ -133,23 +136,24 @@ impl Diagnostics {
     /// its restart. A live peer that ignores status requests for two rounds is probed anyway: it is
     /// unreachable from this node only, or runs release 0.2.0.
     async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
-        let before = self.probe_status(target.id).await.ok();
+        let before = self.prober.probe_status(target.id).await.ok();
         let was_silent = {
-            let mut all = locked(&self.monitor.tunnels);
+            let mut all = locked(&self.results.tunnels);
             let status = all.entry((target.id, Kind::Vxlan)).or_default();
             std::mem::replace(&mut status.was_silent, before.is_none())
         };
         if !before.map_or(was_silent, |since| since.is_some()) {
             return None;
         }
-        let (queue, deadline) = (self.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
+        let (queue, deadline) =
+            (self.prober.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
         let outcome =
-            self.try_path(target.id, target.peer, Some(target.port), size, deadline).await;
-        if outcome == Outcome::Late || self.probe_status(target.id).await.ok() != before {
+            self.prober.try_path(target.id, target.peer, Some(target.port), size, deadline).await;
+        if outcome == Outcome::Late || self.prober.probe_status(target.id).await.ok() != before {
             return None;
         }
         let (settings, queue) =
-            (self.probe_settings(size).await, [queue, self.uplink_queue().await]);
+            (self.prober.probe_settings(size).await, [queue, self.prober.uplink_queue().await]);
         let probe = PeerProbe { id: target.id, name: target.name.clone(), outcome };
         let mut problem = tunnels::peer_check(&settings, &probe);
         if let Some((check, (detail, hint))) =
@@ -162,7 +166,7 @@ impl Diagnostics {
     }
 
     /// Reports a peer that has no WireGuard session in two consecutive checks.
-    pub(super) async fn monitor_wireguard(&self) {
+    pub(crate) async fn monitor_wireguard(self: Arc<Self>) {
         let mut suspects = SortedSet::new();
         loop {
             sleep(SESSION_INTERVAL).await;
@@ -185,12 +189,12 @@ impl Diagnostics {
     /// Drops the status of this kind of tunnel for all nodes except `peers`. No event is recorded,
     /// because a node's failure is already reported as a membership event.
     fn retain_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
-        locked(&self.monitor.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
+        locked(&self.results.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
     }
 
     fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
         let (problem, is_narrow) = (status.problem.clone(), status.is_narrow);
-        let before = locked(&self.monitor.tunnels).insert(key, status);
+        let before = locked(&self.results.tunnels).insert(key, status);
         // Report a new problem if the tunnel changes between dropping only large packets and
         // dropping all packets.
         let before = before.filter(|before| problem.is_none() || before.is_narrow == is_narrow);

@@ -24,10 +24,9 @@ use weft_node::Node;
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
-use super::{gateway_bridge, ipsec};
+use super::{Tracer, gateway_bridge, ipsec};
 use crate::containers::containers;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// Timeout for probing a tunnel.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,9 +120,9 @@ impl RemoteEndpoint {
     }
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Inspects the path from a local endpoint, and sends probes along it.
-    pub(in crate::diagnostics) async fn side(&self, question: PathRequest) -> Answer<Side> {
+    pub(crate) async fn side(&self, question: PathRequest) -> Answer<Side> {
         let (mut plan, mut kernel) = self.plan(question.clone()).await?;
         if matches!(&kernel, Ok(kernel) if is_update_pending(kernel, &plan)) {
             tokio::time::sleep(PROPAGATION_DELAY).await;
@@ -142,13 +141,13 @@ impl Diagnostics {
         let decrypted_bytes = self.decrypted_bytes(&plan).await;
         let mut congested = None;
         let far = async {
-            let before = self.uplink_queue().await;
+            let before = self.prober.uplink_queue().await;
             let far = self.explore(&plan).await;
             if let PeerLocation::Elsewhere(far) = &far
                 && let Underlay::Plain(settings, probe) = &far.underlay
             {
                 congested =
-                    congestion(settings, probe.outcome, [before, self.uplink_queue().await]);
+                    congestion(settings, probe.outcome, [before, self.prober.uplink_queue().await]);
             }
             far
         };
@@ -270,13 +269,13 @@ impl Diagnostics {
 
     /// Probes the unencrypted tunnel with packets of `size` bytes.
     pub(super) async fn probe_tunnel(&self, far: &RemoteEndpoint, size: u32) -> Underlay {
-        if let Some(why) = self.receiver_error().await {
+        if let Some(why) = self.prober.receiver_error().await {
             return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
-        let settings = self.probe_settings(size).await;
+        let settings = self.prober.probe_settings(size).await;
         let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let outcome = self.try_path(far.node, peer, far.port, settings.size, deadline).await;
+        let outcome = self.prober.try_path(far.node, peer, far.port, settings.size, deadline).await;
         Underlay::Plain(settings, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
 }

@@ -7,10 +7,10 @@ use weft_agent_diagnostics::peer_messages::Observations;
 use weft_api::EndpointId;
 use weft_planner::publish;
 
+use super::Tracer;
 use super::targets::{Server, Target};
-use crate::diagnostics::Diagnostics;
 
-impl Diagnostics {
+impl Tracer {
     /// Replaces virtual IPs with backends in the packet capture of a client container. The load
     /// balancer runs at the container's bridge port, so the capture cannot show its choice. `flows`
     /// are the targets, each with the source port of its connection.

@@ -28,9 +28,8 @@ use super::ends::{end, matching};
 use super::published::{Backend, Entrance};
 use super::record::{Attempted, Record};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
-use super::{DIRECTORY_TIMEOUT, container, policy, watches};
+use super::{DIRECTORY_TIMEOUT, Tracer, container, policy, watches};
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 
 /// The maximum number of rounds of connections to reach every backend of a published port.
@@ -105,9 +104,9 @@ impl Round<'_> {
     }
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Traces connections from a local endpoint's container, or from this host.
-    pub(in crate::diagnostics) async fn trace_connection(
+    pub(crate) async fn trace_connection(
         &self,
         from: Option<EndpointId>,
         destination: Destination,
@@ -119,7 +118,7 @@ impl Diagnostics {
         let (client, mut directory) = known.await?;
         let mut hosts = self.trace_hosts().await?;
         if from.is_none() {
-            let all = tokio::time::timeout(DIRECTORY_TIMEOUT, self.directory(None)).await;
+            let all = tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None)).await;
             directory = all.ok().and_then(Result::ok).unwrap_or(directory);
         }
         let text = destination.host.clone();
@@ -162,7 +161,7 @@ impl Diagnostics {
         let trace = parts.summarise();
         let is_foreign = targets.iter().all(|one| matches!(one.server, Server::Outside));
         if trace.status == TraceStatus::Failed && is_foreign && from.is_some() {
-            let all = self.directory(None).await?.containers;
+            let all = self.listings.directory(None).await?.containers;
             if let Some(to) = matching(all.iter().map(|one| &one.container), &text).first() {
                 return Ok(Trace {
                     port: Some(port),

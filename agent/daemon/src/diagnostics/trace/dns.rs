@@ -15,20 +15,20 @@ use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{PlacedBy, Sandbox};
 use weft_policy::{Port, Protocol};
 
+use super::Tracer;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// Time allowed for a new record to reach the container's DNS server.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 /// Time allowed for the resolver process to report the flow of a query that it has answered.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 
-impl Diagnostics {
+impl Tracer {
     /// Resolves a name in an endpoint's container, or on this host.
     ///
     /// Returns `None` if the name belongs to a container but cannot be tested: the namespace has no
     /// known resolver configuration, and Weft's DNS server does not serve the namespace.
-    pub(in crate::diagnostics) async fn resolve_in(
+    pub(crate) async fn resolve_in(
         &self,
         endpoint: Option<EndpointId>,
         expected: &Expected,

@@ -10,11 +10,11 @@ use weft_api::definition::Subnet;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
-use super::sidecar;
+use super::{Tracer, sidecar};
 use crate::containers::is_called;
 use crate::control::{Answer, EndpointRef, ErrorKind};
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
+use crate::diagnostics::tunnels::find_member;
 
 /// Length of a short id, as lists print it. A shorter hex string may be a name, such as `db`.
 pub(super) const SHORT_ID: usize = 8;
@@ -79,7 +79,7 @@ pub(super) fn dns_name(text: &str) -> String {
     text.trim_end_matches('.').to_ascii_lowercase()
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Resolves a source or destination argument.
     pub(super) async fn find_end(&self, directory: &Directory, text: &str) -> Answer<Resolved> {
         let found = matching(directory.containers.iter().map(|one| &one.container), text);
@@ -103,7 +103,7 @@ impl Diagnostics {
         // An endpoint without a container is in no replicated table, so search the local ones.
         let find_sidecar = async || {
             let mut error = format!("no container named `{text}` was found on any host");
-            if self.find_member(text).await.is_err() {
+            if find_member(&self.cluster, text).await.is_err() {
                 let (found, failed) = sidecar::find(self, text).await?;
                 if !found.is_empty() {
                     return Ok(Resolved::Containers(found));

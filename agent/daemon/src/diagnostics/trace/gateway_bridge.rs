@@ -4,9 +4,9 @@ use weft_agent_diagnostics::trace::Side;
 use weft_api::control::{HopState, TraceHop};
 use weft_node::endpoints::EgressProvider;
 
+use super::Tracer;
 use super::walk::Walk;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 const FIREWALL_HINT: &str = "run `weft doctor` on that host to probe `docker_gwbridge`";
 const IPV6_HINT: &str = "\
@@ -14,7 +14,7 @@ const IPV6_HINT: &str = "\
     create the network with `-o gateway=weft`";
 
 /// Adds the bridge's faults to the hops of a path to the outside, and corrects their hints.
-pub(super) async fn explain(this: &Diagnostics, walk: &Walk, side: &mut Side) -> Answer<()> {
+pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut Side) -> Answer<()> {
     let (Some(engine), Some(sandbox)) = (&walk.endpoint.engine, &walk.endpoint.sandbox) else {
         return Ok(());
     };

@@ -18,19 +18,19 @@ use weft_api::{Definition, NodeId};
 use weft_node::endpoints::Endpoint;
 use weft_planner::names;
 
+use super::Tracer;
 use super::access::fault;
 use super::agent_state::{PROPAGATION_DELAY, RemoteEndpoint};
 use super::container::{self, InterfaceId};
 use super::walk::device;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
 /// The hops that check a host's entries for a remote container.
 const ENTRIES: [&str; 2] = ["tunnel neighbour", "tunnel fdb"];
 
-impl Diagnostics {
+impl Tracer {
     /// Asks both nodes for their parts of the path. `from` is a node's id and name.
     pub(super) async fn host_path(
         &self,
@@ -40,7 +40,7 @@ impl Diagnostics {
     ) -> HostPath {
         let to = FarEnd { endpoint: server.endpoint, node: server.node };
         let request = HostPathRequest { network: server.network_id, from: from.0, to, address };
-        let part = |node| self.call::<HostPath>(node, TIMEOUTS, Call::HostPath(request));
+        let part = |node| self.peers.call::<HostPath>(node, TIMEOUTS, Call::HostPath(request));
         let near =
             async { if from.0 == to.node { Ok(HostPath::default()) } else { part(from.0).await } };
         let (near, far) = tokio::join!(near, part(to.node));
@@ -69,10 +69,7 @@ impl Diagnostics {
     }
 
     /// Inspects this host's part: that of the sender, of the container, or both.
-    pub(in crate::diagnostics) async fn host_path_part(
-        &self,
-        request: HostPathRequest,
-    ) -> Answer<HostPath> {
+    pub(crate) async fn host_path_part(&self, request: HostPathRequest) -> Answer<HostPath> {
         let path = self.inspect_host_path(request).await?;
         let may_be_pending =
             |hop: &TraceHop| hop.state == HopState::Fault && ENTRIES.contains(&&*hop.hop);
@@ -136,8 +133,10 @@ impl Diagnostics {
     ) -> Elsewhere {
         let mut tunnel = self.tunnel_to(network, far, Some(&address)).await;
         if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. }) {
-            let overhead =
-                self.full_size(once(None)).saturating_sub(self.uplink.largest_mtu(&network.driver));
+            let overhead = self
+                .prober
+                .full_size(once(None))
+                .saturating_sub(self.uplink.largest_mtu(&network.driver));
             let plain = self.probe_tunnel(far, self.size_of(network) + overhead).await;
             if is_narrow(&plain) {
                 tunnel.underlay = plain;

@@ -16,14 +16,13 @@ use super::access::{AccessRecords, fault};
 use super::ends::{End, describe, dns_name};
 use super::published::Entrance;
 use super::targets::{self, Host, Server, Target};
-use super::{policy, watches};
+use super::{Tracer, policy, watches};
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 
 const HINT: &str = "trace to a published port, as NODE:PORT";
 
-impl Diagnostics {
+impl Tracer {
     /// `text` is a node, an address, or a published service, which is traced through this node.
     pub(super) async fn trace_from_outside(
         &self,

@@ -16,12 +16,12 @@ use weft_api::NodeId;
 use weft_api::control::{ContainerResource, ControlError, TraceHop, TraceReport, TraceRequest};
 use weft_networkdb::MemberState;
 
+use super::Tracer;
 use super::ends::{End, Pair, Paired, Resolved, describe, end, pair, single};
 use super::targets::{self, TARGETS_MAX};
 use crate::control::{Answer, ErrorKind};
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
-use crate::diagnostics::peer_client::{RequestError, Timeouts};
+use crate::peer_calls::{RequestError, Timeouts};
 
 /// Timeouts of a path request to a live peer. The response timeout is long because the peer waits
 /// for its own probes before it responds.
@@ -54,7 +54,7 @@ impl NameCheck {
     }
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Traces the path to the destination. If several containers have the destination's name,
     /// traces the path to each of them.
     pub(super) async fn trace_paths(
@@ -170,7 +170,7 @@ impl Diagnostics {
             return NameCheck::Skipped;
         };
         let call = Call::Resolve(source.endpoint, expected.clone());
-        match self.call::<Option<Resolution>>(source.node, RESOLVE_TIMEOUTS, call).await {
+        match self.peers.call::<Option<Resolution>>(source.node, RESOLVE_TIMEOUTS, call).await {
             Ok(Some(found)) => NameCheck::Done(
                 name::judge(&source.host, &expected, &found),
                 name::is_usable(&expected, &found),
@@ -226,13 +226,13 @@ impl Diagnostics {
         let message =
             |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };
         let response =
-            self.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
+            self.peers.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
         // Also probe the peer's tunnel port. The request uses the gossip port, so if the peer
         // answers the probe but not the request, the gossip port is blocked. Older releases answer
         // neither.
         let probed = async {
             let peer = Peer { asker: own, address: address.ip() };
-            answers_probes && self.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
+            answers_probes && self.prober.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
         };
         match tokio::join!(response, probed) {
             (Ok(side), _) => HostResult::Observed(side),

@@ -15,8 +15,8 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::FlowRecord;
 use weft_policy::{Decision, Port, Predictor, Protocol, Selector, Site, Topology, Verdict, Zone};
 
+use super::Tracer;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::enforcer::{Enforced, selector_at};
 
 /// How long a prediction waits for the nodes to report their containers.
@@ -129,7 +129,7 @@ fn hop(
     })
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Returns a hop for each record whose verdict is not "allowed".
     pub(super) async fn explain_records(
         &self,
@@ -145,8 +145,8 @@ impl Diagnostics {
             if flows.is_empty() {
                 continue;
             }
-            let survey = self.survey(id, SurveyDepth::Members).await?;
-            let site = self.assemble(id, vec![(host.clone(), survey)]).await?.site;
+            let survey = self.surveys.survey(id, SurveyDepth::Members).await?;
+            let site = self.surveys.assemble(id, vec![(host.clone(), survey)]).await?.site;
             let distinct = flows.iter().map(|(_, flow)| *flow).collect();
             let hops = explain(network, site, host.clone(), distinct).await;
             all.extend(
@@ -167,7 +167,7 @@ impl Diagnostics {
         let network = self.enforcer.networks().remove(&id)?;
         let definition = self.core.with_node(move |node, _| node.db().definition(id).cloned());
         let definition = definition.await.ok()??;
-        let survey = self.survey_cluster(&definition, SurveyDepth::Members);
+        let survey = self.surveys.survey_cluster(&definition, SurveyDepth::Members);
         let site = tokio::time::timeout(SURVEY_TIMEOUT, survey).await.ok()?.ok()?.site;
         let from =
             *from.iter().find(|ip| site.topology.member_at(**ip).is_some()).or(from.last())?;

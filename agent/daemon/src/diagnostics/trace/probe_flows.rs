@@ -8,9 +8,8 @@ use weft_api::Mac;
 use weft_api::control::TraceHop;
 use weft_policy::{MESH_MAC, Port, Publisher};
 
-use super::container;
+use super::{Tracer, container};
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::enforcer::Enforced;
 
 /// Lists the containers and ports to which `docker-proxy` relays the probes. It does so for IPv6
@@ -39,7 +38,7 @@ fn relayed(
     servers.collect()
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Keeps a trace's probes out of this host's flow log, until [`Self::denied_probes`].
     pub(super) async fn expect_probes(&self, id: u64, mut probes: ExpectedProbes) {
         if self.enforcer.networks().is_empty() {

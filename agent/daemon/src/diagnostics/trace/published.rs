@@ -15,9 +15,9 @@ use weft_api::{NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_planner::access::PublishedService;
 
+use super::Tracer;
 use super::record::observation;
 use super::targets::{Host, Server, TARGETS_MAX, Target};
-use crate::diagnostics::Diagnostics;
 
 /// The number of connections in one round, for each backend.
 const ATTEMPTS_PER_BACKEND: usize = 6;
@@ -121,7 +121,7 @@ impl<'a> Entrance<'a> {
     }
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Inspects these paths concurrently.
     pub(super) async fn host_paths(&self, paths: Vec<(&Host, Backend<'_>)>) -> HostPaths {
         let (mut keys, mut inspections) = (Vec::new(), Vec::new());

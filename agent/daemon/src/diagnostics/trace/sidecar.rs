@@ -10,24 +10,24 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{ContainerResource, ControlError};
 
+use super::Tracer;
 use super::ends::own;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::doctor::ENGINE_TIMEOUT;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 4000);
 
 /// Asks all live nodes for the endpoints that the container `name` shares. Also returns the name of
 /// a node that could not be asked, if there is one.
 pub(super) async fn find(
-    this: &Diagnostics,
+    this: &Tracer,
     name: &str,
 ) -> Answer<(Vec<ContainerResource>, Option<String>)> {
     let members = this.cluster.members().await?;
     let calls = members.iter().filter(|member| member.state.is_live()).map(|member| async move {
         let call = Call::SharedEndpoints(name.to_owned());
-        (member, this.call::<Vec<ContainerResource>>(member.id, TIMEOUTS, call).await)
+        (member, this.peers.call::<Vec<ContainerResource>>(member.id, TIMEOUTS, call).await)
     });
     let (mut found, mut failed) = (Vec::new(), None);
     for (member, response) in join_all(calls).await {
@@ -40,10 +40,7 @@ pub(super) async fn find(
 }
 
 /// Lists the local endpoints that the container `name` shares.
-pub(in crate::diagnostics) async fn local_endpoints(
-    this: &Diagnostics,
-    name: &str,
-) -> Answer<Vec<ContainerResource>> {
+pub(crate) async fn local_endpoints(this: &Tracer, name: &str) -> Answer<Vec<ContainerResource>> {
     let has_containers = this.core.with_endpoints(|all| all.all().any(|it| it.engine.is_some()));
     let (Some(docker), true) = (&this.settings.docker, has_containers.await?) else {
         return Ok(Vec::new());

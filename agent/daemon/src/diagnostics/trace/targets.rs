@@ -13,12 +13,12 @@ use weft_collections::{SharedSort, SortedSet};
 use weft_names::InNetwork;
 use weft_node::Node;
 
+use super::Tracer;
 use super::ends::{dns_name, end};
 use crate::containers::is_called;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
-use crate::diagnostics::peer_client::Timeouts;
+use crate::peer_calls::Timeouts;
 
 const ADDRESS_TIMEOUTS: Timeouts = Timeouts::from_millis(400, 1000);
 /// The maximum number of addresses that one trace tests.
@@ -74,7 +74,7 @@ impl Target<'_> {
     }
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Lists the cluster's hosts: this one first, and failed ones last.
     pub(super) async fn trace_hosts(&self) -> Answer<Vec<Host>> {
         let mut all = self.core.with_node(|node, _| hosts(node)).await?;
@@ -100,7 +100,8 @@ impl Diagnostics {
         let mut calls = Vec::new();
         for host in hosts.iter_mut().skip(1) {
             calls.push(async move {
-                let response = self.call(host.id, ADDRESS_TIMEOUTS, Call::HostAddresses).await;
+                let response =
+                    self.peers.call(host.id, ADDRESS_TIMEOUTS, Call::HostAddresses).await;
                 host.other_addresses = response.unwrap_or_default();
             });
         }

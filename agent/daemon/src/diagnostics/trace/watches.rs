@@ -16,9 +16,10 @@ use weft_api::{EndpointId, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
 
+use super::Tracer;
 use crate::control::Answer;
-use crate::diagnostics::peer_client::Timeouts;
-use crate::diagnostics::{Diagnostics, locked};
+use crate::locks::locked;
+use crate::peer_calls::Timeouts;
 
 /// If a node does not acknowledge a watch in time, the probes start without it.
 const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
@@ -34,10 +35,10 @@ type Observers = Vec<(Option<EndpointId>, Observer)>;
 
 /// The running watches, by id.
 #[derive(Debug, Default)]
-pub(in crate::diagnostics) struct Watches(Mutex<SortedMap<u64, (Instant, Observers)>>);
+pub(crate) struct Watches(Mutex<SortedMap<u64, (Instant, Observers)>>);
 
 impl Watches {
-    pub(in crate::diagnostics) fn expire(&self) {
+    pub(crate) fn expire(&self) {
         locked(&self.0).retain(|_, (started, _)| started.elapsed() < LIFETIME);
     }
 }
@@ -63,7 +64,7 @@ pub(super) fn requests(
     Ok(all)
 }
 
-impl Diagnostics {
+impl Tracer {
     /// Runs `probing` while these nodes watch, and returns its result with their observations.
     pub(super) async fn watched<T>(
         &self,
@@ -72,13 +73,13 @@ impl Diagnostics {
     ) -> (T, SortedMap<NodeId, Observations>) {
         let watch = |(node, request): (NodeId, WatchRequest)| async move {
             let id = request.id;
-            self.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await.ok()?;
+            self.peers.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await.ok()?;
             Some((node, id))
         };
         let watching = join_all(requests.into_iter().map(watch)).await;
         let result = probing.await;
         let collect = |(node, id)| async move {
-            Some((node, self.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await.ok()?))
+            Some((node, self.peers.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await.ok()?))
         };
         let observations = join_all(watching.into_iter().flatten().map(collect)).await;
         (result, observations.into_iter().flatten().collect())
@@ -86,7 +87,7 @@ impl Diagnostics {
 
     /// Starts a packet capture for a trace in each requested namespace. Skips namespaces that
     /// cannot be opened.
-    pub(in crate::diagnostics) async fn start_watch(&self, request: WatchRequest) -> Answer<()> {
+    pub(crate) async fn start_watch(&self, request: WatchRequest) -> Answer<()> {
         let WatchRequest { id, flows, host, endpoints, probes } = request;
         if flows.source_ports.len().max(endpoints.len()).max(probes.source_ports.len()) > FLOWS_MAX
         {
@@ -119,7 +120,7 @@ impl Diagnostics {
     }
 
     /// Ends a watch, and returns its observations.
-    pub(in crate::diagnostics) async fn finish_watch(&self, id: u64) -> Answer<Observations> {
+    pub(crate) async fn finish_watch(&self, id: u64) -> Answer<Observations> {
         let watch = locked(&self.watches.0).remove(&id);
         let observers = watch.map(|(_, observers)| observers).unwrap_or_default();
         // Entering a namespace waits for a thread, which on a busy host would stall the runtime.

@@ -14,8 +14,8 @@ use weft_datapath::kernel::{address, link, route};
 use weft_node::endpoints::Endpoint;
 use weft_policy::{Interface, Port, Protocol, Topology, Via, Zone};
 
+use super::Surveys;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// Docker creates a container's namespace within this many seconds after it joins a network.
 const STARTUP_S: u64 = 60;
@@ -115,7 +115,7 @@ impl Container {
     }
 }
 
-impl Diagnostics {
+impl Surveys {
     pub(super) async fn inspect_containers(&self, network: NetworkId) -> Answer<Inspection> {
         let protected = self.enforcer.networks();
         let found = self.core.with_node(move |node, _| {

@@ -10,8 +10,8 @@ use weft_node::endpoints::EgressProvider;
 use weft_node::{Node, policies, release};
 use weft_policy::{Gaps, Mode, Via};
 
+use super::Surveys;
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 use crate::enforcer::compiling;
 
 /// Reports the policies that no later network will receive.
@@ -29,13 +29,9 @@ fn unbound_checks(node: &Node) -> Vec<Check> {
     checks.collect()
 }
 
-impl Diagnostics {
+impl Surveys {
     /// Reports this node's containers in a network.
-    pub(in crate::diagnostics) async fn survey(
-        &self,
-        network: NetworkId,
-        depth: SurveyDepth,
-    ) -> Answer<Survey> {
+    pub(crate) async fn survey(&self, network: NetworkId, depth: SurveyDepth) -> Answer<Survey> {
         let mut topology = self.local_topology(network).await?;
         let read = self.core.with_node(move |node, _| {
             let catalog = node.catalog().network(network);
@@ -94,7 +90,7 @@ impl Diagnostics {
     }
 
     /// Returns the `weft doctor` checks of the network policies.
-    pub(in crate::diagnostics) async fn policy_checks(&self) -> Answer<Vec<Check>> {
+    pub(crate) async fn checks(&self) -> Answer<Vec<Check>> {
         let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
         for (id, network) in self.enforcer.networks() {
             if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
