@@ -8,7 +8,7 @@ use std::sync::mpsc::Sender;
 use std::{fs, io, iter};
 
 use aya::maps::{self, DevMap, MapData, MapError};
-use aya::programs::SchedClassifier;
+use aya::programs::{ProgramError, ProgramInfo, SchedClassifier, loaded_programs};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use nix::errno::Errno;
@@ -168,17 +168,24 @@ pub(crate) fn load(
 /// Lists the maps of these programs.
 fn maps_of(programs: &SortedSet<u32>) -> Result<MapSizes, NetlinkError> {
     let mut maps = MapSizes::new();
-    for program in aya::programs::loaded_programs().take_while(|_| !programs.is_empty()) {
-        let ids = match program {
-            Ok(program) if programs.contains(&program.id()) => program.map_ids(),
-            // A shortage must not cost the open connections. Other errors concern programs that
-            // have just been unloaded, or that a security module hides.
-            Err(error) if errno_of(&error).is_some_and(is_shortage) => Err(error),
-            Ok(_) | Err(_) => continue,
-        };
-        describe(ids.map_err(|error| failed(REUSING, error))?, &mut maps)?;
+    for program in find_programs(loaded_programs(), programs)? {
+        describe(program.map_ids().map_err(|error| failed(REUSING, error))?, &mut maps)?;
     }
     Ok(maps)
+}
+
+/// Selects the programs with these ids from the kernel's listing.
+pub(super) fn find_programs(
+    listing: impl Iterator<Item = Result<ProgramInfo, ProgramError>>,
+    ids: &SortedSet<u32>,
+) -> Result<Vec<ProgramInfo>, NetlinkError> {
+    let found = listing.take_while(|_| !ids.is_empty()).filter(|program| match program {
+        Ok(program) => ids.contains(&program.id()),
+        // A shortage must not cost the open connections. Other errors concern programs that have
+        // just been unloaded, or that a security module hides.
+        Err(error) => errno_of(error).is_some_and(is_shortage),
+    });
+    found.collect::<Result<_, _>>().map_err(|error| failed(REUSING, error))
 }
 
 /// Adds the maps with these ids to a listing.
@@ -261,4 +268,21 @@ fn hide_kernel_btf() -> nix::Result<()> {
     // Without this step, the next mount would propagate to the host.
     mount(none, "/sys", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     mount(Some("tmpfs"), "/sys/kernel/btf", Some("tmpfs"), MsFlags::MS_RDONLY, none)
+}
+
+#[cfg(test)]
+mod tests {
+    use aya::sys::SyscallError;
+
+    use super::*;
+
+    #[test]
+    fn a_listing_that_fails_for_a_shortage_does_not_show_that_programs_are_unloaded() {
+        let find = |errno: Errno| {
+            let error = SyscallError { call: "bpf_prog_get_fd_by_id", io_error: errno.into() };
+            find_programs(iter::once(Err(error.into())), &iter::once(7).collect())
+        };
+        assert!(find(Errno::EMFILE).is_err() && find(Errno::ENOMEM).is_err());
+        assert!(find(Errno::ENOENT).unwrap().is_empty());
+    }
 }

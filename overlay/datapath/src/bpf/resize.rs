@@ -12,6 +12,7 @@ use weft_collections::{SortedMap, SortedSet};
 
 use super::capacity::{Capacities, Content, Limit, RawEntries, RawMap, Resizable};
 use super::map::{self, Map};
+use super::object::find_programs;
 use super::program::Spec;
 use crate::kernel::error::NetlinkError;
 
@@ -129,8 +130,8 @@ impl Resize {
         let interval = move || (start.elapsed() / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let follow = move || {
             while dropped.recv_timeout(interval()) == Err(RecvTimeoutError::Timeout) {
-                let mut loaded = aya::programs::loaded_programs().flatten();
-                let is_last = !loaded.any(|program| previous.contains(&program.id()));
+                let loaded = find_programs(aya::programs::loaded_programs(), &previous);
+                let is_last = loaded.is_ok_and(|loaded| loaded.is_empty());
                 if let Err(error) = self.copy() {
                     tracing::warn!(%error, "cannot copy new flows to a resized eBPF map");
                 }
