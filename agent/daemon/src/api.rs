@@ -47,7 +47,7 @@ use crate::networks::Networks;
 use crate::overlay_driver::OverlayDriver;
 use crate::peer_calls::PeerCalls;
 use crate::policies::Policies;
-use crate::supervisor::RequestTasks;
+use crate::supervisor::{RequestTasks, TaskFailures};
 use crate::tables::Tables;
 
 /// The components that serve the control API and the requests of peers.
@@ -55,6 +55,7 @@ use crate::tables::Tables;
 pub(crate) struct Handlers {
     pub(crate) core: CoreHandle,
     pub(crate) tasks: RequestTasks,
+    pub(crate) failures: Arc<TaskFailures>,
     pub(crate) calls: Arc<Calls>,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) routing: Arc<HostRouting>,
@@ -161,7 +162,9 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn status(&self) -> Answer<StatusResource> {
-        self.handlers().cluster.status().await
+        let mut status = self.handlers().cluster.status().await?;
+        self.handlers().failures.add_counter(&mut status);
+        Ok(status)
     }
 
     async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {

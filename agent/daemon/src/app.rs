@@ -251,26 +251,26 @@ impl App {
     /// flushes its state and notifies its peers. The data path is left unchanged.
     ///
     /// # Errors
-    /// The state could not be written to disk.
+    /// The state could not be written to disk, or a task ended that cannot be restarted.
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
         let api = controller.new_handlers(plugin);
+        let Controller { events, operations, cluster, .. } = &controller;
+        let core = |stop| self.core.run(self.inputs, stop);
         let mut tasks =
-            Supervisor::start(controller.tasks.clone(), |stop| self.core.run(self.inputs, stop));
-        tasks.data_path.spawn(|stop| self.overlay.run(stop));
-        tasks.journal.spawn(|stop| self.journal_writer.run(stop));
-        tasks
-            .background
-            .spawn_on(&controller.events, |this, stop| this.run(self.events, self.vanished, stop));
-        tasks
-            .background
-            .spawn_on(&controller.operations, |this, stop| this.run(self.operations, stop));
-        tasks.background.spawn_on(&controller.cluster, |issuer, _| {
-            streams::listen_with(self.listener, self.secrets, self.incoming, Some(issuer))
+            Supervisor::start(controller.tasks.clone(), controller.failures.clone(), core);
+        tasks.data_path.essential("overlay", |stop| self.overlay.run(stop));
+        tasks.journal.essential("journal", |stop| self.journal_writer.run(stop));
+        let background = &mut tasks.background;
+        background.essential("events", |stop| events.clone().run(self.events, self.vanished, stop));
+        background.essential("operations", |stop| operations.clone().run(self.operations, stop));
+        background.essential("gossip listener", |_| {
+            streams::listen_with(self.listener, self.secrets, self.incoming, Some(cluster.clone()))
         });
         let (started, starting) = watch::channel(false);
-        tasks.servers.spawn(|stop| self.server.run(Arc::new(api.clone()), starting, stop));
+        let control = Arc::new(api.clone());
+        tasks.servers.essential("control API", |stop| self.server.run(control, starting, stop));
         if let Err(error) = restore(&controller).await {
             // Abort the start. Otherwise the reconciler would treat the endpoints that were not
             // restored as orphans, and delete their devices.
@@ -284,13 +284,17 @@ impl App {
         ExitReason::forget(&config.socket);
         runtime_info::clear_restart_marker(&config.socket);
         if let Some(metrics) = self.metrics {
-            tasks.servers.spawn(|stop| metrics.run(api.metrics.clone(), stop));
+            tasks.servers.essential("metrics", |stop| metrics.run(api.metrics.clone(), stop));
         }
         start_discovery(&controller, self.catalog, &mut tasks.background);
         let discovered = start_docker(self.docker, &config.start_up, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
-        tasks.background.spawn_on(&controller.cluster, |this, _| redial_seeds(this, found.clone()));
-        tasks.background.spawn_on(&controller.cluster, |this, stop| start_up(this, found, stop));
+        if matches!(found.configured, StartUp::Join { .. }) {
+            let found = found.clone();
+            let redial = move |this, _| redial_seeds(this, found.clone());
+            tasks.background.supervise("seeds", cluster, redial);
+        }
+        tasks.background.once("start-up", |stop| start_up(cluster.clone(), found, stop));
         self.readiness.ready();
         tracing::info!(name = config.name, "agent ready");
         let note =
@@ -325,17 +329,26 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
 
 /// Starts the background checks, and answers the probes and requests of peers.
 fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
-    let monitor = &api.doctor.monitor;
-    tasks.spawn_on(&api.peers, |this, _| async move { drop(this.serve().await) });
-    tasks.spawn_on(api, |this, _| this.expire_requests());
-    tasks.spawn_on(&api.events, |this, _| this.publish());
-    tasks.spawn_on(&api.doctor, |this, stop| async move { this.stalls.run(stop).await });
-    tasks.spawn_on(&api.prober, |this, stop| async move { this.answer_probes(stop).await });
-    tasks.spawn_on(monitor, |this, _| this.monitor_vxlan());
-    tasks.spawn_on(monitor, |this, _| this.monitor_wireguard());
-    tasks.spawn_on(monitor, |this, _| this.monitor_failed_peers());
-    tasks.spawn_on(monitor, |this, _| this.report_failed_hosts());
-    tasks.spawn_on(monitor, |this, _| this.monitor_networks());
+    let Handlers { peers, events, doctor, prober, .. } = &**api;
+    tasks.supervise("peer calls", peers, |this, _| this.serve());
+    tasks.supervise("request expiry", api, |this, _| this.expire_requests());
+    tasks.supervise("event subscriptions", events, |this, _| this.publish());
+    tasks.supervise(
+        "stall detector",
+        doctor,
+        |this, stop| async move { this.stalls.run(stop).await },
+    );
+    tasks.supervise(
+        "tunnel probes",
+        prober,
+        |this, stop| async move { this.answer_probes(stop).await },
+    );
+    let monitor = &doctor.monitor;
+    tasks.supervise("VXLAN monitor", monitor, |this, _| this.monitor_vxlan());
+    tasks.supervise("WireGuard monitor", monitor, |this, _| this.monitor_wireguard());
+    tasks.supervise("host monitor", monitor, |this, _| this.monitor_failed_peers());
+    tasks.supervise("failed hosts", monitor, |this, _| this.report_failed_hosts());
+    tasks.supervise("network monitor", monitor, |this, _| this.monitor_networks());
 }
 
 async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &mut TaskGroup) {
@@ -343,27 +356,44 @@ async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &
     if let Err(error) = sync.apply_and_wait().await {
         tracing::warn!(%error, "cannot restore exposed networks and published services");
     }
-    tasks.spawn_on(sync, |this, _| async move { this.run(catalog).await });
-    tasks.spawn_on(access, |access, _| LabelPublisher::new(access).run());
+    let parts = (sync.clone(), catalog);
+    tasks.supervise(
+        "host access",
+        &parts,
+        |(this, catalog), _| async move { this.run(catalog).await },
+    );
+    tasks.supervise("labels", access, |access, _| LabelPublisher::new(access).run());
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
+    let Controller { core, overlay, definitions, access_changes: changes, .. } = controller;
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
-    tasks.spawn_on(third_party, |this, stop| async move { this.release_unused(stop).await });
-    tasks.spawn_on(routing, |this, stop| async move { this.maintain(stop).await });
-    let (core, overlay) = (controller.core.clone(), controller.overlay.clone());
-    let events = controller.access_changes.subscribe();
-    tasks.spawn_on(&controller.definitions, |definitions, _| async move {
-        bridge_guard::maintain(&core, &definitions, &overlay, events).await
+    tasks.supervise(
+        "plugins",
+        third_party,
+        |this, stop| async move { this.release_unused(stop).await },
+    );
+    tasks.supervise("routes", routing, |this, stop| async move { this.maintain(stop).await });
+    let parts = (core.clone(), definitions.clone(), overlay.clone(), changes.clone());
+    tasks.supervise(
+        "bridge guard",
+        &parts,
+        |(core, definitions, overlay, changes), _| async move {
+            bridge_guard::maintain(&core, &definitions, &overlay, changes.subscribe()).await
+        },
+    );
+    tasks.supervise("firewalld", &(), |(), _| crate::firewalld::maintain_zone());
+    tasks.supervise("uplink", uplink, |this, stop| async move { this.monitor(stop).await });
+    tasks.supervise("WireGuard", wireguard, |this, stop| async move { this.maintain(stop).await });
+    let parts = (enforcer.clone(), changes.clone(), catalog);
+    tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
+        this.run(changes.subscribe(), catalog).await
     });
-    tasks.spawn(|_| crate::firewalld::maintain_zone());
-    tasks.spawn_on(uplink, |this, stop| async move { this.monitor(stop).await });
-    tasks.spawn_on(wireguard, |this, stop| async move { this.maintain(stop).await });
-    let changes = controller.access_changes.clone();
-    tasks.spawn_on(enforcer, |this, _| async move { this.run(changes.subscribe(), catalog).await });
     controller.begin_reconciling().await;
-    tasks.spawn_on(attachments, |this, stop| async move { this.process_spool_until(stop).await });
+    tasks.supervise("CNI spool", attachments, |this, stop| async move {
+        this.process_spool_until(stop).await
+    });
 }
 
 fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
@@ -381,9 +411,11 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
         controller.dns.clone(),
         controller.endpoints.clone(),
     );
-    tasks.spawn(|_| balancing.run(catalog));
-    tasks.spawn(|stop| async move { dns.run(stop).await });
-    tasks.spawn(|stop| async move { health.run(stop).await });
+    tasks.essential("load balancer", |_| balancing.run(catalog));
+    tasks.supervise("DNS", &Arc::new(dns), |this, stop| async move { this.run(stop).await });
+    tasks.supervise("health checks", &Arc::new(health), |this, stop| async move {
+        this.run(stop).await
+    });
 }
 
 /// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.
@@ -397,7 +429,7 @@ async fn start_docker(
         // The Docker plugin is disabled, but addresses that it reserved in an earlier run still
         // have to expire.
         let expire = |this: Arc<Addresses>, stop| async move { this.expire_until(stop).await };
-        tasks.background.spawn_on(&controller.addresses, expire);
+        tasks.background.supervise("address expiry", &controller.addresses, expire);
         return None;
     };
     if let Err(error) = plugin.restore().await {
@@ -413,17 +445,19 @@ async fn start_docker(
         plugin.connect_unless_stopped();
     }
     let discovered = plugin.discovered();
-    tasks.background.spawn_on(&plugin, Plugin::collect_garbage);
-    tasks.background.spawn_on(&plugin, Plugin::follow_names);
-    tasks.background.spawn_on(&plugin, Plugin::await_swarm_network);
-    tasks.background.spawn_on(&plugin, Plugin::provision_networks);
+    tasks.background.supervise("Docker garbage collection", &plugin, Plugin::collect_garbage);
+    tasks.background.supervise("Docker names", &plugin, Plugin::follow_names);
+    tasks.background.once("Swarm network", |stop| plugin.clone().await_swarm_network(stop));
+    tasks.background.supervise("Docker networks", &plugin, Plugin::provision_networks);
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
-        Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),
+        Some(Ok(relay)) => {
+            tasks.servers.essential("Swarm plugin", |stop| relay.run(plugin.for_swarm(), stop))
+        }
         Some(Err(error)) => tracing::warn!(%error, "cannot serve the Swarm plugin `weft:latest`"),
         None => {}
     }
-    tasks.servers.spawn(|stop| server.run(plugin, stop));
+    tasks.servers.essential("Docker plugin", |stop| server.run(plugin, stop));
     Some(discovered)
 }
 

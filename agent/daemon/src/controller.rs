@@ -40,7 +40,7 @@ use crate::policies::{Policies, Surveys};
 use crate::registry::Registry;
 use crate::restore::Restorer;
 use crate::subscriptions::Subscriptions;
-use crate::supervisor::RequestTasks;
+use crate::supervisor::{RequestTasks, TaskFailures};
 use crate::tables::Tables;
 use crate::third_party::ThirdParty;
 
@@ -55,6 +55,7 @@ pub struct Controller {
     pub(crate) overlay: OverlayDriver,
     pub(crate) journal: Journal,
     pub(crate) tasks: RequestTasks,
+    pub(crate) failures: Arc<TaskFailures>,
     pub(crate) calls: Arc<Calls>,
     /// Signals any change that may affect exposed networks, published services or policies: of
     /// their records, of members, of endpoints or of container labels.
@@ -205,6 +206,7 @@ impl Controller {
             overlay,
             journal,
             tasks,
+            failures: Arc::default(),
             calls,
             access_changes,
             dns,
@@ -333,6 +335,7 @@ impl Controller {
             prober: prober.clone(),
             monitor: monitor.clone(),
             surveys: surveys.clone(),
+            failures: self.failures.clone(),
             host_paths: Default::default(),
             stalls: Default::default(),
         });
@@ -356,6 +359,7 @@ impl Controller {
         let metrics = Arc::new(Metrics {
             core: self.core.clone(),
             overlay: self.overlay.clone(),
+            failures: self.failures.clone(),
             calls: self.calls.clone(),
             cluster: self.cluster.clone(),
             wireguard: self.wireguard.clone(),
@@ -401,6 +405,7 @@ impl Controller {
         Handlers {
             core: self.core.clone(),
             tasks: self.tasks.clone(),
+            failures: self.failures.clone(),
             calls: self.calls.clone(),
             definitions: self.definitions.clone(),
             routing: self.routing.clone(),

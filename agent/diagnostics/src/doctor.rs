@@ -19,6 +19,7 @@ pub mod programs;
 pub mod quorum;
 pub mod shortage;
 pub mod swarm;
+pub mod tasks;
 pub mod tunnels;
 
 pub use endpoints::{

@@ -44,6 +44,7 @@ use crate::peer_calls::PeerCalls;
 use crate::policies::Surveys;
 use crate::settings::Settings;
 use crate::startup::{Membership, next_start_failure};
+use crate::supervisor::TaskFailures;
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
@@ -66,6 +67,7 @@ pub(crate) struct Doctor {
     pub(crate) prober: Arc<Prober>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) surveys: Arc<Surveys>,
+    pub(crate) failures: Arc<TaskFailures>,
     pub(crate) host_paths: Arc<HostPaths>,
     pub(crate) stalls: StallDetector,
 }
@@ -114,6 +116,8 @@ impl Doctor {
         checks.extend(self.engine_checks().await?);
         let alarms = self.core.with_core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
+        let restarts = self.failures.restarts().into_iter();
+        checks.extend(restarts.filter_map(|one| doctor::tasks::check(one, Instant::now())));
         checks.extend(self.cluster_checks(depth).await?);
         doctor::shortage::correct_hints(&mut checks);
         if depth == DoctorDepth::Quick {

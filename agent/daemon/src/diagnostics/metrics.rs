@@ -23,6 +23,7 @@ use crate::host::WireGuard;
 use crate::metrics::families as f;
 use crate::metrics::{Calls, Page};
 use crate::overlay_driver::OverlayDriver;
+use crate::supervisor::TaskFailures;
 
 const STATES: [(ClusterState, &str); 5] = [
     (ClusterState::None, "none"),
@@ -104,6 +105,7 @@ const fn number(count: u64) -> f64 {
 pub(crate) struct Metrics {
     pub(crate) core: CoreHandle,
     pub(crate) overlay: OverlayDriver,
+    pub(crate) failures: Arc<TaskFailures>,
     pub(crate) calls: Arc<Calls>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) wireguard: Arc<WireGuard>,
@@ -117,7 +119,8 @@ impl Metrics {
     pub(crate) async fn read_metrics(&self) -> Answer<Page> {
         let mut page = Page::default();
         let path = self.overlay.status().await.unwrap_or_default();
-        let status = self.cluster.status_with(Some(&path)).await?;
+        let mut status = self.cluster.status_with(Some(&path)).await?;
+        self.failures.add_counter(&mut status);
         let (alarms, known) = self
             .core
             .with_core(|core, _| {
