@@ -362,7 +362,8 @@ impl Filters {
                     (Placement::Remove, _) => None,
                     (Placement::Attach(_) | Placement::Keep, _) => continue,
                 };
-                wanted.push(Wanted { program, is_required, link: link.index, hook, filter });
+                let (link, slot) = (link.index, hook.slot);
+                wanted.push(Wanted { program, is_required, link, hook, slot, filter });
             }
         }
         let mut changed = Vec::new();

@@ -10,7 +10,7 @@ use crate::kernel::connection::Connection;
 use crate::kernel::error::{NetlinkError, Tolerate};
 use crate::kernel::identifiers::{EGRESS_GROUP, TRANSIT_GROUP};
 use crate::kernel::link::{self, Link};
-use crate::kernel::tc::{self, Attached, Qdisc};
+use crate::kernel::tc::{self, Attached, Qdisc, Slot};
 
 /// Links get their filters in this order, and lose them in the reverse order. Ports come last,
 /// because no request may be translated before its reply can be.
@@ -28,6 +28,8 @@ pub(crate) enum LinkRole {
     Port,
     /// One of the host's own links.
     Uplink,
+    /// A veth that Docker gives a container.
+    Engine,
 }
 
 /// A link that can have filters.
@@ -74,6 +76,8 @@ pub(crate) struct Wanted<'a> {
     pub(crate) is_required: bool,
     pub(crate) link: u32,
     pub(crate) hook: &'static Hook,
+    /// The hook's slot, except on Docker's veths, which have slots for each network.
+    pub(crate) slot: Slot,
     /// The function and the class id; `None` for an empty slot.
     pub(crate) filter: Option<(&'a Entry, u16)>,
 }
@@ -85,7 +89,7 @@ pub(crate) async fn reconcile(
     wanted: Vec<Wanted<'_>>,
     port_qdisc: Qdisc,
 ) -> Result<Vec<(usize, Result<(), NetlinkError>)>, NetlinkError> {
-    let slots: Vec<_> = wanted.iter().map(|one| (one.link, one.hook.slot)).collect();
+    let slots: Vec<_> = wanted.iter().map(|one| (one.link, one.slot)).collect();
     let observed = tc::programs_in(connection, &slots).await?;
     let (mut outcomes, mut incomplete) = (Vec::new(), Vec::new());
     for step in steps(wanted, observed) {
@@ -123,12 +127,15 @@ async fn execute(
     step: &Wanted<'_>,
     port_qdisc: Qdisc,
 ) -> Result<(), NetlinkError> {
-    let Wanted { link, hook, filter, .. } = *step;
-    let Some((entry, class)) = filter else { return tc::detach(connection, link, hook.slot).await };
+    let Wanted { link, hook, slot, filter, .. } = *step;
+    let Some((entry, class)) = filter else { return tc::detach(connection, link, slot).await };
     let qdisc = if hook.role == LinkRole::Port { port_qdisc } else { Qdisc::Clsact };
-    tc::ensure_qdisc(connection, link, qdisc).await?;
+    if tc::ensure_qdisc(connection, link, qdisc).await? != qdisc && hook.role == LinkRole::Engine {
+        let doing = format!("add `clsact` to link {link}, which has an `ingress` qdisc");
+        return Err(NetlinkError::io(doing, Errno::EEXIST));
+    }
     let program = tc::Program { name: hook.name, program: &entry.fd, class };
-    tc::attach(connection, link, hook.slot, &program).await
+    tc::attach(connection, link, slot, &program).await
 }
 
 #[cfg(test)]
@@ -155,6 +162,7 @@ mod tests {
             is_required: false,
             link,
             hook,
+            slot: tc::BALANCER,
             filter,
         };
         let steps = steps((0..).zip(slots).map(wanted).collect(), slots.map(|it| it.2).into());

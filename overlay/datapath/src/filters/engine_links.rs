@@ -1,27 +1,29 @@
-//! Attaches the policy filter to the veths that Docker gives containers (ADR 53).
+//! Determines the policy filters of the veths that Docker gives containers (ADR 53).
 //!
 //! A veth has one filter per direction for each of its container's networks that has a policy with
 //! `interfaces: all`.
 
 use std::path::PathBuf;
 
-use nix::errno::Errno;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::names;
 
-use super::Filters;
 use super::engine_bridges::{Ports, open_mesh};
+use super::{Filters, position};
+use crate::bpf::attachments::{self, LinkRole, Wanted};
+use crate::bpf::program::Hook;
 use crate::connections::Connections;
 use crate::kernel::connection::Connection;
-use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::error::NetlinkError;
 use crate::kernel::link;
 use crate::kernel::namespace::Namespace;
-use crate::kernel::tc::{self, Attached, Qdisc};
+use crate::kernel::tc::{self, Qdisc};
 use crate::programs::policy::{EngineBridge, EnginePorts, PolicyFilter, SPEC};
 
 /// The number of no network. With this class id, the program drops every packet.
 const CLOSED: u16 = 0;
+static HOOK: Hook = Hook::new(LinkRole::Engine, tc::POLICY, "policy");
 
 /// The endpoints of the Docker Engine.
 #[derive(Debug)]
@@ -176,13 +178,13 @@ impl Filters {
         if let Some(filter) = self.program_mut::<PolicyFilter>() {
             filter.tables.set_engine_ports(bridge, &wanted, &peers)?;
         }
-        let mut outcome = Ok(());
+        let mut slots = Vec::new();
         for port in changed {
             let numbers = numbers.remove(&port.index).unwrap_or_default();
-            let done = self.set_filters((bridge, connection), port.index, &numbers).await;
-            outcome = outcome.and(done.tolerate(&[Errno::ENODEV]));
+            slots.extend(self.wanted_slots((bridge, connection), port.index, &numbers).await?);
         }
-        outcome
+        let outcomes = attachments::reconcile(connection, slots, Qdisc::Clsact).await?;
+        outcomes.into_iter().try_for_each(|(_, done)| done)
     }
 
     /// Drops the entries of deleted veths, and of containers that need no filter. A network whose
@@ -201,39 +203,31 @@ impl Filters {
         all
     }
 
-    /// Gives a veth the filters of exactly these networks.
-    async fn set_filters(
+    /// Lists the slots of a veth that needs the filters of exactly these networks.
+    async fn wanted_slots(
         &self,
         (bridge, connection): (EngineBridge, &mut Connection),
         link: u32,
         numbers: &[u16],
-    ) -> Result<(), NetlinkError> {
-        let hook = &SPEC.hooks[0];
+    ) -> Result<Vec<Wanted<'_>>, NetlinkError> {
+        let (mut slots, entry) = (Vec::new(), self.lifecycle(&SPEC).entry(&HOOK));
         for to_container in [true, false] {
-            let slot = |number| tc::engine_policy(to_container, number);
-            let mut present = tc::programs_beside(connection, link, slot(0)).await?;
+            let slot = |handle| tc::engine_policy(to_container, handle);
+            let wanted = |handle, filter| {
+                let (program, slot) = (position(&SPEC), slot(handle));
+                Wanted { program, is_required: true, link, hook: &HOOK, slot, filter }
+            };
+            let mut surplus = tc::programs_beside(connection, link, slot(0)).await?;
             for &number in numbers {
                 let (handle, class) = match number {
                     CLOSED => (u16::MAX, CLOSED),
                     number => (number, bridge.class(to_container, number)),
                 };
-                let found = present.remove(&handle);
-                let Some(entry) = self.lifecycle(&SPEC).entry(hook) else { continue };
-                if found == Some(Attached { id: entry.id, class }) {
-                    continue;
-                }
-                if tc::ensure_qdisc(connection, link, Qdisc::Clsact).await? != Qdisc::Clsact {
-                    let doing =
-                        format!("add `clsact` to link {link}, which has an `ingress` qdisc");
-                    return Err(NetlinkError::io(doing, Errno::EEXIST));
-                }
-                let program = tc::Program { name: hook.name, program: &entry.fd, class };
-                tc::attach(connection, link, slot(handle), &program).await?;
+                surplus.remove(&handle);
+                slots.extend(entry.map(|entry| wanted(handle, Some((entry, class)))));
             }
-            for number in present.into_keys() {
-                tc::detach(connection, link, slot(number)).await?;
-            }
+            slots.extend(surplus.into_keys().map(|handle| wanted(handle, None)));
         }
-        Ok(())
+        Ok(slots)
     }
 }
