@@ -5,6 +5,7 @@ mod announce;
 mod bed;
 mod dns_redirect;
 mod egress;
+mod engine_links;
 mod entries;
 mod equivalence;
 mod fast_path;

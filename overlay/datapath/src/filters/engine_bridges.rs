@@ -1,7 +1,7 @@
 //! Finds the veths that connect containers to Docker's own bridges.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use weft_collections::SortedMap;
 use weft_policy::Via;
@@ -61,9 +61,10 @@ pub(super) async fn open_mesh(
         return Ok(Some((namespace.path().to_owned(), Connection::open(&namespace).await?)));
     }
     let entries = fs::read_dir(directory)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
         .map_err(|error| NetlinkError::io("list Docker's network namespaces", error))?;
     // An overlay's namespace is named `EPOCH-ID`, and a container's only has an id.
-    for entry in entries.flatten().filter(|it| it.file_name().to_string_lossy().contains('-')) {
+    for entry in entries.iter().filter(|it| it.file_name().to_string_lossy().contains('-')) {
         let Some(namespace) = open(&entry.path())? else { continue };
         let mut connection = Connection::open(&namespace).await?;
         let ports = Ports::list(&mut connection, EngineBridge::Mesh).await?;

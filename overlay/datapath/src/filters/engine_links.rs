@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use nix::errno::Errno;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::names;
@@ -34,7 +35,7 @@ pub struct EngineSandboxes<'a> {
     /// remove them. Each has the MAC address of the endpoint that has left.
     pub closed: Vec<(Mac, &'a str)>,
     /// Opens a sandbox, if it exists yet.
-    pub open: fn(&str) -> Option<Namespace>,
+    pub open: fn(&str) -> Result<Option<Namespace>, NetlinkError>,
 }
 
 /// The sandboxes that need filters, by network number and the container's MAC address there.
@@ -82,6 +83,10 @@ impl Filters {
         sandboxes: &EngineSandboxes<'_>,
         trigger: Trigger,
     ) {
+        // The previous agent's filters would all look surplus. The programs report this failure.
+        if self.inherit(sockets).await.is_err() {
+            return;
+        }
         let Some(tables) = &self.desired.policies else { return };
         let mut networks = SortedMap::new();
         for (namespace, (id, _)) in tables.iter().filter(|(name, _)| self.covers_all(name)) {
@@ -127,7 +132,9 @@ impl Filters {
         covered: &Covered,
         sandboxes: &EngineSandboxes<'_>,
     ) -> Result<(), NetlinkError> {
-        let any = sandboxes.endpoints.iter().find_map(|(.., key)| (sandboxes.open)(key));
+        let opened =
+            || sandboxes.endpoints.iter().filter_map(|it| (sandboxes.open)(it.2).transpose());
+        let any = opened().find(Result::is_ok).or_else(|| opened().next()).transpose()?;
         let known = self.engine_links.mesh.clone();
         let sibling = any.as_ref().map(Namespace::path).or(known.as_deref());
         let Some(directory) = sibling.and_then(|path| path.parent()) else { return Ok(()) };
@@ -155,14 +162,23 @@ impl Filters {
         let before = filter.map(|it| it.tables.engine_ports(bridge)).unwrap_or_default();
         let mut wanted = self.still_wanted(before.clone(), &ports, covered);
         let found: SortedSet<_> = wanted.iter().map(|((number, _), mac)| (*number, *mac)).collect();
+        let mut opened = Ok(());
         for (&(number, mac), key) in covered.iter().filter(|(it, _)| !found.contains(it)) {
-            let applies =
-                !ports.0.is_empty() && (number != CLOSED || bridge == EngineBridge::Gateway);
-            let Some(sandbox) = (sandboxes.open)(key).filter(|_| applies) else {
+            if ports.0.is_empty() || number == CLOSED && bridge == EngineBridge::Mesh {
                 continue;
-            };
-            let own = ports.to(connection, &sandbox).await?;
-            wanted.extend(own.iter().map(|port| ((number, port.index), mac)));
+            }
+            match (sandboxes.open)(key) {
+                Ok(Some(sandbox)) => {
+                    let own = ports.to(connection, &sandbox).await?;
+                    wanted.extend(own.iter().map(|port| ((number, port.index), mac)));
+                }
+                Ok(None) => {}
+                Err(error) => opened = Err(error),
+            }
+        }
+        // Any veth may lead into a sandbox that was not opened, so this pass only adds filters.
+        if opened.is_err() {
+            wanted = before.clone().into_iter().chain(wanted).collect();
         }
         let mut changed: SortedSet<_> = states.difference(&seen).map(|state| state.0).collect();
         let keys = before.keys().chain(wanted.keys());
@@ -172,8 +188,12 @@ impl Filters {
         wanted.keys().for_each(|(number, index)| numbers.entry(*index).or_default().push(*number));
         let mut peers = SortedMap::new();
         for port in changed.iter().filter(|it| it.carrier && numbers.contains_key(&it.index)) {
-            let mac = link::peer_of(connection, port).await.ok().and_then(|peer| peer.mac);
-            peers.extend(mac.map(|mac| (port.index, mac)));
+            match link::peer_of(connection, port).await {
+                Err(error) if error.lost_responses() || error.is(Errno::ENOMEM) => {
+                    return Err(error);
+                }
+                peer => peers.extend(peer.ok().and_then(|it| it.mac).map(|mac| (port.index, mac))),
+            }
         }
         if let Some(filter) = self.program_mut::<PolicyFilter>() {
             filter.tables.set_engine_ports(bridge, &wanted, &peers)?;
@@ -183,8 +203,9 @@ impl Filters {
             let numbers = numbers.remove(&port.index).unwrap_or_default();
             slots.extend(self.wanted_slots((bridge, connection), port.index, &numbers).await?);
         }
+        slots.retain(|slot| slot.filter.is_some() || opened.is_ok());
         let outcomes = attachments::reconcile(connection, slots, Qdisc::Clsact).await?;
-        outcomes.into_iter().try_for_each(|(_, done)| done)
+        opened.and(outcomes.into_iter().try_for_each(|(_, done)| done))
     }
 
     /// Drops the entries of deleted veths, and of containers that need no filter. A network whose

@@ -36,7 +36,7 @@ impl OverlayTask {
         let endpoints = joined.map(|(id, it)| (it.network, *id, it.sandbox_key.as_str())).collect();
         self.departures.retain(|_, it| it.since.elapsed() < CLOSED_MAX);
         let closed = self.departures.values().map(|it| (it.mac, it.sandbox_key.as_str())).collect();
-        let sandboxes = EngineSandboxes { endpoints, closed, open: weft_agent_dns::namespace };
+        let sandboxes = EngineSandboxes { endpoints, closed, open: weft_agent_dns::open_namespace };
         self.executor.sync_engine_links(&sandboxes, trigger).await;
         if !self.executor.filters().follows_engine_links() {
             self.link_events = None;
