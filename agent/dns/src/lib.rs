@@ -100,7 +100,7 @@ pub use namespaces::open_namespace;
 
 /// Opens a sandbox's namespace, which a containerised agent may see at another path.
 pub fn namespace(sandbox: &str) -> Option<Namespace> {
-    namespaces::open(sandbox)
+    open_namespace(sandbox).ok().flatten()
 }
 
 /// Resolves a name with Docker's embedded DNS server in a container's network namespace. An unknown
@@ -109,14 +109,15 @@ pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
     let odd = || io::Error::other(format!("cannot resolve `{name}` with the engine's DNS server"));
     let query = weft_names::ask(0, name).ok_or_else(odd)?;
     let gone = || io::Error::from(io::ErrorKind::NotFound);
-    let namespace = Arc::new(namespaces::open(sandbox).ok_or_else(gone)?);
+    let namespace = Arc::new(open_namespace(sandbox).map_err(io::Error::other)?.ok_or_else(gone)?);
     sockets::ask(&namespace, &query).await
 }
 
 /// Returns whether Docker's embedded DNS server accepts connections in a container's network
-/// namespace, which shows that the Docker Engine is running.
+/// namespace, which shows that the Docker Engine is running. False does not show that the engine
+/// is stopped, because the check itself can fail.
 pub async fn engine_listens(sandbox: String) -> bool {
-    let Some(namespace) = namespaces::open(&sandbox) else { return false };
+    let Ok(Some(namespace)) = open_namespace(&sandbox) else { return false };
     sockets::connect(&Arc::new(namespace)).await.is_ok()
 }
 

@@ -1,6 +1,7 @@
 //! Opens the network namespaces of sandboxes.
 
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
@@ -13,14 +14,20 @@ const HOST_ROOTS: [&str; 2] = ["", "/host"];
 
 /// Returns whether a namespace is the host's own.
 pub(super) fn is_host_namespace(namespace: &Namespace) -> bool {
-    Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
+    is_file_of(namespace, Path::new("/proc/thread-self/ns/net"))
 }
 
-/// Returns whether a sandbox's path still refers to `namespace`, which [`open`] returned for it.
+/// Returns whether a sandbox's path may still refer to `namespace`, which was opened for it.
 pub(super) fn is_at(namespace: &Namespace, path: &str) -> bool {
+    let is_same = |there: Namespace| there.inode() == namespace.inode();
     // The first check suffices for an unchanged sandbox, and takes only one system call.
-    std::fs::metadata(namespace.path()).is_ok_and(|there| there.ino() == namespace.inode())
-        || open(path).is_some_and(|there| there.inode() == namespace.inode())
+    is_file_of(namespace, namespace.path())
+        || open_namespace(path).map_or(true, |there| there.is_some_and(is_same))
+}
+
+/// This needs no descriptor.
+fn is_file_of(namespace: &Namespace, file: &Path) -> bool {
+    file.metadata().is_ok_and(|there| there.ino() == namespace.inode())
 }
 
 /// Opens a sandbox's network namespace, given its path on the host. An agent that runs in a
@@ -39,8 +46,4 @@ pub fn open_namespace(path: &str) -> Result<Option<Namespace>, NetlinkError> {
         }
     }
     Ok(None)
-}
-
-pub(super) fn open(path: &str) -> Option<Namespace> {
-    open_namespace(path).ok().flatten()
 }

@@ -14,7 +14,7 @@ use weft_datapath::kernel::link;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Sandbox, Upstream};
 
-use super::namespaces::{is_at, is_host_namespace, open};
+use super::namespaces::{is_at, is_host_namespace, open_namespace};
 use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
@@ -86,15 +86,21 @@ pub(super) async fn run(
 ) {
     let begun = Instant::now();
     while !ends.is_cancelled() {
-        let namespace = match place.behind {
-            Upstream::Engine | Upstream::Swarm => wait_for_namespace(&place.path, begun).await,
-            Upstream::Host => match open(&place.path).filter(|one| !is_host_namespace(one)) {
-                Some(namespace) => namespace,
-                None => return drop(events.send(SandboxEvent::Gone(place.path)).await),
-            },
+        let has_engine = place.behind != Upstream::Host;
+        let served = match open_namespace(&place.path) {
+            Ok(Some(namespace)) if has_engine || !is_host_namespace(&namespace) => {
+                serve(&place, Arc::new(namespace), shared.clone(), &events, ends.clone()).await
+            }
+            // Docker Engines before version 28 create the namespace only after they have called
+            // the network driver's `Join`. Poll quickly at first, then back off.
+            Ok(_) if has_engine => {
+                sleep((begun.elapsed() / 128).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
+                continue;
+            }
+            Ok(_) => return drop(events.send(SandboxEvent::Gone(place.path)).await),
+            Err(error) => Err(error.into()),
         };
-        let served = serve(&place, Arc::new(namespace), shared.clone(), &events, ends.clone());
-        if let Err(error) = served.await {
+        if let Err(error) = served {
             report(&events, &place, Some(format!("{error:#}")), None).await;
             sleep(RETRY_DELAY).await;
         }
@@ -110,18 +116,6 @@ async fn report(
     let report = Report { sandbox: place.path.clone(), error, services, queries: None };
     // A send error is ignored, because the channel closes only when the process exits.
     drop(events.send(SandboxEvent::Settled(report)).await);
-}
-
-/// Waits until the namespace exists. Docker Engines before version 28 create it only after they
-/// have called the network driver's `Join`.
-async fn wait_for_namespace(path: &str, begun: Instant) -> Namespace {
-    loop {
-        if let Some(namespace) = open(path) {
-            return namespace;
-        }
-        // Poll quickly at first, then back off.
-        sleep((begun.elapsed() / 128).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
-    }
 }
 
 async fn serve(

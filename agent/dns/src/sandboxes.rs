@@ -13,7 +13,7 @@ use weft_collections::SortedMap;
 use weft_names::Update;
 
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
-use super::{Report, Shared, host, namespaces, resolv_conf, services};
+use super::{Report, Shared, host, open_namespace, resolv_conf, services};
 
 /// Capacity of the queue of events from the sandbox tasks to the main task. Senders wait when the
 /// queue is full.
@@ -142,9 +142,9 @@ impl Sandboxes {
         self.all.keys().all(|path| self.settled.contains(path))
     }
 
-    /// Returns whether any sandbox's namespace still exists.
+    /// Returns whether any sandbox's namespace may still exist.
     pub(super) fn is_any_there(&self) -> bool {
-        self.all.keys().any(|path| namespaces::open(path).is_some())
+        self.all.keys().any(|path| !matches!(open_namespace(path), Ok(None)))
     }
 
     /// Stops accepting queries. Outstanding ones are still answered.

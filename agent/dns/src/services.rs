@@ -11,7 +11,8 @@ use weft_datapath::firewall::services::Services;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
 
-use super::{Shared, namespaces};
+use super::Shared;
+use super::namespaces::{is_host_namespace, open_namespace};
 
 /// How long backend changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
@@ -148,12 +149,22 @@ impl Balancer {
 
 /// Maximum number of polls for the sandbox's previous task to exit.
 const EXIT_POLLS_MAX: usize = 200;
+/// Maximum number of attempts to remove a detached namespace's rules.
+const CLEAR_ATTEMPTS_MAX: usize = 12;
 
 /// Removes the rules from a detached namespace, if it still exists and no other sandbox uses it.
 pub(super) async fn clear(shared: Arc<Shared>, path: String) {
-    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_host_namespace(one))
-    else {
-        return;
+    for _ in 0..CLEAR_ATTEMPTS_MAX {
+        if try_clear(&shared, &path).await.is_ok() {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn try_clear(shared: &Shared, path: &str) -> Result<(), NetlinkError> {
+    let Some(namespace) = open_namespace(path)?.filter(|one| !is_host_namespace(one)) else {
+        return Ok(());
     };
     // Wait for the detached sandbox's task to exit. If the namespace is still served after the
     // wait, another sandbox uses it, so keep the rules.
@@ -161,16 +172,11 @@ pub(super) async fn clear(shared: Arc<Shared>, path: String) {
     while shared.places().contains_key(&namespace.inode()) {
         polls += 1;
         if polls > EXIT_POLLS_MAX {
-            return;
+            return Ok(());
         }
         sleep(BATCH_DELAY).await;
     }
-    let clear = async {
-        let mut services = Services::open(&namespace).await?;
-        services.remove().await
-    };
-    // An error is ignored: the namespace may be being deleted, which also removes its rules.
-    let _ = clear.await;
+    Services::open(&namespace).await?.remove().await
 }
 
 #[cfg(test)]

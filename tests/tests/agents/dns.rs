@@ -1,5 +1,7 @@
 //! DNS without an engine: search order, internal networks, forwarding and the wire format.
 
+mod resolver;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
