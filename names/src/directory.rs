@@ -344,6 +344,23 @@ impl Directory {
         crate::ask(0, &name)
     }
 
+    /// Returns the name in `query` if the engine's `response` has only virtual IPs of published
+    /// Swarm services, although no published service has that name.
+    #[doc(hidden)]
+    pub fn unpublished_alias(&self, query: &[u8], response: &[u8], view: &View) -> Option<String> {
+        let (swarm, addresses) = (&self.zone.swarm, crate::addresses(response)?);
+        let networks = || view.networks.iter().filter_map(|one| Some((one.id?, one)));
+        let is_virtual = |ip: &IpAddr| networks().any(|(id, _)| swarm.has_virtual_ip(id, *ip));
+        if addresses.is_empty() || !addresses.iter().all(is_virtual) {
+            return None;
+        }
+        let name = asked_name(query)?.to_ascii_lowercase();
+        let is_published = networks().any(|(id, network)| {
+            network.unqualified(&name).into_iter().chain([&*name]).any(|it| swarm.has_name(id, it))
+        });
+        (!is_published).then_some(name)
+    }
+
     /// Whether the name in `query` is known to belong to a container in a non-Weft network.
     #[doc(hidden)]
     pub fn is_for_engine(&self, query: &[u8], view: &View) -> bool {

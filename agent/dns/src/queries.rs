@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use weft_datapath::kernel::namespace::Namespace;
-use weft_names::{Directory, Inspection, Transport, View};
+use weft_names::{Directory, Inspection, TASKS, Transport, View};
 
 use super::egress::passes;
 use super::socket_pool::{Route, SocketPool};
@@ -184,25 +184,35 @@ impl Queries {
     /// because a starting engine serves DNS to its restarted containers long before it serves its
     /// API.
     async fn engine_precedes(&self, query: &[u8]) -> bool {
-        let probe = async {
-            let inode = self.namespace.inode();
-            let (probe, later) = self.shared.view(inode, |all, view| all.probe(query, view))??;
-            let socket = self.has_engine.then(|| self.pool.connect_to_engine())?.ok()?;
-            let address = *engine_lookup::lookup(&socket, &probe).await.ok()?.first()?;
-            Some(!later.iter().any(|subnet| subnet.contains(address)))
-        };
-        timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
+        let probe = self.shared.view(self.namespace.inode(), |all, view| all.probe(query, view));
+        let Some((probe, later)) = probe.flatten() else { return false };
+        let found = self.engine_records(Some(probe)).await.unwrap_or_default();
+        found.first().is_some_and(|address| !later.iter().any(|subnet| subnet.contains(*address)))
     }
 
     /// Returns whether the engine has a record for the query that `build` returns.
     async fn engine_knows(&self, query: &[u8], build: BuildProbe) -> bool {
-        let probe = async {
-            let inode = self.namespace.inode();
-            let probe = self.shared.view(inode, |all, view| build(all, query, view))??;
-            let socket = self.has_engine.then(|| self.pool.connect_to_engine())?.ok()?;
-            engine_lookup::lookup(&socket, &probe).await.ok()?.pop()
-        };
-        matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Some(_)))
+        let probe = self.shared.view(self.namespace.inode(), |all, view| build(all, query, view));
+        self.engine_records(probe.flatten()).await.is_some_and(|found| !found.is_empty())
+    }
+
+    /// Sends a query that the engine cannot forward. `None` if there is no query or no response.
+    async fn engine_records(&self, probe: Option<Vec<u8>>) -> Option<Vec<IpAddr>> {
+        let probe = probe.filter(|_| self.has_engine)?;
+        let socket = self.pool.connect_to_engine().ok()?;
+        timeout(PROBE_TIMEOUT, engine_lookup::lookup(&socket, &probe)).await.ok()?.ok()
+    }
+
+    /// Returns whether the engine has answered with its record of a removed alias (ADR 52).
+    async fn is_removed_alias(&self, query: &[u8], response: &[u8]) -> bool {
+        let inode = self.namespace.inode();
+        let name =
+            self.shared.view(inode, |all, view| all.unpublished_alias(query, response, view));
+        let Some(name) = name.flatten() else { return false };
+        let [own, tasks] = ["", TASKS].map(|prefix| weft_names::ask(0, &format!("{prefix}{name}")));
+        // An external name can have a virtual IP too, and a new alias has tasks.
+        self.engine_records(own).await.is_some_and(|found| !found.is_empty())
+            && self.engine_records(tasks).await.is_some_and(|found| found.is_empty())
     }
 
     async fn forward_to_engine(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -214,7 +224,15 @@ impl Queries {
         {
             return Some(response);
         }
-        self.ask_engine(query, transport).await.ok()
+        let response = self.ask_engine(query, transport).await.ok()?;
+        if !self.is_removed_alias(query, &response).await {
+            return Some(response);
+        }
+        // The alias may have hidden an external name, which the engine would not forward.
+        let uses_host = |_: &Directory, view: &View| !view.is_internal && !view.has_own_servers;
+        let uses_host = self.shared.view(self.namespace.inode(), uses_host)?;
+        let servers = if uses_host { name_servers::of_engine() } else { Vec::new() };
+        self.forward(&servers, query, transport).await
     }
 
     async fn ask_engine(&self, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {

@@ -70,6 +70,17 @@ impl Swarm {
         self.services.values().cloned().collect()
     }
 
+    /// Whether a published service has this lower-case name or alias.
+    pub(crate) fn has_name(&self, network: NetworkId, name: &str) -> bool {
+        let key = (network, name.to_owned());
+        self.services.contains_key(&key) || self.by_alias.contains_key(&key)
+    }
+
+    pub(crate) fn has_virtual_ip(&self, network: NetworkId, address: IpAddr) -> bool {
+        let services = self.services.values().filter(|service| service.network == network);
+        services.filter_map(|service| service.addresses.as_ref()).any(|all| all.contains(&address))
+    }
+
     /// Whether an endpoint belongs to a task that is starting or stopping, which has no names.
     pub(super) fn hides(&self, network: NetworkId, endpoint: EndpointId) -> bool {
         self.readiness.get(&(network, endpoint)) == Some(&false)

@@ -67,7 +67,8 @@ impl Server {
         })
     }
 
-    pub(super) fn poll<S: AsFd + Send + 'static>(
+    /// Calls `serve` on a thread until the server is dropped. It returns false if it was idle.
+    pub fn poll<S: AsFd + Send + 'static>(
         socket: S,
         serve: impl Fn(&S) -> bool + Send + 'static,
     ) -> Self {

@@ -1,18 +1,24 @@
 //! The resolver process without an agent. The test sends the updates and reads the reports.
 
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::Stdio;
 
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Packet, RCODE, ResourceRecord};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use weft_api::NetworkId;
-use weft_names::{Sandbox, Update, Upstream, View, ViewNetwork};
+use weft_names::{Sandbox, SwarmRecord, Update, Upstream, View, ViewNetwork};
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::{Connection, Namespace, link};
-use weft_tests::testbed::{PATIENCE, weft_binary};
+use weft_tests::testbed::lookup::SERVER;
+use weft_tests::testbed::{PATIENCE, Server, weft_binary};
+
+use super::lookup;
 
 const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
@@ -97,4 +103,61 @@ async fn a_container_that_is_added_during_a_descriptor_shortage_is_served_afterw
     assert!(resolver.next_error().await.unwrap().contains("Too many open files"));
     resolver.limit_descriptors(1024).await;
     assert_eq!(resolver.next_error().await, None);
+}
+
+/// Imitates the engine's DNS server, given names and the last octets of their addresses. Names in
+/// `.test` come from its upstream server, which Weft's own queries do not reach.
+fn engine(container: &Namespace, records: &'static [(&str, u8)]) -> Server {
+    let socket = run_in(container, || UdpSocket::bind(SERVER));
+    let socket = socket.expect("the namespace").expect("a free port");
+    socket.set_nonblocking(true).expect("a socket option");
+    Server::poll(socket, move |socket| {
+        let mut query = [0; 512];
+        let Ok((_, client)) = socket.recv_from(&mut query) else { return false };
+        // Only Weft's own queries have an authority record. Parse the question alone.
+        let is_forwardable = query[9] == 0;
+        query[8..12].fill(0);
+        let mut reply = Packet::parse(&query).expect("a query").into_reply();
+        let name = reply.questions[0].qname.clone();
+        let found = records.iter().filter(|(known, _)| {
+            *known == name.to_string() && (is_forwardable || !known.ends_with(".test"))
+        });
+        reply.answers.extend(found.map(|(_, last)| {
+            let data = RData::A(Ipv4Addr::new(10, 0, 0, *last).into());
+            ResourceRecord::new(name.clone(), CLASS::IN, 600, data)
+        }));
+        socket.send_to(&reply.build_bytes_vec().expect("a reply"), client).is_ok()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_alias_does_not_resolve_although_the_engine_still_has_it() {
+    const RECORDS: &[(&str, u8)] = &[
+        ("removed", 2),
+        ("removed.blue", 2),
+        ("web", 2),
+        ("current.blue", 2),
+        ("new", 2),
+        ("tasks.new", 9),
+        ("external.test", 2),
+        ("unpublished", 3),
+        ("shared", 2),
+        ("shared", 3),
+    ];
+    let mut resolver = Resolver::start().await;
+    let _engine = engine(&resolver.container, RECORDS);
+    let (name, aliases) = ("web".to_owned(), vec!["current".to_owned()]);
+    let addresses = Some(vec![IpAddr::from([10, 0, 0, 2])]);
+    let web = SwarmRecord { network: BLUE, name, aliases, addresses };
+    resolver.send(Update::SwarmServices(vec![web])).await;
+    resolver.add_container(Upstream::Engine).await;
+    assert_eq!(resolver.next_error().await, None);
+    for (name, last) in RECORDS {
+        let answer = lookup(&resolver.container, name);
+        if name.starts_with("removed") {
+            assert_eq!(answer.code, RCODE::NameError, "{name}");
+        } else {
+            assert!(answer.addresses.contains(&[10, 0, 0, *last].into()), "{name}");
+        }
+    }
 }
