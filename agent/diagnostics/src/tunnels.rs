@@ -17,7 +17,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
@@ -47,13 +47,14 @@ pub struct Tunnels {
     pending: Mutex<SortedMap<u64, oneshot::Sender<Instant>>>,
     /// Why probes cannot be received. `None` while the device is up.
     broken: Mutex<Option<String>>,
+    changed: Notify,
 }
 
 impl Tunnels {
     /// Creates the prober for this address and UDP port, without opening anything.
     pub fn new(local: IpAddr, port: u16) -> Self {
         let broken = Mutex::new(Some("the agent is starting".to_owned()));
-        Self { local, port, pending: Mutex::default(), broken }
+        Self { local, port, pending: Mutex::default(), broken, changed: Notify::new() }
     }
 
     /// Returns the UDP port of the tunnels.
@@ -64,6 +65,18 @@ impl Tunnels {
     /// Returns the reason if this host cannot receive probes.
     pub fn broken(&self) -> Option<String> {
         self.broken.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Waits until this host can receive probes.
+    #[doc(hidden)]
+    pub async fn ready(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if self.broken().is_none() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
@@ -109,6 +122,7 @@ impl Tunnels {
 
     fn note(&self, why: Option<String>) {
         *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        self.changed.notify_waiters();
     }
 
     /// Reads probes until cancelled.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_agent_client::backoff::Backoff;
 use weft_api::{EndpointId, Mac};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
@@ -12,8 +13,7 @@ use weft_planner::access::Access;
 
 use crate::engine_api::Containers;
 
-/// The first retry delay while the engine is still setting up an interface. It doubles on each
-/// retry.
+/// The first retry delay while the engine is still setting up an interface.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How often the routes are rewritten. A container loses them if it sets its interface down.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ pub(super) struct Interface {
 struct Entry {
     interface: Interface,
     due: Instant,
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 #[derive(Debug, Default)]
@@ -96,17 +96,13 @@ impl ReplyRouter {
         }
         for (id, interface) in wanted {
             if self.0.get(&id).is_none_or(|entry| entry.interface != interface) {
-                self.0
-                    .insert(id, Entry { interface, due: Instant::now(), retry_delay: RETRY_DELAY });
+                let backoff = Backoff::new(RETRY_DELAY, REFRESH_INTERVAL);
+                self.0.insert(id, Entry { interface, due: Instant::now(), backoff });
             }
         }
         for entry in self.0.values_mut().filter(|entry| entry.due <= Instant::now()) {
-            let delay = if entry.interface.write().await {
-                REFRESH_INTERVAL
-            } else {
-                entry.retry_delay = (entry.retry_delay * 2).min(REFRESH_INTERVAL);
-                entry.retry_delay / 2
-            };
+            let is_written = entry.interface.write().await;
+            let delay = if is_written { REFRESH_INTERVAL } else { entry.backoff.next_delay() };
             entry.due = Instant::now() + delay;
         }
         let next = self.0.values().map(|entry| entry.due).min()?;
@@ -117,8 +113,10 @@ impl ReplyRouter {
 impl Interface {
     /// Returns whether the routes were written.
     async fn write(&self) -> bool {
-        let Some(namespace) = weft_agent_dns::namespace(&self.sandbox) else { return false };
-        let written = reply_routes::ensure(&namespace, self.mac, &self.routes).await;
+        let written = match weft_agent_dns::open_namespace(&self.sandbox) {
+            Ok(Some(namespace)) => reply_routes::ensure(&namespace, self.mac, &self.routes).await,
+            other => other.map(|_| false),
+        };
         written.unwrap_or_else(|error| {
             tracing::debug!(sandbox = self.sandbox, %error, "cannot set the container's routes \
                  for reply packets");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
 use weft_collections::SortedMap;
@@ -16,7 +16,7 @@ use weft_planner::access::Access;
 use super::reply_routes::{self, ReplyRouter};
 use crate::catalog::CatalogHandle;
 use crate::control::Answer;
-use crate::core::CoreHandle;
+use crate::core::{Core, CoreHandle};
 use crate::dns_state::DnsState;
 use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
@@ -24,8 +24,6 @@ use crate::settings::Settings;
 /// The interval at which the records are applied even without a change notification. It is also the
 /// longest delay before a retry.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval at which an exposing host checks whether any engine still has the network.
-const ATTACHMENT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long after a backend has left its published ports make clients retry. A Swarm stops the next
 /// task as soon as a new one runs, and the two changes can arrive in either order.
 const REPLACEMENT_PERIOD: Duration = Duration::from_secs(5);
@@ -89,6 +87,7 @@ impl AccessSync {
         let mut changed = self.access_changes.subscribe();
         let mut router = ReplyRouter::default();
         loop {
+            let seen = self.core.with_core(|core, _| core.revision()).await.unwrap_or_default();
             // Ignore the error: the data path reports failures in its status, and retries them in
             // its periodic scan.
             drop(self.apply().await);
@@ -100,13 +99,16 @@ impl AccessSync {
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             let expiry = self.state.lock().await.replacements.values().min().copied();
             let delays = retry_after.into_iter().chain(expiry.map(|at| at - Instant::now()));
-            let delay = delays.fold(POLL_INTERVAL, Duration::min).max(BATCH_DELAY);
+            // Exposures can depend on the peers' attachments, which change without an event.
+            let follows = self.core.with_node(|node, _| access::waiting::follows_attachments(node));
+            let follows = follows.await.unwrap_or(false);
             tokio::select! {
-                _ = changed.changed() => sleep(BATCH_DELAY).await,
-                Ok(()) = catalog.changed() => sleep(BATCH_DELAY).await,
-                () = self.follow_attachments() => {}
-                () = sleep(delay) => {}
+                _ = changed.changed() => {}
+                Ok(()) = catalog.changed() => {}
+                Ok(()) = self.core.changed_since(seen), if follows => {}
+                () = sleep(delays.fold(POLL_INTERVAL, Duration::min)) => {}
             }
+            sleep(BATCH_DELAY).await;
             changed.mark_unchanged();
             catalog.mark_unchanged();
         }
@@ -116,14 +118,9 @@ impl AccessSync {
     /// it forwards traffic into. At start-up, call this before orphaned devices are removed.
     pub(crate) async fn apply_and_wait(&self) -> Answer<()> {
         self.apply().await?;
-        let created = async {
-            while self.core.with_endpoints(|all| all.awaits_driver()).await? {
-                sleep(BATCH_DELAY).await;
-            }
-            Ok(())
-        };
-        let late = || Err(ControlError::unavailable("the network's devices are not ready yet"));
-        timeout(DRIVER_TIMEOUT, created).await.unwrap_or_else(|_| late())
+        let is_ready = |core: &Core| core.node().is_none_or(|it| !it.endpoints().awaits_driver());
+        let late = || ControlError::unavailable("the network's devices are not ready yet");
+        self.core.wait_until_core(DRIVER_TIMEOUT, is_ready).await?.then_some(()).ok_or_else(late)
     }
 
     /// Like [`Self::apply_and_wait`], and fails unless this host then forwards into the network.
@@ -144,33 +141,13 @@ impl AccessSync {
         })
     }
 
-    /// Returns when a peer's engine has started or ended one of this host's exposures.
-    async fn follow_attachments(&self) {
-        let follows = self.core.with_node(|node, _| access::waiting::follows_attachments(node));
-        if !follows.await.unwrap_or(false) {
-            return std::future::pending().await;
-        }
-        loop {
-            sleep(ATTACHMENT_INTERVAL).await;
-            if self.reconcile_exposures().await {
-                return;
-            }
-        }
-    }
-
-    /// Returns whether a record has changed.
-    async fn reconcile_exposures(&self) -> bool {
-        let address = self.address_behind_nat();
-        let reconcile = move |node: &mut _, now| access::waiting::reconcile(node, address, now);
-        self.core.with_node(reconcile).await.unwrap_or(Ok(false)).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot update this host's exposed networks");
-            false
-        })
-    }
-
     async fn apply(&self) -> Answer<()> {
         let mut state = self.state.lock().await;
-        self.reconcile_exposures().await;
+        let address = self.address_behind_nat();
+        let reconcile = move |node: &mut _, now| access::waiting::reconcile(node, address, now);
+        if let Ok(Err(error)) = self.core.with_node(reconcile).await {
+            tracing::warn!(%error, "cannot update this host's exposed networks");
+        }
         let desired = self.core.with_core(|core, _| core.node().map(access::desired));
         let mut desired = desired.await?.unwrap_or_default();
         state.mark_replacements(&mut desired, Instant::now());

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
 use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ControlError, NetworkCreate, NetworkResource};
@@ -14,11 +13,11 @@ use super::Handlers;
 use crate::control::{Answer, Detail, NetworkRef};
 
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(40);
-/// The time for the removal of a container or of a Swarm service to reach this node.
+/// The time for the removal of a container or of a Swarm service to reach this node. Nothing
+/// shows that a removal has begun on another host.
 const REPLICATION_DELAY: Duration = Duration::from_millis(1500);
 /// The time for a label's ports to close, and for all nodes to detach from the network.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Handlers {
     /// Validates and completes a request if it has `--docker`.
@@ -48,20 +47,17 @@ impl Handlers {
     /// been removed. Fails if containers or Swarm services remain.
     pub(super) async fn await_unused(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definitions.resolve(network).await?;
-        let (id, begun) = (network.id, Instant::now());
-        let is_in_use = move |node: &mut Node, _| {
+        let id = network.id;
+        let is_unused = move |node: &Node, _| {
             let (db, exposures) = (node.db(), access::exposures(node));
-            swarm_services::all(node).keys().any(|key| key.0 == id)
-                || db.attached(id).into_iter().any(|host| !exposures.contains_key(&(id, host)))
+            swarm_services::all(node).keys().all(|key| key.0 != id)
+                && db.attached(id).into_iter().all(|host| exposures.contains_key(&(id, host)))
         };
-        while is_provisioned(&network.options)
-            && begun.elapsed() < DETACH_TIMEOUT
-            && self.core.with_node(is_in_use).await?
+        if is_provisioned(&network.options)
+            && !self.core.wait_until(REPLICATION_DELAY, is_unused).await?
         {
-            if begun.elapsed() > REPLICATION_DELAY {
-                self.check_no_workloads(&network).await?;
-            }
-            sleep(POLL_INTERVAL).await;
+            self.check_no_workloads(&network).await?;
+            self.core.wait_until(DETACH_TIMEOUT - REPLICATION_DELAY, is_unused).await?;
         }
         Ok(())
     }

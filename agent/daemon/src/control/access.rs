@@ -4,7 +4,7 @@
 //! excludes them if the mode was loosened or the socket was mounted into a container.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,7 +16,6 @@ use weft_agent_client::failure::Failure;
 /// How long to wait for a killed agent's socket to close. A child process that the agent had just
 /// forked keeps copies of all the agent's sockets until the child calls `exec`.
 const STALE_SOCKET_GRACE: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Mode of the control socket.
 const SOCKET_MODE: u32 = 0o660;
 
@@ -152,8 +151,13 @@ fn remove_stale(path: &Path) -> Result<(), BindError> {
     }
     let deadline = Instant::now() + STALE_SOCKET_GRACE;
     loop {
+        let left = deadline.saturating_duration_since(Instant::now());
         match std::os::unix::net::UnixStream::connect(path) {
-            Ok(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            Ok(mut stream) if !left.is_zero() => {
+                // The kernel resets this connection when the listener closes.
+                stream.set_read_timeout(Some(left)).map_err(failed)?;
+                drop(stream.read(&mut [0]));
+            }
             Ok(_) => return Err(BindError::InUse(path.to_owned())),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 return fs::remove_file(path).map_err(failed);

@@ -15,6 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 
 use super::access::{self, BindError, Owner, SocketFile};
 
@@ -92,6 +93,7 @@ where
 {
     let connections = Arc::new(Semaphore::new(bounds.connections));
     let mut serving = JoinSet::new();
+    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
     loop {
         let permit = tokio::select! {
             () = stop.cancelled() => return serving,
@@ -104,6 +106,7 @@ where
         };
         match accepted {
             Ok(connection) => {
+                backoff.reset();
                 if let Some(served) = serve(connection) {
                     serving.spawn(async move {
                         let _permit = permit;
@@ -114,7 +117,7 @@ where
             Err(error) => {
                 // Most likely out of file descriptors. Wait for some to be closed.
                 tracing::warn!(socket, %error, "cannot accept connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                backoff.wait().await;
             }
         }
     }

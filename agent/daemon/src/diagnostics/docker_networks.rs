@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weft_agent_client::docker_networks::{DockerNetwork, EngineState, NodeEngine};
 use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
 use weft_collections::SharedSort;
@@ -22,7 +22,6 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
 const CALL_DURATION: Duration = Duration::from_secs(12);
 const CALLS_MAX: usize = 3;
 const CONCURRENT_NODES: usize = 128;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for the Docker Engines of this node and of its peers.
 #[derive(Debug)]
@@ -89,16 +88,11 @@ impl EngineWaiter {
             return Ok(EngineState::Unavailable("`docker_socket` is not set there".to_owned()));
         };
         let deadline = Instant::now() + CALL_DURATION;
-        let has_arrived = move |node: &mut Node, _| {
+        let has_arrived = move |node: &Node, _| {
             if is_deleted { node.db().is_deleted(id) } else { node.db().definition(id).is_some() }
         };
-        while !self.core.with_node(has_arrived).await? {
-            if Instant::now() >= deadline {
-                return Ok(EngineState::Pending(
-                    "its agent has not received the change".to_owned(),
-                ));
-            }
-            sleep(POLL_INTERVAL).await;
+        if !self.core.wait_until(CALL_DURATION, has_arrived).await? {
+            return Ok(EngineState::Pending("its agent has not received the change".to_owned()));
         }
         Ok(plugin.await_provisioned(&name, deadline - Instant::now()).await)
     }

@@ -9,6 +9,7 @@ mod tunnels;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
+use tokio::sync::Notify;
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
 use weft_collections::SortedMap;
@@ -31,6 +32,8 @@ pub(crate) struct Results {
     networks: Mutex<networks::Gauges>,
     /// The peers whose hosts have stopped answering all probes.
     lost: Mutex<BTreeSet<NodeId>>,
+    /// Signals an update of `tunnels` or `lost`.
+    changed: Notify,
 }
 
 /// Runs the background checks.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
@@ -42,7 +42,6 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 /// How long after its start an agent delays probes until it can receive the replies.
 const START_GRACE: Duration = Duration::from_secs(5);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends and answers tunnel probes.
 #[derive(Debug)]
@@ -163,10 +162,8 @@ impl Prober {
     /// Returns the reason if this node cannot receive probes.
     pub(super) async fn receiver_error(&self) -> Option<String> {
         let uptime = SystemTime::now().duration_since(UNIX_EPOCH + self.started_at);
-        let deadline = Instant::now() + START_GRACE.saturating_sub(uptime.unwrap_or(START_GRACE));
-        while self.tunnels.broken().is_some() && Instant::now() < deadline {
-            sleep(START_POLL_INTERVAL).await;
-        }
+        let grace = START_GRACE.saturating_sub(uptime.unwrap_or(START_GRACE));
+        _ = timeout(grace, self.tunnels.ready()).await;
         self.tunnels.broken()
     }
 

@@ -1,5 +1,6 @@
 //! Serves `GET /metrics` on a TCP address or a Unix socket.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,10 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::MetricsAt;
 use weft_agent_client::failure::Failure;
+use weft_datapath::watch::Changes;
 
 use super::Metrics;
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
@@ -88,11 +91,17 @@ impl MetricsServer {
 }
 
 async fn bind_when_available(at: SocketAddr) -> TcpListener {
+    let mut addresses = Changes::of_addresses().ok();
+    let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
     loop {
-        if let Ok(listener) = TcpListener::bind(at).await {
-            return listener;
+        match (TcpListener::bind(at).await, &mut addresses) {
+            (Ok(listener), _) => return listener,
+            (Err(error), Some(addresses)) if error.kind() == ErrorKind::AddrNotAvailable => {
+                addresses.next().await;
+            }
+            // No event announces that another program has released the port.
+            (Err(_), _) => backoff.wait().await,
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

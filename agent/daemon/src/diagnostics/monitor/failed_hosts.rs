@@ -12,11 +12,13 @@ use weft_agent_diagnostics::host_probe::HostProbe;
 use weft_agent_diagnostics::tunnels::Peer;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_networkdb::MemberState;
+use weft_networkdb::{Member, MemberState};
+use weft_node::Node;
 use weft_planner::FailedHosts;
 
 use super::Monitor;
 use super::tunnels::{Kind, SMALL_BYTES};
+use crate::core::Core;
 use crate::locks::locked;
 
 const ROUND_MIN: Duration = Duration::from_secs(5);
@@ -24,7 +26,6 @@ const ROUND_MIN: Duration = Duration::from_secs(5);
 /// instead of time, because this agent may have been stalled.
 const SILENT_ROUNDS: u32 = 7;
 const CONCURRENT_PROBES_MAX: usize = 64;
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer that does not respond to gossip.
 #[derive(Default)]
@@ -33,15 +34,22 @@ struct Suspect {
     silent_rounds: u32,
 }
 
+const fn is_suspect(member: &Member) -> bool {
+    matches!(member.state, MemberState::Suspect | MemberState::Failed)
+}
+
 impl Monitor {
     pub(crate) async fn monitor_failed_peers(self: Arc<Self>) {
         let mut suspects: SortedMap<NodeId, Suspect> = SortedMap::new();
         loop {
+            if suspects.is_empty() {
+                let exists =
+                    |core: &Core| core.node().is_some_and(|it| it.db().members().any(is_suspect));
+                drop(self.core.wait_until_core(Duration::MAX, exists).await);
+            }
             let pause = sleep(ROUND_MIN);
             let failed = self.core.with_node(|node, _| {
-                let members = node.db().members();
-                let failed = members
-                    .filter(|one| matches!(one.state, MemberState::Suspect | MemberState::Failed));
+                let failed = node.db().members().filter(|one| is_suspect(one));
                 let failed = failed.map(|one| (one.id, one.name.clone(), one.addr));
                 (node.id(), failed.collect::<Vec<_>>())
             });
@@ -57,6 +65,7 @@ impl Monitor {
             suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
             let lost = suspects.iter().filter(|(_, one)| one.silent_rounds >= SILENT_ROUNDS);
             *locked(&self.results.lost) = lost.map(|(id, _)| *id).collect();
+            self.results.changed.notify_one();
             pause.await;
         }
     }
@@ -83,7 +92,16 @@ impl Monitor {
     pub(crate) async fn report_failed_hosts(self: Arc<Self>) {
         let mut reported = FailedHosts::default();
         loop {
-            sleep(REPORT_INTERVAL).await;
+            let lost = reported.lost.clone();
+            let has_returned = move |node: &Node, _| {
+                let mut alive = node.db().members().filter(|one| one.state == MemberState::Alive);
+                alive.any(|one| lost.contains(&one.addr.ip()))
+            };
+            let returned = self.core.wait_until(Duration::MAX, has_returned);
+            tokio::select! {
+                () = self.results.changed.notified() => {}
+                Ok(_) = returned, if !reported.lost.is_empty() => {}
+            }
             let hosts = self.failed_hosts().await;
             if hosts != reported {
                 self.overlay.set_failed_hosts(hosts.clone()).await;

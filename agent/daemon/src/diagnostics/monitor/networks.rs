@@ -45,17 +45,20 @@ impl Monitor {
         let mut conditions = Vec::new();
         loop {
             tokio::time::sleep(pause).await;
+            if !tracker.is_waiting() {
+                drop(self.core.changed_since(version).await);
+            }
             let read = self.core.with_core(move |core, now| {
                 let (node, begun) = (core.node()?, cpu_time());
-                let current = (core.revision(), live_nodes(node));
-                let is_due = node.db().is_ready() && version != Some(current);
+                let current = core.revision();
+                let is_due = node.db().is_ready() && version != current;
                 let all = is_due.then(|| evaluate(node, now)).flatten();
                 Some(all.map(|all| (current, all, cpu_time().saturating_sub(begun))))
             });
             pause = INTERVAL_MIN;
             match read.await.ok().flatten() {
                 Some(Some((current, (now, gauges), took))) => {
-                    (version, conditions) = (Some(current), now);
+                    (version, conditions) = (current, now);
                     *locked(&self.results.networks) = gauges;
                     pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
                 }
@@ -75,10 +78,6 @@ impl Monitor {
 fn is_live(node: &Node, id: NodeId) -> bool {
     let state = node.db().member(id).map(|member| member.state);
     matches!(state, Some(MemberState::Alive | MemberState::Suspect))
-}
-
-fn live_nodes(node: &Node) -> usize {
-    node.db().members().filter(|member| member.state != MemberState::Failed).count()
 }
 
 /// Returns this thread's CPU time. With wall time, one preemption would delay events by a minute.

@@ -190,11 +190,13 @@ impl Monitor {
     /// because a node's failure is already reported as a membership event.
     fn retain_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
         locked(&self.results.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
+        self.results.changed.notify_one();
     }
 
     fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
         let (problem, is_narrow) = (status.problem.clone(), status.is_narrow);
         let before = locked(&self.results.tunnels).insert(key, status);
+        self.results.changed.notify_one();
         // Report a new problem if the tunnel changes between dropping only large packets and
         // dropping all packets.
         let before = before.filter(|before| problem.is_none() || before.is_narrow == is_narrow);

@@ -32,7 +32,8 @@ use crate::control::Answer;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the WireGuard handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Time allowed for an endpoint's table entry to reach the kernel.
+/// Time allowed for an endpoint's table entry to reach the kernel. A trace cannot wait for the
+/// entry itself, whose absence may be the fault.
 pub(super) const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 
 /// This node's information about the source and the destination of a trace.

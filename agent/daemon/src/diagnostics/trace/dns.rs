@@ -18,9 +18,11 @@ use weft_policy::{Port, Protocol};
 use super::Tracer;
 use crate::control::Answer;
 
-/// Time allowed for a new record to reach the container's DNS server.
+/// Time allowed for a new record to reach the container's DNS server. A trace cannot wait for
+/// the record itself, whose absence may be the fault.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
-/// Time allowed for the resolver process to report the flow of a query that it has answered.
+/// Time allowed for the resolver process to report the flow of a query that it has answered. It
+/// does not announce whether a report follows.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 
 impl Tracer {
