@@ -139,21 +139,22 @@ impl Surveys {
         let (mut result, mut macs, mut hidden) = (Inspection::default(), Vec::new(), None);
         let started_s = (crate::enforcer::now_ms() / 1000).saturating_sub(STARTUP_S);
         for (endpoint, key, own_macs, since_s) in found.await? {
-            if let Some(namespace) = weft_agent_dns::namespace(&key) {
-                result.containers.push(Container {
-                    endpoint,
-                    namespace,
-                    interfaces: SortedMap::new(),
-                });
-                macs.push(own_macs);
-            } else if endpoint.engine.is_some() && since_s.is_some_and(|it| it < started_s) {
-                hidden = Some(format!("cannot open the network namespace `{key}`"));
+            match weft_agent_dns::open_namespace(&key) {
+                Ok(Some(namespace)) => {
+                    let interfaces = SortedMap::new();
+                    result.containers.push(Container { endpoint, namespace, interfaces });
+                    macs.push(own_macs);
+                }
+                Ok(None)
+                    if endpoint.engine.is_none() || since_s.is_none_or(|it| it >= started_s) => {}
+                Ok(None) => hidden = Some(format!("cannot open the network namespace `{key}`")),
+                Err(error) => result.error = Some(error.to_string()),
             }
         }
         let of_engine = result.containers.iter().filter(|it| it.endpoint.engine.is_some());
         let of_engine = Vec::from_iter(of_engine.map(|it| &it.namespace));
         // If other namespaces are visible, that container has exited.
-        result.error = hidden.filter(|_| of_engine.is_empty());
+        result.error = result.error.take().or(hidden.filter(|_| of_engine.is_empty()));
         let engine = engine_interfaces(&of_engine).await.unwrap_or_else(|error| {
             result.error = Some(error.to_string());
             SortedMap::new()
