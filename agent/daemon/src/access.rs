@@ -86,6 +86,15 @@ impl HostAccess {
         Ok(Locality { prefer_local: self.peers.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
     }
 
+    pub(crate) async fn set_locality(
+        &self,
+        network: NetworkRef,
+        service: String,
+        new: Locality,
+    ) -> Answer<Locality> {
+        self.services.set_locality(&network, &service, new).await.map(|()| new)
+    }
+
     async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
         let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
         self.core

@@ -7,7 +7,7 @@ mod routes;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use axum::{Extension, Router};
+use axum::Router;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
@@ -114,8 +114,9 @@ type Detached<T> = BoxFuture<'static, Answer<T>>;
 #[async_trait]
 impl<S: HandlerSource> ControlApi for S {
     fn routes(&self) -> Router<Context> {
-        let more = if S::HAS_BACKGROUND_TASKS { routes::data_path() } else { Router::new() };
-        routes::cluster().merge(more).layer(Extension(self.handlers()))
+        let api = self.handlers();
+        let more = if S::HAS_BACKGROUND_TASKS { routes::data_path(&api) } else { Router::new() };
+        routes::cluster(&api).merge(more)
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {

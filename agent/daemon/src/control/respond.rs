@@ -3,10 +3,13 @@
 use std::future::Future;
 
 use axum::Json;
-use axum::http::StatusCode;
+use axum::body::{Body, Bytes};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::stream;
 use serde::Serialize;
-use weft_api::control::{ControlError, ErrorKind};
+use tokio::sync::mpsc;
+use weft_api::control::{ControlError, ErrorKind, WatchLine};
 
 use crate::control::Answer;
 use crate::control::server::Context;
@@ -44,7 +47,7 @@ impl IntoResponse for Refusal {
 pub type Reply = Result<Response, Refusal>;
 
 /// Runs an operation with the operation timeout.
-pub(crate) async fn bounded<T>(
+async fn bounded<T>(
     context: &Context,
     operation: impl Future<Output = Answer<T>>,
 ) -> Result<T, Refusal> {
@@ -80,4 +83,29 @@ pub(crate) async fn created<T: Serialize>(
 /// Responds with 204.
 pub(crate) async fn done(context: &Context, operation: impl Future<Output = Answer<()>>) -> Reply {
     bounded(context, operation).await.map(|()| StatusCode::NO_CONTENT.into_response())
+}
+
+/// Streams lines as they arrive, until the channel closes or the agent stops.
+pub(crate) async fn streamed<T: Serialize + Send + 'static>(
+    context: &Context,
+    operation: impl Future<Output = Answer<mpsc::Receiver<WatchLine<T>>>>,
+) -> Reply {
+    let lines = bounded(context, operation).await?;
+    let body = stream::unfold(Some((lines, context.stop.clone())), |state| async move {
+        let (mut lines, stop) = state?;
+        let line = tokio::select! {
+            biased;
+            () = stop.cancelled() => Some(WatchLine::Error(
+                ControlError::unavailable("the agent is stopping")
+                    .with_hint("restart the watch once the agent is running again"),
+            )),
+            line = lines.recv() => line,
+        }?;
+        let is_last = matches!(line, WatchLine::Error(_));
+        let mut json = serde_json::to_vec(&line).ok()?;
+        json.push(b'\n');
+        let chunk = Ok::<_, std::convert::Infallible>(Bytes::from(json));
+        Some((chunk, (!is_last).then_some((lines, stop))))
+    });
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(body)).into_response())
 }

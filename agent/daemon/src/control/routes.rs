@@ -1,99 +1,188 @@
-//! The control API's routes. Each handler makes one call.
+//! The control API's routes. Each route makes one call.
 
-mod attachment;
-mod cluster;
-mod endpoint;
-mod event;
 pub(crate) mod methods;
-mod network;
-mod service;
-pub(crate) mod table;
 
-use axum::Extension;
-use axum::Router;
+use std::sync::Arc;
+
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
-use weft_api::control::ControlError;
+use axum::{Extension, Router};
+use serde::Deserialize;
+use weft_api::control::{
+    AttachmentKey, AttachmentRef, ControlError, ListFilter, NetworkCreateQuery,
+};
 
-use crate::control::extract::BodyBytes;
-use crate::control::respond::Refusal;
-use crate::control::server::Context;
-use crate::control::starting::{Started, gate};
-use methods::{delete, get, post, put};
+use self::methods::routes;
+use super::extract::{Body, BodyBytes, NoParams, PathParams as Path, QueryParams as Query};
+use super::starting::{Started, gate};
+use super::{Context, ControlApi, Detail, HeldByEngine, NetworkRef, Refusal};
 
 /// Body size limit of a CNI GC request. It equals the CNI plugin's limit for its own input.
 const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
 
+/// The query parameters of `/attachments` and `/attachments/status`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AttachmentQuery {
+    #[serde(default)]
+    network: Option<String>,
+}
+
+/// The query parameters of a request for one attachment.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ConfigurationQuery {
+    #[serde(default)]
+    configuration: String,
+}
+
+fn named(path: (String, String, String), query: ConfigurationQuery) -> AttachmentRef {
+    let (network, container_id, ifname) = path;
+    let ConfigurationQuery { configuration } = query;
+    AttachmentRef { network, configuration, key: AttachmentKey { container_id, ifname } }
+}
+
+/// The query parameters of `/endpoints`: libnetwork's filters and the network.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EndpointQuery {
+    #[serde(default)]
+    network: Option<NetworkRef>,
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default, rename = "partial-id")]
+    partial_id: Option<String>,
+}
+
+/// The query parameters of a request that inspects one network.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InspectQuery {
+    #[serde(default)]
+    verbose: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct RemoveQuery {
+    force: bool,
+}
+
 /// Returns the routes for an authorized client.
-pub(crate) fn open(context: Context, started: Started) -> Router {
-    context
-        .api
-        .routes()
-        .route("/cluster/init", post(cluster::init))
-        .route("/cluster/join", post(cluster::join))
-        .route("/cluster/leave", post(cluster::leave))
-        .route("/cluster/forget", post(cluster::forget))
-        .route("/cluster/evict", post(cluster::evict))
-        .route("/cluster/keys", get(cluster::keys).merge(post(cluster::rotate_key)))
-        .route("/cluster/keys/{key}", delete(cluster::retire_key))
-        .route("/cluster/token", get(cluster::token))
-        .route("/members", get(cluster::members))
-        .route("/members/{member}/ping", post(cluster::ping))
-        .route("/trace", post(cluster::trace))
-        .route("/traffic", get(cluster::traffic))
-        .route("/status", get(cluster::status))
-        .route("/doctor", get(cluster::doctor))
-        .route("/ipam", get(cluster::ipam))
-        .route("/networks", get(network::list).merge(post(network::create)))
-        .route("/networks/{network}", get(network::inspect).merge(delete(network::remove)))
-        .route("/networks/{network}/overlaps", get(network::overlaps))
-        .route(
-            "/networks/{network}/endpoints",
-            get(endpoint::list_in).merge(post(endpoint::create)),
-        )
-        .route(
-            "/networks/{network}/endpoints/{endpoint}",
-            get(endpoint::inspect_in).merge(delete(endpoint::remove)),
-        )
-        .route(
-            "/networks/{network}/endpoints/{endpoint}/sandboxes",
-            post(endpoint::join).merge(delete(endpoint::leave)),
-        )
-        .route(
-            "/networks/{network}/endpoints/{endpoint}/sandboxes/{sandbox}",
-            delete(endpoint::leave_one),
-        )
-        .route("/containers", get(endpoint::containers))
-        .route("/events", get(event::list))
-        .route("/events/follow", get(event::follow))
-        .route("/services", get(service::list).merge(post(service::create)))
-        .route("/networks/{network}/services/{service}", delete(service::remove))
-        .route("/endpoints", get(endpoint::list))
-        .route("/endpoints/{endpoint}", get(endpoint::inspect))
-        .route("/attach", post(endpoint::attach))
-        .route("/detach", post(endpoint::detach))
-        .route("/attachments", get(attachment::list).merge(post(attachment::add)))
-        .route(
-            "/attachments/{network}/{container}/{ifname}",
-            get(attachment::inspect).merge(delete(attachment::remove)),
-        )
-        .route("/attachments/named", post(attachment::add_named))
-        .route("/attachments/published", post(attachment::add_published))
-        .route("/attachments/network", post(attachment::ensure_network))
-        .route("/attachments/gc", post(attachment::collect).layer(Extension(GC_BYTES)))
-        .route("/attachments/status", get(attachment::status))
-        .route("/networks/{network}/tables", get(table::tables))
-        .route("/networks/{network}/tables/{table}", get(table::entries).merge(post(table::create)))
-        .route(
-            "/networks/{network}/tables/{table}/{key}",
-            get(table::entry).merge(put(table::update)).delete(table::remove),
-        )
-        .route("/networks/{network}/watch", get(table::watch))
+pub(crate) fn open(api: Arc<dyn ControlApi>, context: Context, started: Started) -> Router {
+    api.routes()
+        .merge(cluster(&api))
+        .merge(networks(&api))
+        .merge(attachments(&api))
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
         .layer(from_fn_with_state(started, gate))
         .with_state(context)
+}
+
+fn cluster(api: &Arc<dyn ControlApi>) -> Router<Context> {
+    routes! { api;
+        POST "/cluster/init" (Body(body)) => created(api.init(body));
+        POST "/cluster/join" (Body(body)) => created(api.join(body));
+        POST "/cluster/leave" (Body(body)) => done(api.leave(body));
+        POST "/cluster/forget" (Body(body)) => found(api.forget(body));
+        POST "/cluster/evict" (Body(body)) => found(api.evict(body));
+        GET "/cluster/keys" (Query(NoParams {})) => found(api.keys());
+        POST "/cluster/keys" (Body(body)) => found(api.rotate_key(body));
+        DELETE "/cluster/keys/{key}" (Path(key), Query(query)) => done(api.retire_key(key, query));
+        GET "/cluster/token" (Query(NoParams {})) => found(api.token());
+        GET "/members" (Query(NoParams {})) => found(api.members());
+        POST "/members/{member}/ping" (Path(member), Body(body)) => found(api.ping(member, body));
+        POST "/trace" (Body(body)) => found(api.trace(body));
+        GET "/traffic" () => found(api.traffic());
+        GET "/status" (Query(NoParams {})) => found(api.status());
+        GET "/doctor" (Query(NoParams {})) => found(api.doctor());
+        GET "/ipam" (Query(NoParams {})) => found(api.ipam());
+        GET "/containers" (Query(query)) => found(api.containers(query));
+        GET "/events" (Query(query)) => found(api.events(query));
+        GET "/events/follow" (Query(query)) => streamed(api.follow_events(query));
+    }
+}
+
+fn networks(api: &Arc<dyn ControlApi>) -> Router<Context> {
+    routes! { api;
+        GET "/networks" (Query(filter)) => found(api.networks(filter));
+        POST "/networks" (Query(NetworkCreateQuery { force, .. }), Body(body)) => created(
+            if force { api.create_overlapping_network(body) } else { api.create_network(body) }
+        );
+        GET "/networks/{network}" (Path(network), Query(InspectQuery { verbose }))
+            => found(api.network(network, if verbose { Detail::Verbose } else { Detail::Plain }));
+        DELETE "/networks/{network}" (Path(network), Query(RemoveQuery { force })) => done({
+            let held = if force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
+            api.delete_network(network, held)
+        });
+        GET "/networks/{network}/overlaps" (Path(network)) => found(api.network_overlaps(network));
+
+        GET "/networks/{network}/endpoints" (Path(network), Query(filter))
+            => found(api.endpoints(Some(network), filter));
+        POST "/networks/{network}/endpoints" (Path(network), Body(body))
+            => created(api.create_endpoint(network, body));
+        GET "/networks/{network}/endpoints/{endpoint}" (Path((network, id)), Query(NoParams {}))
+            => found(api.endpoint(Some(network), id));
+        DELETE "/networks/{network}/endpoints/{endpoint}" (Path((network, id)), Query(NoParams {}))
+            => done(api.delete_endpoint(network, id));
+        POST "/networks/{network}/endpoints/{endpoint}/sandboxes" (Path((network, id)), Body(body))
+            => created(api.join_sandbox(network, id, body));
+        DELETE "/networks/{network}/endpoints/{endpoint}/sandboxes"
+            (Path((network, id)), Body(NoParams {})) => done(api.leave_sandbox(network, id, None));
+        DELETE "/networks/{network}/endpoints/{endpoint}/sandboxes/{sandbox}"
+            (Path((network, id, sandbox)), Body(NoParams {}))
+            => done(api.leave_sandbox(network, id, Some(sandbox)));
+        GET "/endpoints" (Query(EndpointQuery { network, name, partial_id }))
+            => found(api.endpoints(network, ListFilter { name, partial_id }));
+        GET "/endpoints/{endpoint}" (Path(id), Query(NoParams {})) => found(api.endpoint(None, id));
+        POST "/attach" (Body(body)) => created(api.attach(body));
+        POST "/detach" (Body(body)) => done(api.detach(body));
+
+        GET "/services" (Query(query)) => found(api.services(query));
+        POST "/services" (Body(body)) => created(api.create_service(body));
+        DELETE "/networks/{network}/services/{service}" (Path((network, service)))
+            => done(api.delete_service(network, service));
+
+        GET "/networks/{network}/tables" (Path(network), Query(NoParams {}))
+            => found(api.tables(network));
+        GET "/networks/{network}/tables/{table}" (Path((network, table)), Query(NoParams {}))
+            => found(api.entries(network, table));
+        POST "/networks/{network}/tables/{table}" (Path((network, table)), Body(body))
+            => created(api.create_entry(network, table, body));
+        GET "/networks/{network}/tables/{table}/{key}"
+            (Path((network, table, key)), Query(NoParams {}))
+            => found(api.entry(network, table, key));
+        PUT "/networks/{network}/tables/{table}/{key}" (Path((network, table, key)), Body(body))
+            => found(api.update_entry(network, table, key, body));
+        DELETE "/networks/{network}/tables/{table}/{key}"
+            (Path((network, table, key)), Query(NoParams {}))
+            => done(api.delete_entry(network, table, key));
+        GET "/networks/{network}/watch" (Path(network), Query(query))
+            => streamed(api.watch(network, query));
+    }
+}
+
+/// The endpoints of CNI containers. Networks are selected by name only, because runtimes know no
+/// other identifier.
+fn attachments(api: &Arc<dyn ControlApi>) -> Router<Context> {
+    let gc = routes! { api;
+        POST "/attachments/gc" (Body(body)) => found(api.collect_attachments(body));
+    };
+    gc.layer(Extension(GC_BYTES)).merge(routes! { api;
+        GET "/attachments" (Query(AttachmentQuery { network })) => found(api.attachments(network));
+        POST "/attachments" (Body(body)) => created(api.add_attachment(body));
+        GET "/attachments/{network}/{container}/{ifname}" (Path(path), Query(query))
+            => found(api.attachment(named(path, query)));
+        DELETE "/attachments/{network}/{container}/{ifname}" (Path(path), Query(query))
+            => done(api.delete_attachment(named(path, query)));
+        POST "/attachments/named" (Body(body)) => created(api.add_named_attachment(body));
+        POST "/attachments/published" (Body(body)) => created(api.add_published_attachment(body));
+        POST "/attachments/network" (Body(body)) => found(api.ensure_network(body));
+        GET "/attachments/status" (Query(AttachmentQuery { network }))
+            => found(api.attachment_status(network));
+    })
 }
 
 /// Returns a router that rejects every request, for an unauthorized client.

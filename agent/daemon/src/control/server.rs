@@ -47,9 +47,8 @@ impl Default for ServerLimits {
 
 /// State shared by all handlers.
 #[doc(hidden)]
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Context {
-    pub(crate) api: Arc<dyn ControlApi>,
     pub(crate) limits: ServerLimits,
     pub(crate) stop: CancellationToken,
 }
@@ -82,7 +81,7 @@ impl Server {
     ) {
         info!(socket = %self.listening.path().display(), "control socket open");
         let (owner, limits) = (self.listening.owner(), self.limits);
-        let open = routes::open(Context { api, limits, stop: stop.clone() }, started);
+        let open = routes::open(api, Context { limits, stop: stop.clone() }, started);
         let bounds = Bounds { connections: limits.connections, drain: limits.drain };
         let each_stop = stop.clone();
         let each = move |stream| {

@@ -1,7 +1,7 @@
-//! Routes one HTTP method to a handler, like the functions of `axum::routing`.
+//! Builds a router from a table of routes.
 //!
-//! Those functions compile several layers of services for each handler. These convert all handlers
-//! to one type first.
+//! The functions of `axum::routing` compile several layers of services for each handler, so this
+//! module converts all handlers to one type first.
 
 use std::sync::Arc;
 
@@ -26,23 +26,28 @@ impl Handler<(), Context> for AnyHandler {
     }
 }
 
-fn route<T>(method: MethodFilter, handler: impl Handler<T, Context>) -> MethodRouter<Context> {
+pub(crate) fn route<T>(
+    method: MethodFilter,
+    handler: impl Handler<T, Context>,
+) -> MethodRouter<Context> {
     let call = move |request, context| Box::pin(handler.clone().call(request, context)) as _;
     on(method, AnyHandler(Arc::new(call)))
 }
 
-pub(crate) fn get<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
-    route(MethodFilter::GET, handler)
+/// Builds a router from rows of the form `METHOD "path" (extractors) => response(call);`.
+///
+/// `response` is a function of [`respond`](crate::control::respond). Each row's `call` owns a clone
+/// of the variable `$api`.
+macro_rules! routes {
+    ($api:ident; $($verb:ident $path:literal ($($input:pat),*) => $reply:ident($call:expr);)*) => {
+        axum::Router::<$crate::control::Context>::new()$(.route($path, {
+            let $api = $api.clone();
+            let handler = move |axum::extract::State(context), $($input),*| async move {
+                let context: $crate::control::Context = context;
+                $crate::control::respond::$reply(&context, $call).await
+            };
+            $crate::control::routes::methods::route(axum::routing::MethodFilter::$verb, handler)
+        }))*
+    };
 }
-
-pub(crate) fn post<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
-    route(MethodFilter::POST, handler)
-}
-
-pub(crate) fn put<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
-    route(MethodFilter::PUT, handler)
-}
-
-pub(crate) fn delete<T>(handler: impl Handler<T, Context>) -> MethodRouter<Context> {
-    route(MethodFilter::DELETE, handler)
-}
+pub(crate) use routes;
