@@ -14,6 +14,9 @@ pub const DOCKER_OPTION: &str = "weft.docker";
 /// The network option with the id of the Swarm that the network was created for. Several Swarms can
 /// share a cluster, and each knows only its own networks.
 pub const SWARM_OPTION: &str = "weft.swarm.id";
+/// The driver option with the Weft network's id. The driver returns the option to the Swarm leader,
+/// which passes it to all nodes.
+pub const CLUSTER_NETWORK_OPTION: &str = "weft.network.id";
 /// Driver option that selects the egress gateway: `engine` (the default) or `weft`.
 pub const GATEWAY_OPTION: &str = "gateway";
 

@@ -4,7 +4,7 @@ pub mod swarm;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -14,13 +14,14 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::sync::Mutex;
 
-use crate::client::{ExchangeError, connect, exchange};
+use crate::client::{ExchangeError, connect};
 use crate::failure::Failure;
 
 /// Maximum response size, enough for several thousand containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The number of idle connections that a pooled client keeps.
+const IDLE_MAX: usize = 4;
 /// The API versions that the Docker suites test, newest first: those of engines 28.5, 26.1 and
 /// 20.10. From 1.52, the engine cannot inspect a Swarm network during the network's allocation.
 const TESTED_VERSIONS: [(u32, u32); 3] = [(1, 51), (1, 45), (1, 41)];
@@ -70,6 +71,30 @@ struct Message {
     message: String,
 }
 
+/// Decides when a pooled client may open a connection.
+pub trait ConnectionGate: std::fmt::Debug + Send + Sync {
+    /// Returns whether a new connection is safe.
+    fn may_connect(&self) -> bool;
+    /// Records that the engine has closed a connection.
+    fn note_loss(&self);
+}
+
+type Connection = SendRequest<Full<Bytes>>;
+/// A request's `Content-Type` and content.
+type Body<'a> = Option<(&'a str, Bytes)>;
+
+#[derive(Debug)]
+struct Pool {
+    gate: Arc<dyn ConnectionGate>,
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl Pool {
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A client of the engine's API socket.
 #[derive(Debug, Clone)]
 pub struct Engine {
@@ -77,28 +102,42 @@ pub struct Engine {
     /// The API version prefix of request paths, such as `/v1.41`. Empty until `connect` has read
     /// the version from the engine.
     version: String,
-    /// The connection that all requests share. If `None`, each request opens its own connection.
-    connection: Option<Arc<Mutex<SendRequest<Full<Bytes>>>>>,
+    /// If `None`, each request opens its own connection.
+    pool: Option<Arc<Pool>>,
 }
 
 impl Engine {
     /// Creates a client without contacting the engine.
     pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), version: String::new(), connection: None }
+        Self { socket: socket.to_owned(), version: String::new(), pool: None }
     }
 
-    /// Creates a client that uses the newest tested API version that the engine offers. If the
-    /// engine offers none of them, the client uses the nearest version.
+    /// Creates a client that reuses its connections, and opens one only if `gate` permits that.
+    pub fn pooled(socket: &Path, gate: Arc<dyn ConnectionGate>) -> Self {
+        Self { pool: Some(Arc::new(Pool { gate, idle: Mutex::default() })), ..Self::new(socket) }
+    }
+
+    /// Drops the idle connections that the engine has closed, without reporting them to the gate.
+    pub fn drop_closed_connections(&self) {
+        self.pool.iter().for_each(|pool| pool.idle().retain(|it| !it.is_closed()));
+    }
+
+    /// Creates a client, and negotiates its API version.
     pub async fn connect(socket: &Path) -> Result<Self, EngineError> {
-        let engine = Self::new(socket);
-        let response = engine.get("/_ping").await?;
+        Self::new(socket).negotiate().await
+    }
+
+    /// Returns a client that uses the newest tested API version that the engine offers. If the
+    /// engine offers none of them, the client uses the nearest version.
+    pub async fn negotiate(&self) -> Result<Self, EngineError> {
+        let (engine, response) = (self.clone(), self.ping().await?);
         let newest = response.headers().get("api-version").and_then(|value| value.to_str().ok());
         let Some(newest) = newest.and_then(parse_version) else { return Ok(engine) };
         let tested = TESTED_VERSIONS.into_iter().find(|tested| *tested <= newest);
         let mut version = tested.unwrap_or(newest);
         // Only `/version` reports the oldest version. Try a ping first, because the engine runs
         // several programs to build that response.
-        if version != newest && engine.with_version(version).get("/_ping").await.is_err() {
+        if version != newest && engine.with_version(version).ping().await.is_err() {
             let offered: Value = engine.with_version(newest).read("/version").await?;
             let oldest = offered["MinAPIVersion"].as_str().and_then(parse_version);
             version = version.max(oldest.unwrap_or(newest));
@@ -110,27 +149,26 @@ impl Engine {
         Self { version: format!("/v{major}.{minor}"), ..self.clone() }
     }
 
-    /// Returns a client that sends all requests over one connection and never reconnects.
-    ///
-    /// With systemd socket activation, a new connection would restart a Docker Engine that is
-    /// stopping. Cancelling a request closes the connection.
-    pub async fn on_one_connection(&self) -> Result<Self, EngineError> {
-        let sender = connect(&self.socket).await.map_err(|error| self.exchange_error(error))?;
-        let engine = Self { connection: Some(Arc::new(Mutex::new(sender))), ..self.clone() };
-        // Send a ping now, because the engine closes a connection that has never had a request.
-        engine.collect(engine.get("/_ping").await?).await?;
-        Ok(engine)
+    /// Checks that the engine responds.
+    pub async fn ping(&self) -> Result<Response<Bytes>, EngineError> {
+        self.request(Method::GET, "/_ping", None).await
     }
 
-    /// Sends a GET request, and returns the response before its body is read.
+    /// Sends a GET request on a connection of its own, and returns before the body is read.
     pub async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
-        self.request(Method::GET, path, None).await
+        let request = self.build(Method::GET, path, None)?;
+        let response = self.open().await?.send_request(request).await;
+        let response = response.map_err(|error| self.bad_response(error))?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        Err(self.refusal(&self.collect(response).await?))
     }
 
     /// Sends a GET request, and decodes the JSON response.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let bytes = self.collect(self.get(path).await?).await?;
-        serde_json::from_slice(&bytes).map_err(|error| self.bad_response(error))
+        let response = self.request(Method::GET, path, None).await?;
+        serde_json::from_slice(response.body()).map_err(|error| self.bad_response(error))
     }
 
     /// Sends a GET request, and decodes the JSON response. Returns `None` if the object does not
@@ -151,8 +189,8 @@ impl Engine {
     /// response has no body.
     pub async fn send(&self, path: &str, json: &Value) -> Result<Value, EngineError> {
         let body = ("application/json", Bytes::from(json.to_string()));
-        let bytes = self.collect(self.request(Method::POST, path, Some(body)).await?).await?;
-        Ok(serde_json::from_slice(&bytes).unwrap_or_default())
+        let response = self.request(Method::POST, path, Some(body)).await?;
+        Ok(serde_json::from_slice(response.body()).unwrap_or_default())
     }
 
     /// Posts a tar archive.
@@ -171,13 +209,65 @@ impl Engine {
         EngineError::Answer { path: self.socket.clone(), reason: reason.to_string() }
     }
 
-    /// Sends a request to the engine. `body` holds the `Content-Type` and the content.
+    /// Sends a request, and reads its response. Only a GET request uses an idle connection, because
+    /// it must be repeated if the engine has closed that connection.
     async fn request(
         &self,
         method: Method,
         path: &str,
-        body: Option<(&str, Bytes)>,
-    ) -> Result<Response<Incoming>, EngineError> {
+        body: Body<'_>,
+    ) -> Result<Response<Bytes>, EngineError> {
+        let (connection, response) = loop {
+            let pool = self.pool.as_ref().filter(|_| method == Method::GET);
+            let idle = pool.and_then(|pool| pool.idle().pop());
+            let is_reused = idle.is_some();
+            let mut connection = match idle {
+                Some(connection) => connection,
+                None => self.open().await?,
+            };
+            let request = self.build(method.clone(), path, body.clone())?;
+            let sent = async {
+                connection.ready().await?;
+                connection.send_request(request).await
+            };
+            match (sent.await, pool.filter(|_| is_reused)) {
+                (Ok(response), _) => break (connection, self.collect(response).await?),
+                (Err(_), Some(pool)) => pool.gate.note_loss(),
+                (Err(error), None) => return Err(self.bad_response(error)),
+            }
+        };
+        let is_last = response.headers().get(header::CONNECTION).is_some_and(|it| it == "close");
+        if let Some(mut idle) = self.pool.as_ref().filter(|_| !is_last).map(|pool| pool.idle()) {
+            idle.push(connection);
+            idle.truncate(IDLE_MAX);
+        }
+        if response.status().is_success() { Ok(response) } else { Err(self.refusal(&response)) }
+    }
+
+    async fn open(&self) -> Result<Connection, EngineError> {
+        let unusable = |source| EngineError::Socket { path: self.socket.clone(), source };
+        if let Some(pool) = &self.pool {
+            if pool.idle().iter().any(Connection::is_closed) {
+                self.drop_closed_connections();
+                pool.gate.note_loss();
+            }
+            if !pool.gate.may_connect() {
+                let reason = "the engine is stopped or stopping";
+                return Err(unusable(io::Error::new(io::ErrorKind::NotConnected, reason)));
+            }
+        }
+        connect(&self.socket).await.map_err(|error| match error {
+            ExchangeError::Socket(source) => unusable(source),
+            ExchangeError::Broken(error) => self.bad_response(error),
+        })
+    }
+
+    fn build(
+        &self,
+        method: Method,
+        path: &str,
+        body: Body<'_>,
+    ) -> Result<Request<Full<Bytes>>, EngineError> {
         let request = Request::builder().method(method).uri(format!("{}{path}", self.version));
         let request = request.header(header::HOST, "docker");
         let request = match body {
@@ -186,45 +276,24 @@ impl Engine {
             }
             None => request.body(Full::default()),
         };
-        let request = request.map_err(|error| self.bad_response(error))?;
-        let response = match &self.connection {
-            None => exchange(&self.socket, request).await,
-            Some(sender) => {
-                let mut sender = sender.lock().await;
-                let sent = async {
-                    sender.ready().await?;
-                    sender.send_request(request).await
-                };
-                sent.await.map_err(ExchangeError::Broken)
-            }
-        };
-        let response = response.map_err(|error| self.exchange_error(error))?;
+        request.map_err(|error| self.bad_response(error))
+    }
+
+    fn refusal(&self, response: &Response<Bytes>) -> EngineError {
         let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        if status == StatusCode::NOT_FOUND {
-            return Err(EngineError::Absent { path: self.socket.clone() });
-        }
-        let body = self.collect(response).await.unwrap_or_default();
-        Err(self.bad_response(match serde_json::from_slice(&body) {
-            Ok(Message { message }) => format!("status {status}: {message}"),
-            Err(_) => format!("status {status}"),
-        }))
-    }
-
-    fn exchange_error(&self, error: ExchangeError) -> EngineError {
-        match error {
-            ExchangeError::Socket(source) => {
-                EngineError::Socket { path: self.socket.clone(), source }
+        match serde_json::from_slice(response.body()) {
+            _ if status == StatusCode::NOT_FOUND => {
+                EngineError::Absent { path: self.socket.clone() }
             }
-            ExchangeError::Broken(error) => self.bad_response(error),
+            Ok(Message { message }) => self.bad_response(format!("status {status}: {message}")),
+            Err(_) => self.bad_response(format!("status {status}")),
         }
     }
 
-    async fn collect(&self, response: Response<Incoming>) -> Result<Bytes, EngineError> {
-        let read = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        Ok(read.map_err(|error| self.bad_response(error))?.to_bytes())
+    async fn collect(&self, response: Response<Incoming>) -> Result<Response<Bytes>, EngineError> {
+        let (head, body) = response.into_parts();
+        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        Ok(Response::from_parts(head, read.map_err(|error| self.bad_response(error))?.to_bytes()))
     }
 }
 

@@ -24,7 +24,7 @@ use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::discovery::Services;
-use crate::dns_state::DnsState;
+use crate::engine_api::EngineState;
 use crate::journal::Journal;
 use crate::peer_calls::{NODES_LISTED_MAX, PeerCalls, Timeouts, combine};
 use crate::settings::Settings;
@@ -41,7 +41,7 @@ pub(crate) struct HostAccess {
     pub(crate) settings: Arc<Settings>,
     pub(crate) journal: Journal,
     pub(crate) access_changes: watch::Sender<()>,
-    pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) services: Arc<Services>,
     pub(crate) peers: Arc<PeerCalls>,

@@ -110,33 +110,23 @@ impl Addresses {
         Ok(next_s)
     }
 
-    /// Releases unused address reservations when they expire, until `stop`. Runs only on nodes
-    /// without the Docker plugin. On other nodes, the plugin's garbage collection does this.
-    pub(crate) async fn expire_until(&self, stop: tokio_util::sync::CancellationToken) {
+    /// Releases address reservations when they have been unused for `unused_s_max` seconds.
+    pub(crate) async fn expire(&self, unused_s_max: u64) {
         loop {
-            let pause = match self.expire_reservations(LINGERING_S_MAX, LINGERING_S_MAX).await {
+            let pause = match self.expire_reservations(unused_s_max, LINGERING_S_MAX).await {
                 Ok(left) => left.map_or(Duration::MAX, |left_s| Duration::from_secs(left_s.max(1))),
                 Err(error) => {
                     tracing::debug!(%error, "cannot release unused addresses");
                     EXPIRY_RETRY
                 }
             };
-            let due = tokio::time::timeout(pause, self.gc_due());
-            if stop.run_until_cancelled(due).await.is_none() {
-                return;
-            }
+            _ = tokio::time::timeout(pause, self.gc_due.notified()).await;
         }
     }
 
-    /// Wakes the task that waits in [`Self::gc_due`].
+    /// Wakes [`Self::expire`].
     pub(crate) fn wake_gc(&self) {
         self.gc_due.notify_one();
-    }
-
-    /// Waits until Docker's garbage collection may have new work: an address was reserved, a
-    /// sandbox disappeared, or a network was deleted.
-    pub(crate) async fn gc_due(&self) {
-        self.gc_due.notified().await;
     }
 
     /// Reserves a subnet from the default pools that overlaps neither `avoid` nor any member's

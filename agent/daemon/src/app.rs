@@ -29,7 +29,7 @@ use weft_ipam::{BlockPool, ClusterPools};
 use weft_planner::{Host, Planner};
 
 use crate::access::{HostAccess, LabelPublisher};
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, LINGERING_S_MAX};
 use crate::api::Handlers;
 use crate::capacities;
 use crate::catalog::CatalogHandle;
@@ -402,13 +402,14 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
         core: controller.core.clone(),
         settings: controller.settings.clone(),
         dns: controller.dns.clone(),
+        engine: controller.engine.clone(),
         catalog: catalog.clone(),
         enforcer: controller.enforcer.clone(),
         balancer: balancing.progress(),
     };
     let health = HealthChecker::new(
         controller.core.clone(),
-        controller.dns.clone(),
+        controller.engine.clone(),
         controller.endpoints.clone(),
     );
     tasks.essential("load balancer", |_| balancing.run(catalog));
@@ -428,7 +429,7 @@ async fn start_docker(
     let Some((server, plugin)) = docker else {
         // The Docker plugin is disabled, but addresses that it reserved in an earlier run still
         // have to expire.
-        let expire = |this: Arc<Addresses>, stop| async move { this.expire_until(stop).await };
+        let expire = |this: Arc<Addresses>, _| async move { this.expire(LINGERING_S_MAX).await };
         tasks.background.supervise("address expiry", &controller.addresses, expire);
         return None;
     };
@@ -438,17 +439,14 @@ async fn start_docker(
             "cannot restore the Docker plugin's records; starting without them"
         );
     }
-    // Without seeds, the node joins through the Swarm's managers. An idle engine makes no call.
-    let needs_managers = matches!(start_up, StartUp::Join { seeds, .. } if seeds.is_empty())
-        && !controller.core.is_member().await;
-    if needs_managers || plugin.may_have_missed_restarts().await {
-        plugin.connect_unless_stopped();
-    }
-    let discovered = plugin.discovered();
-    tasks.background.supervise("Docker garbage collection", &plugin, Plugin::collect_garbage);
-    tasks.background.supervise("Docker names", &plugin, Plugin::follow_names);
-    tasks.background.once("Swarm network", |stop| plugin.clone().await_swarm_network(stop));
-    tasks.background.supervise("Docker networks", &plugin, Plugin::provision_networks);
+    // Without seeds, the node joins through the Swarm's managers.
+    let through_swarm = matches!(start_up, StartUp::Join { seeds, .. } if seeds.is_empty());
+    let (discovered, docker, background) =
+        (plugin.discovered(), &plugin.background, &mut tasks.background);
+    background.supervise("Docker engine", docker, move |this, _| this.follow_engine(through_swarm));
+    background.supervise("Docker reconciler", docker, |this, _| this.reconciler.clone().run());
+    background.supervise("Docker networks", docker, |this, _| this.provisioner.clone().run());
+    background.supervise("Docker garbage collection", docker, |this, _| this.collect_garbage());
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => {

@@ -49,9 +49,19 @@ impl Plugin {
         controller.new_plugin(config)
     }
 
+    /// Tracks the engine's containers and Swarm until `stop`.
+    pub async fn follow_names(self: Arc<Self>, stop: CancellationToken) {
+        let tasks = self.background.clone();
+        let both =
+            async { tokio::join!(tasks.reconciler.clone().run(), tasks.follow_engine(false)) };
+        stop.run_until_cancelled(both).await;
+    }
+
     /// Collects garbage until `stop`. An unresponsive member does not delay local collection.
     pub async fn run_chores(self: Arc<Self>, stop: CancellationToken) {
-        self.collect_garbage(stop).await;
+        let tasks = self.background.clone();
+        let both = async { tokio::join!(tasks.reconciler.clone().run(), tasks.collect_garbage()) };
+        stop.run_until_cancelled(both).await;
     }
 }
 

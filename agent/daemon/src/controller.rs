@@ -19,15 +19,17 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::diagnostics::{
-    Doctor, EngineWaiter, Events, Listings, Metrics, Monitor, Prober, Tracer, TrafficMeter,
+    Doctor, EngineWaiter, Events, HostPaths, Listings, Metrics, Monitor, Prober, Tracer,
+    TrafficMeter,
 };
 use crate::discovery::Services;
 use crate::dispatch::EventRouter;
 use crate::dns_state::DnsState;
-use crate::docker::Plugin;
+use crate::docker::{Handles, Plugin};
 use crate::endpoints::Endpoints;
 use crate::enforcer::Enforcer;
 use crate::engine::{EngineEndpoints, Holds};
+use crate::engine_api::EngineState;
 use crate::host::{HostRouting, Uplink, WireGuard};
 use crate::journal::Journal;
 use crate::locks::ResourceLocks;
@@ -61,6 +63,7 @@ pub struct Controller {
     /// their records, of members, of endpoints or of container labels.
     pub(crate) access_changes: watch::Sender<()>,
     pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) third_party: Arc<ThirdParty>,
     pub(crate) definitions: Arc<Definitions>,
@@ -97,11 +100,12 @@ impl Controller {
         let calls = Arc::new(Calls::default());
         let access_changes = watch::Sender::default();
         let dns = Arc::new(DnsState::default());
+        let engine = EngineState::default();
         let enforcer = Arc::new(Enforcer::new(
             core.clone(),
             overlay.clone(),
             journal.clone(),
-            dns.clone(),
+            engine.clone(),
             &settings.run_dir,
         ));
         let third_party = Arc::new(ThirdParty::new(core.clone(), registry.clone(), tasks.clone()));
@@ -147,7 +151,7 @@ impl Controller {
         let engine_endpoints = Arc::new(EngineEndpoints::new(
             core.clone(),
             journal.clone(),
-            dns.clone(),
+            engine.clone(),
             enforcer.clone(),
         ));
         let holds =
@@ -181,6 +185,7 @@ impl Controller {
             journal: journal.clone(),
             access_changes: access_changes.clone(),
             dns: dns.clone(),
+            engine: engine.clone(),
             enforcer: enforcer.clone(),
             third_party: third_party.clone(),
             subscriptions: subscriptions.clone(),
@@ -210,6 +215,7 @@ impl Controller {
             calls,
             access_changes,
             dns,
+            engine,
             enforcer,
             third_party,
             definitions,
@@ -246,22 +252,22 @@ impl Controller {
     }
 
     pub(crate) fn new_plugin(&self, config: &config::Docker) -> Arc<Plugin> {
-        Plugin::with_handles(
-            self.core.clone(),
-            self.journal.clone(),
-            self.tasks.clone(),
-            self.calls.clone(),
-            self.access_changes.clone(),
-            self.dns.clone(),
-            self.definitions.clone(),
-            self.addresses.clone(),
-            self.routing.clone(),
-            self.networks.clone(),
-            self.endpoints.clone(),
-            self.engine_endpoints.clone(),
-            self.holds.clone(),
-            config,
-        )
+        let handles = Handles {
+            core: self.core.clone(),
+            journal: self.journal.clone(),
+            tasks: self.tasks.clone(),
+            calls: self.calls.clone(),
+            access_changes: self.access_changes.clone(),
+            dns: self.dns.clone(),
+            definitions: self.definitions.clone(),
+            addresses: self.addresses.clone(),
+            routing: self.routing.clone(),
+            networks: self.networks.clone(),
+            engine_endpoints: self.engine_endpoints.clone(),
+            holds: self.holds.clone(),
+            engine_state: self.engine.clone(),
+        };
+        Plugin::with_handles(handles, config)
     }
 
     /// Creates the components that serve the control API and the requests of peers.
@@ -319,11 +325,13 @@ impl Controller {
             prober: prober.clone(),
             results: Default::default(),
         });
+        let engine = docker.as_ref().map(|plugin| plugin.engine.clone());
         let doctor = Arc::new(Doctor {
             core: self.core.clone(),
             settings: self.settings.clone(),
             overlay: self.overlay.clone(),
             dns: self.dns.clone(),
+            engine: self.engine.clone(),
             definitions: self.definitions.clone(),
             uplink: self.uplink.clone(),
             wireguard: self.wireguard.clone(),
@@ -336,7 +344,7 @@ impl Controller {
             monitor: monitor.clone(),
             surveys: surveys.clone(),
             failures: self.failures.clone(),
-            host_paths: Default::default(),
+            host_paths: Arc::new(HostPaths::new(engine.clone())),
             stalls: Default::default(),
         });
         let tracer = Arc::new(Tracer {
@@ -355,6 +363,7 @@ impl Controller {
             surveys: surveys.clone(),
             host_paths: doctor.host_paths.clone(),
             watches: Default::default(),
+            engine,
         });
         let metrics = Arc::new(Metrics {
             core: self.core.clone(),
@@ -371,7 +380,7 @@ impl Controller {
             core: self.core.clone(),
             settings: self.settings.clone(),
             overlay: self.overlay.clone(),
-            dns: self.dns.clone(),
+            engine: self.engine.clone(),
             access_changes: self.access_changes.clone(),
             state: Default::default(),
         });
@@ -380,7 +389,7 @@ impl Controller {
             settings: self.settings.clone(),
             journal: self.journal.clone(),
             access_changes: self.access_changes.clone(),
-            dns: self.dns.clone(),
+            engine: self.engine.clone(),
             definitions: self.definitions.clone(),
             services: self.services.clone(),
             peers: peers.clone(),

@@ -18,8 +18,8 @@ mod tunnels;
 
 pub(crate) use directory::Listings;
 pub(crate) use docker_networks::EngineWaiter;
-pub(crate) use doctor::Doctor;
 pub use doctor::kernel;
+pub(crate) use doctor::{Doctor, HostPaths};
 pub(crate) use events::Events;
 pub(crate) use metrics::{Metrics, server::MetricsServer};
 pub(crate) use monitor::Monitor;

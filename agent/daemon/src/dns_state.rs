@@ -2,15 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weft_agent_dns::Report;
-use weft_collections::SortedMap;
-
-use crate::engine_api::Containers;
 
 /// How long attaching a container waits for the DNS server. After this time, the attachment
 /// succeeds without DNS.
@@ -25,11 +22,6 @@ const STUCK_REPORT_PERIOD: Duration = Duration::from_secs(300);
 pub(crate) struct DnsState {
     /// Notified when endpoints join or leave, or when the engine reports new names.
     pub(crate) changed: Notify,
-    /// Notified when the engine sends a signal to a container.
-    pub(crate) signalled: Notify,
-    /// On a Swarm manager, the `weft.*` labels of the services without a Weft network, by name.
-    pub(crate) unattached_services: watch::Sender<SortedMap<String, BTreeMap<String, String>>>,
-    containers: RwLock<Containers>,
     /// The DNS status of each sandbox.
     statuses: watch::Sender<SandboxStatuses>,
     /// The last resolver's exit reason, until a new resolver starts.
@@ -44,16 +36,6 @@ pub(crate) struct DnsState {
 pub(crate) type SandboxStatuses = BTreeMap<String, Option<String>>;
 
 impl DnsState {
-    /// Locks the engine's container names for reading. Never hold the guard across an await.
-    pub(crate) fn containers(&self) -> RwLockReadGuard<'_, Containers> {
-        self.containers.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the engine's container names for writing.
-    pub(crate) fn containers_mut(&self) -> RwLockWriteGuard<'_, Containers> {
-        self.containers.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits briefly until the DNS resolver process has reported whether it can serve the sandbox.
     pub(crate) async fn wait_until_served(&self, sandbox: &str) {
         let mut statuses = self.statuses.subscribe();

@@ -4,54 +4,47 @@
 //! the design:
 //!
 //! - It retries calls, so every call is idempotent and is persisted before the response.
-//! - It holds locks during calls, so a separate task (`names`) reads from the engine's API. Only a
-//!   Swarm leader's calls read the Swarm's objects, with a timeout.
+//! - It holds locks during calls, so the calls do not wait for its API, which `engine_api` follows.
+//!   Only a Swarm leader's calls read the Swarm's objects, with a timeout.
 //! - Its requests carry little context. An address's purpose is inferred (`address_purpose`), the
 //!   network is identified by an option or by its subnet (`networks`), and releases carry only a
 //!   pool id (`pool_id`).
 
 mod address_purpose;
+mod deletions;
 mod endpoints;
 mod first_connections;
-mod gc;
 mod ipam;
 mod leader_addresses;
-mod local_driver;
-mod missed_restarts;
 mod names;
 mod network_match;
 mod networks;
 mod pool_id;
 mod pool_retries;
+mod pools;
 mod provisioner;
 mod recent_subnets;
+mod reconciler;
 mod records;
+mod recovery;
 mod refusals;
-mod reservations;
 mod server;
 mod settings;
 mod swarm;
-mod swarm_deletion;
-mod swarm_listing;
-mod swarm_removals;
-mod swarm_repair;
-mod swarm_services;
 mod tasks;
 mod transient;
-mod unpublished_aliases;
-mod vips;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 use weft_agent_client::config;
 use weft_agent_client::docker_names::{SWARM_PLUGIN, is_swarm_network};
-use weft_agent_client::engine::Engine;
+use weft_agent_docker::orphans::Orphans;
+use weft_agent_docker::provisioning::Drivers;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 
@@ -60,21 +53,29 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::definitions::Definitions;
 use crate::dns_state::DnsState;
-use crate::endpoints::Endpoints;
 use crate::engine::{EngineEndpoints, Holds};
+use crate::engine_api::{EngineApi, EngineState};
 use crate::host::HostRouting;
 use crate::journal::Journal;
+use crate::locks::locked;
 use crate::metrics::Calls;
 use crate::networks::Networks;
 use crate::supervisor::RequestTasks;
+use deletions::Deletions;
+use endpoints::EndpointDriver;
+use ipam::IpamDriver;
 use leader_addresses::LeaderAddresses;
+use names::NamePublisher;
 use pool_retries::PoolRetries;
+use pools::Pools;
+use reconciler::Reconciler;
 use records::Records;
+use recovery::Recovery;
 use refusals::Refusals;
 
-pub(crate) use provisioner::admit;
+pub(crate) use provisioner::{Provisioner, admit};
 pub use server::PluginServer;
-pub(crate) use swarm_repair::has_unallocated;
+pub(crate) use tasks::DockerTasks;
 
 /// How long a call waits for a network that was just created on another node.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,123 +85,201 @@ const ID_BYTES_MAX: usize = 128;
 /// One of the engine's drivers: `weft` for local networks, or `weft:latest` for a Swarm's.
 #[derive(Debug)]
 pub struct Plugin {
+    scope: Scope,
+    /// The plugin's name in the engine.
+    name: String,
     core: CoreHandle,
     journal: Journal,
     tasks: RequestTasks,
     calls: Arc<Calls>,
-    pub(crate) access_changes: watch::Sender<()>,
-    dns: Arc<DnsState>,
     definitions: Arc<Definitions>,
-    addresses: Arc<Addresses>,
-    routing: Arc<HostRouting>,
     networks: Arc<Networks>,
-    endpoints: Arc<Endpoints>,
     engine_endpoints: Arc<EngineEndpoints>,
     holds: Arc<Holds>,
-    scope: Scope,
-    /// The plugin's name in the engine.
-    name: String,
-    /// The engine's API socket.
-    engine: PathBuf,
-    /// How long a pool or address may stay reserved without a network or endpoint, in seconds. An
-    /// engine needs far less time to use a reservation, so an older one belongs to an aborted call.
-    unused_s_max: u64,
     state: Arc<State>,
+    ipam: IpamDriver,
+    endpoints: Arc<EndpointDriver>,
+    pools: Arc<Pools>,
+    deletions: Arc<Deletions>,
+    pub(crate) engine: Arc<EngineApi>,
+    pub(crate) provisioner: Arc<Provisioner>,
+    pub(crate) background: Arc<DockerTasks>,
 }
 
-/// The state that both drivers, their connections and the garbage collector share.
+/// The components that the plugin uses.
+#[derive(Debug)]
+pub(crate) struct Handles {
+    pub(crate) core: CoreHandle,
+    pub(crate) journal: Journal,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) calls: Arc<Calls>,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine_state: EngineState,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) engine_endpoints: Arc<EngineEndpoints>,
+    pub(crate) holds: Arc<Holds>,
+}
+
+/// The state that both drivers and the background tasks share. Hold a guard of its locks briefly,
+/// and never across an await.
 #[derive(Debug, Default)]
 struct State {
     records: Mutex<Records>,
     granted: Mutex<LeaderAddresses>,
+    orphans: Mutex<Orphans>,
+    pool_retries: Mutex<PoolRetries>,
     /// Held while a pool is selected and reserved.
     pools: tokio::sync::Mutex<()>,
-    /// Wakes the garbage collection that involves only this node.
-    local_gc: Notify,
-    /// Wakes the garbage collection that involves other members.
+    /// Held by the reconciler, which two released methods of `Plugin` start.
+    reconciling: tokio::sync::Mutex<()>,
+    /// Wakes the reconciler.
+    wake: Notify,
+    /// Wakes the garbage collection of pools and networks.
     cluster_gc: Notify,
-    /// Signals that the Docker Engine is running. Sent on plugin calls that a stopping engine never
-    /// makes. True after the first signal, so that a task that subscribes later does not miss it.
-    engine_runs: watch::Sender<bool>,
-    /// The agent is reading the engine's event stream.
-    follows_engine: std::sync::atomic::AtomicBool,
-    activity: Arc<Mutex<gc::EngineActivity>>,
-    pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
     refusals: Refusals,
-    provisioner: provisioner::Provisioner,
     recent_subnets: recent_subnets::RecentSubnets,
-    /// The connection for periodic reads from the engine's API.
-    polled_engine: watch::Sender<Option<Engine>>,
-    /// Whether the engine has the managed plugin `weft:latest` in addition to the local driver
-    /// `weft`.
+    /// Whether the configured plugin's scope is global.
+    is_global: bool,
+    /// Whether the engine has the managed plugin `weft:latest` beside the local driver `weft`.
     has_relay: AtomicBool,
+}
+
+impl State {
+    fn records(&self) -> MutexGuard<'_, Records> {
+        locked(&self.records)
+    }
+
+    fn granted(&self) -> MutexGuard<'_, LeaderAddresses> {
+        locked(&self.granted)
+    }
+
+    fn orphans(&self) -> MutexGuard<'_, Orphans> {
+        locked(&self.orphans)
+    }
+
+    fn pool_retries(&self) -> MutexGuard<'_, PoolRetries> {
+        locked(&self.pool_retries)
+    }
+
+    fn serves_swarm(&self) -> bool {
+        self.is_global || self.has_relay.load(Ordering::Relaxed)
+    }
+
+    fn discover(&self, address: IpAddr) {
+        self.discovered.send_if_modified(|known| known.insert(address));
+    }
+}
+
+/// Builds a struct from clones of the variables that are named like its fields.
+macro_rules! cloned {
+    ($type:ident { $($field:ident),* $(; $($other:ident: $value:expr),*)? }) => {
+        $type { $($field: $field.clone(),)* $($($other: $value),*)? }
+    };
 }
 
 impl Plugin {
     /// Creates the plugin for one engine.
-    #[expect(clippy::too_many_arguments, reason = "the handles have distinct types")]
-    pub(crate) fn with_handles(
-        core: CoreHandle,
-        journal: Journal,
-        tasks: RequestTasks,
-        calls: Arc<Calls>,
-        access_changes: watch::Sender<()>,
-        dns: Arc<DnsState>,
-        definitions: Arc<Definitions>,
-        addresses: Arc<Addresses>,
-        routing: Arc<HostRouting>,
-        networks: Arc<Networks>,
-        endpoints: Arc<Endpoints>,
-        engine_endpoints: Arc<EngineEndpoints>,
-        holds: Arc<Holds>,
-        config: &config::Docker,
-    ) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn with_handles(handles: Handles, config: &config::Docker) -> Arc<Self> {
+        let Handles { core, journal, tasks, calls, access_changes, dns, engine_state, .. } =
+            handles;
+        let Handles { definitions, addresses, routing, networks, engine_endpoints, holds, .. } =
+            handles;
+        let (scope, name, unused_s_max) = (config.scope, &config.name, config.unused.as_secs());
+        let is_global = scope == Scope::Global;
+        let state = Arc::new(State { is_global, ..State::default() });
+        let engine = Arc::new(EngineApi::new(&config.engine));
+        let recovery = Arc::new(cloned!(Recovery { engine, journal, state, name }));
+        let swarm = if is_global { name } else { SWARM_PLUGIN }.to_owned();
+        let provisioner = Arc::new(cloned!(Provisioner {
+            core, journal, definitions, routing, holds, engine, recovery;
+            drivers: Drivers { local: (!is_global).then(|| name.clone()), swarm },
+            requests: watch::Sender::default(),
+            report: watch::Sender::default()
+        }));
+        let deletions = Arc::new(cloned!(Deletions {
             core,
-            journal,
+            definitions,
+            networks,
+            holds,
+            engine,
+            provisioner,
+            state
+        }));
+        let pools = Arc::new(cloned!(Pools {
+            core, definitions, addresses, routing, networks, holds, deletions, state;
+            unused_s_max: unused_s_max
+        }));
+        let endpoints = Arc::new(cloned!(EndpointDriver {
             tasks,
-            calls,
-            access_changes,
             dns,
             definitions,
-            addresses,
-            routing,
-            networks,
-            endpoints,
-            engine_endpoints,
             holds,
-            scope: config.scope,
-            name: config.name.clone(),
-            engine: config.engine.clone(),
-            unused_s_max: config.unused.as_secs(),
-            state: Arc::default(),
-        })
+            engine_endpoints,
+            engine,
+            engine_state,
+            state
+        }));
+        let reconciler = Arc::new(cloned!(Reconciler {
+            core,
+            state,
+            engine,
+            engine_state,
+            engine_endpoints,
+            endpoints,
+            deletions,
+            recovery
+        }));
+        let names =
+            cloned!(NamePublisher { core, engine_endpoints, engine_state, dns, access_changes });
+        let background = Arc::new(cloned!(DockerTasks {
+            core, state, engine, addresses, pools, deletions, provisioner;
+            names: names, reconciler: reconciler
+        }));
+        let ipam = cloned!(IpamDriver {
+            name, core, definitions, addresses, holds, pools, deletions, endpoints, state;
+            scope: scope
+        });
+        Arc::new(cloned!(Self {
+            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds, state,
+            endpoints, pools, deletions, engine, provisioner, background;
+            scope: scope, ipam: ipam
+        }))
     }
 
     /// Returns a second driver instance that shares this one's state and serves Swarm networks. The
     /// engine reaches it through the managed plugin `weft:latest`, which relays calls to the agent.
     pub(crate) fn for_swarm(&self) -> Arc<Self> {
-        Arc::new(Self {
-            core: self.core.clone(),
-            journal: self.journal.clone(),
-            tasks: self.tasks.clone(),
-            calls: self.calls.clone(),
-            access_changes: self.access_changes.clone(),
-            dns: self.dns.clone(),
-            definitions: self.definitions.clone(),
-            addresses: self.addresses.clone(),
-            routing: self.routing.clone(),
-            networks: self.networks.clone(),
-            endpoints: self.endpoints.clone(),
-            engine_endpoints: self.engine_endpoints.clone(),
-            holds: self.holds.clone(),
-            scope: Scope::Global,
-            name: SWARM_PLUGIN.to_owned(),
-            engine: self.engine.clone(),
-            unused_s_max: self.unused_s_max,
-            state: self.state.clone(),
-        })
+        let Self { core, journal, tasks, calls, definitions, networks, engine_endpoints, .. } =
+            self;
+        let Self {
+            holds, state, endpoints, pools, deletions, engine, provisioner, background, ..
+        } = self;
+        let (scope, name) = (Scope::Global, SWARM_PLUGIN.to_owned());
+        Arc::new(cloned!(Self {
+            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds, state,
+            endpoints, pools, deletions, engine, provisioner, background;
+            scope: scope, ipam: IpamDriver { scope, name: name.clone(), ..self.ipam.clone() }
+        }))
+    }
+
+    /// Restores the state that the previous run persisted.
+    ///
+    /// # Errors
+    /// A record cannot be decoded, or the agent is stopping.
+    pub async fn restore(&self) -> Answer<()> {
+        let records = self.core.records(records::PREFIX).await?;
+        let restored = self.state.records().restore(&records);
+        restored.and_then(|()| self.state.granted().restore(&records)).map_err(|error| {
+            ControlError::internal(format!("cannot decode a record of the Docker plugin: {error}"))
+        })?;
+        let unjoined = self.engine_endpoints.unjoined().await?;
+        self.state.orphans().restore(&unjoined, Instant::now());
+        Ok(())
     }
 
     /// Returns the scope of the engine's networks.
@@ -213,20 +292,10 @@ impl Plugin {
         self.state.discovered.subscribe()
     }
 
-    /// Locks the records. Hold the guard briefly, and never across an await.
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.state.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the pool retry counters. Hold the guard briefly, and never across an await.
-    fn pool_retries(&self) -> MutexGuard<'_, PoolRetries> {
-        self.state.pool_retries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the addresses granted to the Swarm leader. Hold the guard briefly, and never across an
-    /// await.
-    fn granted(&self) -> MutexGuard<'_, LeaderAddresses> {
-        self.state.granted.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Records a call. Only the managed plugin `weft:latest` relays calls to a global driver.
+    fn note_call(&self) {
+        self.state.orphans().handle_call(Instant::now());
+        self.state.has_relay.fetch_or(self.scope == Scope::Global, Ordering::Relaxed);
     }
 }
 

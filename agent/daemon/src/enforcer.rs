@@ -33,7 +33,7 @@ use self::network::{Inherited, Inputs};
 use self::own_perimeter::OwnPerimeter;
 use crate::catalog::CatalogHandle;
 use crate::core::CoreHandle;
-use crate::dns_state::DnsState;
+use crate::engine_api::EngineState;
 use crate::errors::transient;
 use crate::journal::Journal;
 use crate::overlay_driver::OverlayDriver;
@@ -95,13 +95,13 @@ impl Enforcer {
         core: CoreHandle,
         overlay: OverlayDriver,
         journal: Journal,
-        dns: Arc<DnsState>,
+        engine: EngineState,
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
         let state =
             State { inherited: SortedMap::new(), flows: FlowLog::new(cache.flows()), cache };
-        let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), dns);
+        let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), engine);
         Self {
             core,
             overlay,

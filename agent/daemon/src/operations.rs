@@ -26,6 +26,7 @@ use crate::dns_state::DnsState;
 use crate::endpoints::sandboxes::find;
 use crate::enforcer::Enforcer;
 use crate::engine::awaits_name;
+use crate::engine_api::EngineState;
 use crate::errors::driver_error;
 use crate::host::{Uplink, kernel_release};
 use crate::journal::Journal;
@@ -49,6 +50,7 @@ pub(crate) struct Operations {
     pub(crate) journal: Journal,
     pub(crate) access_changes: watch::Sender<()>,
     pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) third_party: Arc<ThirdParty>,
     pub(crate) subscriptions: Arc<Subscriptions>,
@@ -250,7 +252,7 @@ impl Operations {
         }
         sandbox.mtu =
             Some(definition.mtu.unwrap_or_else(|| self.uplink.largest_mtu(&definition.driver)));
-        if taken == SetupMode::First && !awaits_name(&self.dns, endpoint) {
+        if taken == SetupMode::First && !awaits_name(&self.engine, endpoint) {
             self.journal.note_join(endpoint);
         }
         let (table, key) = (PEER_TABLE.to_owned(), endpoint.id.to_string());
@@ -260,7 +262,7 @@ impl Operations {
     async fn leave(&self, network: NetworkId, endpoint: EndpointId, keep: bool) {
         let known = self.core.with_endpoints(move |all| all.get(endpoint).cloned()).await;
         if let Ok(Some(known)) = known {
-            if awaits_name(&self.dns, &known) {
+            if awaits_name(&self.engine, &known) {
                 self.journal.note_join(&known);
             }
             self.journal.note_endpoint(Severity::Info, &known, "left");

@@ -1,9 +1,7 @@
 //! Reads the state of the quorum (ADR 54), and predicts whether it can remove nodes.
 
-use std::fmt;
-
 use weft_agent_client::quorum::{AutomaticRemoval, QuorumNode, QuorumStatus};
-use weft_api::NodeId;
+use weft_agent_docker::swarm::SwarmIdentity;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_networkdb::quorum::VOTERS_MIN;
@@ -11,29 +9,6 @@ use weft_node::Node;
 use weft_node::release::{is_older, older_members};
 
 use crate::core::CoreHandle;
-
-/// Identifies a host's engine. An engine gets a new node id whenever it joins a Swarm.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SwarmIdentity {
-    pub(crate) swarm: String,
-    pub(crate) node: String,
-}
-
-impl SwarmIdentity {
-    /// Returns the identity that a member has declared.
-    pub(crate) fn of(node: &Node, member: NodeId) -> Option<Self> {
-        let text = node.declaration_of(member).swarm?;
-        let (swarm, node) = text.split_once('/')?;
-        let is_id = |id: &str| !id.is_empty() && id.bytes().all(|one| one.is_ascii_alphanumeric());
-        (is_id(swarm) && is_id(node)).then(|| Self { swarm: swarm.into(), node: node.into() })
-    }
-}
-
-impl fmt::Display for SwarmIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.swarm, self.node)
-    }
-}
 
 pub(crate) fn status(node: &Node) -> QuorumStatus {
     let quorum = node.quorum_status();

@@ -43,7 +43,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::firewall::services::ServiceBackends;
-use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Directory, QueryFlow, Transport, Update, View};
 
 use sandboxes::Sandboxes;
@@ -97,11 +96,6 @@ pub fn sweep(socket: &Path) {
 }
 
 pub use namespaces::open_namespace;
-
-/// Opens a sandbox's namespace, which a containerised agent may see at another path.
-pub fn namespace(sandbox: &str) -> Option<Namespace> {
-    open_namespace(sandbox).ok().flatten()
-}
 
 /// Resolves a name with Docker's embedded DNS server in a container's network namespace. An unknown
 /// name gives an empty list, and is not forwarded.

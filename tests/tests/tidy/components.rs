@@ -9,8 +9,6 @@ const DAEMON: &str = "agent/daemon/src/";
 const METHODS_MAX: usize = 60;
 /// The directories whose types are limited, each with one type that the count must find.
 const LIMITED: [(&str, &str); 2] = [(DAEMON, "Controller"), ("overlay/datapath/src/", "Executor")];
-/// This type has a method for each call of Docker's protocol.
-const EXEMPT: [&str; 1] = ["Plugin"];
 
 /// Returns the files below `directory`, without comments, tests and `compat`.
 fn production_code(directory: &str) -> Vec<(String, String)> {
@@ -67,7 +65,7 @@ fn no_component_has_more_than_sixty_methods() {
         let code = files.join("\n");
         let mut counts = count_methods(&code);
         assert!(counts.contains_key(expected), "`{expected}` is not in {directory}");
-        counts.retain(|name, count| *count > METHODS_MAX && !EXEMPT.contains(name));
+        counts.retain(|name, count| *count > METHODS_MAX);
         assert!(counts.is_empty(), "split these types in {directory}: {counts:?}");
     }
 }

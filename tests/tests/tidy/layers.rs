@@ -12,7 +12,7 @@ const LAYERS: [&[&str]; 9] = [
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
     &["agent-client", "agent-dns"],
-    &["agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
+    &["agent-docker", "agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
     &["agent-daemon", "agent-lab"],
     &["agent"],
 ];

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weft_agent_docker::swarm::unattached_labels;
 use weft_api::EndpointId;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
@@ -76,7 +77,6 @@ impl LabelPublisher {
     /// Runs until the agent stops.
     pub(crate) async fn run(mut self) {
         let mut changed = self.access.access_changes.subscribe();
-        let mut unattached = self.access.dns.unattached_services.subscribe();
         loop {
             changed.mark_unchanged();
             let outcome = self.reconcile().await;
@@ -86,10 +86,7 @@ impl LabelPublisher {
             }
             sleep(POLL_INTERVAL).await;
             if outcome != Ok(true) {
-                tokio::select! {
-                    _ = changed.changed() => {}
-                    _ = unattached.changed() => {}
-                }
+                _ = changed.changed().await;
             }
         }
     }
@@ -97,19 +94,21 @@ impl LabelPublisher {
     /// Runs one round. Returns whether labels are in use.
     async fn reconcile(&mut self) -> Answer<bool> {
         let (mut containers, unlabelled) = {
-            let known = self.access.dns.containers();
+            let known = self.access.engine.containers();
             (known.labelled(), known.endpoints_without([syntax::SERVICE, syntax::PUBLISH]))
         };
         let mut subjects = network_labels(&containers);
-        subjects.extend(self.access.dns.unattached_services.borrow().iter().filter_map(unattached));
         subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
-        let mut reader = std::mem::take(&mut self.reader);
+        let (mut reader, engine) =
+            (std::mem::take(&mut self.reader), self.access.engine.snapshot());
         let round = self.access.core.with_node(move |node, now| {
             reader.read(node, containers, now);
             let read = reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
             let mut plan = Plan::new(node, &read, now);
             plan.remove_health_checks(node, &unlabelled, now);
-            (reader, plan, reader::unread_services(node))
+            let mut unread = reader::unread_services(node);
+            unread.extend(unattached_labels(node, &engine).into_iter().filter_map(unattached));
+            (reader, plan, unread)
         });
         let (mut plan, unread);
         (self.reader, plan, unread) = round.await?;
@@ -219,8 +218,8 @@ impl LabelPublisher {
 }
 
 /// Reports the `deploy.labels` of a Swarm service that has no Weft network.
-fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
-    let (request, mut problems) = syntax::parse(labels, syntax::Kind::Task);
+fn unattached((name, labels): (String, syntax::Labels)) -> Option<Subject> {
+    let (request, mut problems) = syntax::parse(&labels, syntax::Kind::Task);
     if request.publication.is_some() {
         problems.push(Problem::of_error(
             syntax::PUBLISH,
@@ -228,8 +227,7 @@ fn unattached((name, labels): (&String, &syntax::Labels)) -> Option<Subject> {
             placement::no_network(),
         ));
     }
-    syntax::report_unused_options(labels, &mut problems);
-    let (name, labels) = (name.clone(), labels.clone());
+    syntax::report_unused_options(&labels, &mut problems);
     (!problems.is_empty()).then_some(Subject {
         noun: "service",
         name,

@@ -11,7 +11,7 @@ use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_planner::access::Access;
 
-use crate::engine_api::Containers;
+use weft_agent_docker::engine::Containers;
 
 /// The first retry delay while the engine is still setting up an interface.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

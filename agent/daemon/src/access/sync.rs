@@ -17,7 +17,7 @@ use super::reply_routes::{self, ReplyRouter};
 use crate::catalog::CatalogHandle;
 use crate::control::Answer;
 use crate::core::{Core, CoreHandle};
-use crate::dns_state::DnsState;
+use crate::engine_api::EngineState;
 use crate::overlay_driver::OverlayDriver;
 use crate::settings::Settings;
 
@@ -38,7 +38,7 @@ pub(crate) struct AccessSync {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
-    pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     pub(crate) state: Mutex<State>,
@@ -92,10 +92,10 @@ impl AccessSync {
             // its periodic scan.
             drop(self.apply().await);
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
-            let dns = self.dns.clone();
+            let containers = self.engine.containers();
             let wanted = self
                 .core
-                .with_node(move |node, _| reply_routes::wanted(node, &access, &dns.containers()));
+                .with_node(move |node, _| reply_routes::wanted(node, &access, &containers));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             let expiry = self.state.lock().await.replacements.values().min().copied();
             let delays = retry_after.into_iter().chain(expiry.map(|at| at - Instant::now()));

@@ -24,7 +24,8 @@ impl Handlers {
     pub(super) async fn admit(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         if is_provisioned(&request.options) {
             let existing = self.definitions.named(&request.name).await?;
-            crate::docker::admit(self.docker.as_deref(), &mut request, existing.as_ref()).await?;
+            let provisioner = self.docker.as_ref().map(|plugin| &*plugin.provisioner);
+            crate::docker::admit(provisioner, &mut request, existing.as_ref()).await?;
         }
         Ok(request)
     }
@@ -35,7 +36,7 @@ impl Handlers {
         let Some(plugin) = self.docker.as_ref().filter(|_| is_swarms) else { return Ok(new) };
         let name = &new.name;
         if let EngineState::Pending(reason) =
-            plugin.await_provisioned(name, ALLOCATION_TIMEOUT).await
+            plugin.provisioner.await_provisioned(name, ALLOCATION_TIMEOUT).await
         {
             return Err(ControlError::unavailable(format!("`{name}` is not ready: {reason}"))
                 .with_hint("run `weft doctor` on the Swarm's leader, then repeat this command"));

@@ -94,6 +94,6 @@ impl EngineWaiter {
         if !self.core.wait_until(CALL_DURATION, has_arrived).await? {
             return Ok(EngineState::Pending("its agent has not received the change".to_owned()));
         }
-        Ok(plugin.await_provisioned(&name, deadline - Instant::now()).await)
+        Ok(plugin.provisioner.await_provisioned(&name, deadline - Instant::now()).await)
     }
 }

@@ -26,7 +26,7 @@ use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
 
 pub(super) use self::engine::ENGINE_TIMEOUT;
-pub(super) use self::host_paths::HostPaths;
+pub(crate) use self::host_paths::HostPaths;
 use super::directory::Directory;
 use super::monitor::pool_usage;
 use super::{Monitor, Prober};
@@ -37,6 +37,7 @@ use crate::definitions::Definitions;
 use crate::discovery::{Services, monitored, without_pending_tasks};
 use crate::dns_state::DnsState;
 use crate::docker::Plugin;
+use crate::engine_api::EngineState;
 use crate::host::{Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::overlay_driver::OverlayDriver;
@@ -56,6 +57,7 @@ pub(crate) struct Doctor {
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
     pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) uplink: Arc<Uplink>,
     pub(crate) wireguard: Arc<WireGuard>,

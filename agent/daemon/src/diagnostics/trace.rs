@@ -46,6 +46,7 @@ use crate::diagnostics::tunnels::find_member;
 use crate::dns_state::DnsState;
 use crate::endpoints::Endpoints;
 use crate::enforcer::Enforcer;
+use crate::engine_api::EngineApi;
 use crate::host::{Uplink, WireGuard};
 use crate::overlay_driver::OverlayDriver;
 use crate::peer_calls::{PeerCalls, Timeouts};
@@ -73,6 +74,7 @@ pub(crate) struct Tracer {
     pub(crate) prober: Arc<Prober>,
     pub(crate) listings: Arc<Listings>,
     pub(crate) surveys: Arc<Surveys>,
+    pub(crate) engine: Option<Arc<EngineApi>>,
     pub(crate) host_paths: Arc<HostPaths>,
     pub(crate) watches: watches::Watches,
 }

@@ -35,6 +35,7 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::dns_state::DnsState;
 use crate::enforcer::Enforcer;
+use crate::engine_api::EngineState;
 use crate::settings::Settings;
 
 /// The resolver's socket in the run directory. A new resolver process connects to the socket to
@@ -58,6 +59,7 @@ pub(crate) struct DnsSync {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
     pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
     pub(crate) catalog: CatalogHandle,
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) balancer: watch::Receiver<Progress>,
@@ -207,12 +209,11 @@ impl DnsSync {
         if served.swarm.as_ref() != Some(&swarm) {
             changes.push(Update::SwarmServices(served.swarm.insert(swarm).clone()));
         }
-        let containers = self.dns.containers();
+        let containers = self.engine.containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
         let sets = served.sandboxes.engine_sets().into_iter();
         let others: SortedMap<_, _> =
             sets.map(|set| (set.clone(), containers.names(set))).collect();
-        drop(containers);
         for (set, names) in &others {
             if served.others.get(set) != Some(names) {
                 changes.push(Update::EngineNames { set: set.clone(), names: names.clone() });

@@ -22,8 +22,8 @@ use weft_node::services::Service;
 use super::endpoint_changes::{Change, EndpointChanges};
 use crate::control::Answer;
 use crate::core::{CoreHandle, Revision};
-use crate::dns_state::DnsState;
 use crate::endpoints::Endpoints;
+use crate::engine_api::EngineState;
 use crate::errors::is_shortage;
 
 /// Interval between health checks.
@@ -86,30 +86,31 @@ struct Candidate {
 #[derive(Debug)]
 pub(crate) struct HealthChecker {
     core: CoreHandle,
-    dns: Arc<DnsState>,
+    engine: EngineState,
     endpoints: Arc<Endpoints>,
 }
 
 impl HealthChecker {
     pub(crate) const fn new(
         core: CoreHandle,
-        dns: Arc<DnsState>,
+        engine: EngineState,
         endpoints: Arc<Endpoints>,
     ) -> Self {
-        Self { core, dns, endpoints }
+        Self { core, engine, endpoints }
     }
 
     /// Checks the backends and publishes the healthy ones, until `stop`.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut known = LastRound::default();
         loop {
+            let containers = self.engine.containers();
             if let Err(error) = self.check_backends(&mut known).await {
                 tracing::trace!(%error, "health checks skipped");
             }
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
-                () = self.dns.signalled.notified() => {}
+                () = self.engine.stop_signal(&containers) => {}
             }
         }
     }
@@ -123,7 +124,7 @@ impl HealthChecker {
             self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
         }
         let ours = {
-            let containers = self.dns.containers();
+            let containers = self.engine.containers();
             let to_check = known.candidates.values().filter_map(|one| {
                 match &one.engine_endpoint {
                     // Skip containers that the engine has not reported yet. Also skip Swarm tasks,
@@ -163,7 +164,7 @@ impl HealthChecker {
     /// because they have no other backend.
     async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
         let stopping: SortedMap<_, _> = {
-            let containers = self.dns.containers();
+            let containers = self.engine.containers();
             let stopping = known.candidates.values().filter(|one| {
                 !one.services.is_empty()
                     && one.engine_endpoint.as_ref().is_some_and(|id| containers.is_stopping(id))

@@ -2,34 +2,56 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_dns::open_namespace;
+use weft_agent_docker::orphans::Orphans;
 use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
     CreateEndpointRequest, CreateEndpointResponse, EndpointInterface, EndpointOperInfoResponse,
     EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
 };
-use weft_api::{Definition, Mac};
+use weft_api::{Definition, Mac, NetworkId};
 use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::route;
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
-use super::{Plugin, checked_id, first_connections};
+use super::{State, checked_id, first_connections};
 use crate::control::Answer;
-use crate::engine::{EngineEndpointRequest, EngineInterface, PORT_MAP};
+use crate::definitions::Definitions;
+use crate::dns_state::DnsState;
+use crate::engine::{EngineEndpointRequest, EngineEndpoints, EngineInterface, Holds, PORT_MAP};
+use crate::engine_api::{EngineApi, EngineState};
 use crate::overlay_driver::portmap;
+use crate::supervisor::RequestTasks;
 
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
 /// Prefix of libnetwork's labels. All other keys are the user's endpoint options.
 const LABELS: &str = "com.docker.network.";
 
-impl Plugin {
+/// Serves the calls for the endpoints of both drivers.
+#[derive(Debug)]
+pub(super) struct EndpointDriver {
+    pub(super) tasks: RequestTasks,
+    pub(super) dns: Arc<DnsState>,
+    pub(super) definitions: Arc<Definitions>,
+    pub(super) holds: Arc<Holds>,
+    pub(super) engine_endpoints: Arc<EngineEndpoints>,
+    pub(super) engine: Arc<EngineApi>,
+    pub(super) engine_state: EngineState,
+    pub(super) state: Arc<State>,
+}
+
+impl EndpointDriver {
     pub(super) async fn create_endpoint(
         &self,
         request: CreateEndpointRequest,
@@ -114,18 +136,18 @@ impl Plugin {
         let (id, key) = (endpoint.id, &request.sandbox_key);
         let gateway = (hold.way_out, fixed_ports(&request.options));
         let handed = self.engine_endpoints.join(id, &definition, key, gateway).await?;
-        self.endpoint_joined(endpoint.id);
-        self.state.engine_runs.send_replace(true);
+        self.state.orphans().handle_join(endpoint.id);
+        self.engine.note_activity();
         if self.engine_endpoints.policies(definition.id).is_some() {
-            let (dns, engine_endpoint) = (self.dns.clone(), request.endpoint_id.clone());
-            self.tasks.spawn(first_connections::resend(dns, key.clone(), engine_endpoint));
+            let (engine, endpoint) = (self.engine_state.clone(), request.endpoint_id.clone());
+            self.tasks.spawn(first_connections::resend(engine, key.clone(), endpoint));
         }
         if is_provisioned(&definition.options) {
             self.definitions.wait_for_tables(definition.id).await?;
         }
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
         // if the namespace does not exist yet: engines before version 28 create it after this call.
-        if weft_agent_dns::namespace(key).is_some() {
+        if !matches!(open_namespace(key), Ok(None)) {
             self.dns.wait_until_served(key).await;
         }
         Ok(join_response(handed))
@@ -152,7 +174,7 @@ impl Plugin {
         if hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
-        let ports = own_ports(&endpoint, &definition, ports).await;
+        let ports = own_ports(&endpoint, &definition, ports).await?;
         self.engine_endpoints.publish_ports(endpoint.id, ports).await
     }
 
@@ -165,6 +187,42 @@ impl Plugin {
             Some(endpoint) => self.engine_endpoints.unpublish_ports(endpoint.id).await,
             None => Ok(()),
         }
+    }
+
+    /// Records that an endpoint is about to be created, to join or to leave a sandbox.
+    async fn endpoint_called(&self, engine_endpoint: &str) {
+        // There is nothing to record if the endpoint is unknown or the agent is stopping.
+        if let Ok(Some(endpoint)) = self.engine_endpoints.find(engine_endpoint).await {
+            self.state.orphans().handle_endpoint_call(endpoint.id, Instant::now());
+        }
+    }
+
+    /// Deletes the endpoint that has `address` if that endpoint is orphaned. Called when the engine
+    /// requests the address for another endpoint, which shows that the engine has forgotten the old
+    /// one.
+    pub(super) async fn delete_orphan_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
+        let unjoined = self.engine_endpoints.unjoined().await?;
+        match unjoined.iter().find(|it| it.network == network && it.has(address)) {
+            Some(holder) => self.delete_unjoined(holder, Orphans::is_past_joining).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes an endpoint without a sandbox, unless the engine has made a call for it meanwhile.
+    pub(super) async fn delete_unjoined(
+        &self,
+        endpoint: &Endpoint,
+        still: fn(&Orphans, &Endpoint, Instant) -> bool,
+    ) -> Answer<()> {
+        let (Some(engine), state) = (&endpoint.engine, self.state.clone()) else { return Ok(()) };
+        let is_left = move |endpoint: &Endpoint| {
+            let left = still(&state.orphans(), endpoint, Instant::now());
+            if left {
+                tracing::info!(endpoint = %endpoint.id, "deleting endpoint orphaned by the engine");
+            }
+            left
+        };
+        self.engine_endpoints.delete_unjoined(&engine.engine_endpoint, is_left).await
     }
 
     /// Returns this node's record that the engine uses a network (the hold), and the cluster's
@@ -252,29 +310,35 @@ fn join_response(handed: EngineInterface) -> JoinResponse {
 /// If a container's IPv4 and IPv6 gateways are in different networks, the engine sends all ports to
 /// both drivers, and each must publish only its own address family. The request does not name that
 /// family, but the container's routes are already in place.
-async fn own_ports(endpoint: &Endpoint, definition: &Definition, ports: Value) -> Value {
-    let Some(any) = only_family(endpoint, definition).await else { return ports };
+async fn own_ports(endpoint: &Endpoint, definition: &Definition, ports: Value) -> Answer<Value> {
+    let routes = default_routes(endpoint).await.map_err(|error| {
+        ControlError::internal(format!("cannot read the container's routes: {error}"))
+    })?;
+    let Some(any) = only_family(&routes, definition) else { return Ok(ports) };
     // The overlay driver reports malformed bindings.
-    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return ports };
+    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return Ok(ports) };
     bindings.retain_mut(|binding| {
         if binding.host_ip.is_empty() {
             binding.host_ip = any.to_string();
         }
         binding.host_ip.parse::<IpAddr>().ok().is_none_or(|host| host.is_ipv4() == any.is_ipv4())
     });
-    json!(bindings)
+    Ok(json!(bindings))
+}
+
+/// Lists the container's default routes. Engines before version 28 create the namespace later, and
+/// use one network for both families.
+async fn default_routes(endpoint: &Endpoint) -> Result<Vec<route::Entry>, NetlinkError> {
+    let key = endpoint.sandbox.as_ref().map_or("", |sandbox| &sandbox.key);
+    let Some(namespace) = open_namespace(key)? else { return Ok(Vec::new()) };
+    let mut all = route::list(&mut Connection::open(&namespace).await?).await?;
+    all.retain(|entry| entry.table == route::MAIN && entry.route.to.prefix() == 0);
+    Ok(all)
 }
 
 /// If this network has the container's default route of one family and another network has the
 /// other, returns the unspecified address of this network's family.
-///
-/// Returns `None` if the namespace cannot be read. Engines before version 28 create the namespace
-/// later, and use one network for both families.
-async fn only_family(endpoint: &Endpoint, definition: &Definition) -> Option<IpAddr> {
-    let namespace = weft_agent_dns::namespace(&endpoint.sandbox.as_ref()?.key)?;
-    let mut connection = Connection::open(&namespace).await.ok()?;
-    let mut defaults = route::list(&mut connection).await.ok()?;
-    defaults.retain(|entry| entry.table == route::MAIN && entry.route.to.prefix() == 0);
+fn only_family(defaults: &[route::Entry], definition: &Definition) -> Option<IpAddr> {
     let is_gateway = |via| definition.subnets.iter().any(|subnet| subnet.gateway == Some(via));
     let families = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
     let [has_v4, has_v6] = families.map(|any| {

@@ -6,7 +6,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
 use std::time::Duration;
 
 use etherparse::{NetHeaders, PacketHeaders};
@@ -14,12 +13,13 @@ use nix::libc::{ARPHRD_ETHER, ETH_P_ALL, PACKET_OUTGOING};
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
-use weft_agent_dns::namespace;
+use tokio::time::{Instant, sleep, timeout_at};
+use weft_agent_dns::open_namespace;
+use weft_agent_docker::engine::Snapshot;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 
-use crate::dns_state::DnsState;
+use crate::engine_api::EngineState;
 
 /// How long the engine may take to start and report the container.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,24 +32,27 @@ const PACKETS_MAX: usize = 1024;
 const SNAP_BYTES: u32 = 160;
 
 /// Runs from an endpoint's join until shortly after the engine has reported its container.
-pub(super) async fn resend(dns: Arc<DnsState>, sandbox: String, engine_endpoint: String) {
+pub(super) async fn resend(engine: EngineState, sandbox: String, engine_endpoint: String) {
     let deadline = Instant::now() + START_TIMEOUT;
-    // Engines before version 28 create the namespace after the join.
-    while namespace(&sandbox).is_none() && Instant::now() < deadline {
+    // Engines before version 28 create the namespace after the join, and send no event.
+    while matches!(open_namespace(&sandbox), Ok(None)) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
-    let mut capture = match namespace(&sandbox).map(|inside| Capture::start(&inside)) {
-        Some(Ok(capture)) => capture,
-        Some(Err(error)) => {
-            tracing::debug!(sandbox, %error, "cannot capture the container's first connections");
-            return;
+    let Ok(Some(namespace)) = open_namespace(&sandbox) else { return };
+    let started = Capture::start(&namespace);
+    drop(namespace);
+    let mut capture = match started {
+        Ok(capture) => capture,
+        Err(error) => {
+            return tracing::debug!(sandbox, %error, "cannot capture the first connections");
         }
-        None => return,
     };
-    let is_identified = || dns.containers().report(&engine_endpoint).is_some();
-    while !is_identified() && namespace(&sandbox).is_some() && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
-    }
+    // The socket keeps the namespace alive, so stop waiting if the container exits first.
+    let is_over = |it: &Snapshot| {
+        it.containers.report(&engine_endpoint).is_some()
+            || matches!(open_namespace(&sandbox), Ok(None))
+    };
+    drop(timeout_at(deadline, engine.0.subscribe().wait_for(is_over)).await);
     for delay in DELAYS_MS {
         capture.read();
         let waiting: Vec<_> = capture.unanswered.keys().copied().collect();

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
@@ -18,21 +20,41 @@ use weft_node::endpoints::AllocatedBy;
 use weft_node::first_host;
 
 use super::address_purpose::{Named, Purpose, infer, is_serial};
-use super::network_match::is_created_by_docker;
+use super::deletions::Deletions;
+use super::endpoints::EndpointDriver;
+use super::leader_addresses::address_write;
 use super::pool_id::{AddressSpace, PoolId};
-use super::records::Origin;
-use super::reservations::PoolSpec;
+use super::pools::{PoolSpec, Pools};
 use super::settings::{NETWORK, named_network};
-use super::{DEFINITION_TIMEOUT, Plugin};
-use crate::addresses::RequestedAddress;
+use super::{DEFINITION_TIMEOUT, State};
+use crate::addresses::{Addresses, RequestedAddress};
 use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::engine::Holds;
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
 /// How many addresses at the end of a pool are tried as the gateway if the pool's first address is
 /// in use.
 const SPARE_GATEWAYS: usize = 16;
 
-impl Plugin {
+/// One of the engine's IPAM drivers.
+#[derive(Debug, Clone)]
+pub(super) struct IpamDriver {
+    pub(super) scope: Scope,
+    /// The plugin's name in the engine.
+    pub(super) name: String,
+    pub(super) core: CoreHandle,
+    pub(super) definitions: Arc<Definitions>,
+    pub(super) addresses: Arc<Addresses>,
+    pub(super) holds: Arc<Holds>,
+    pub(super) pools: Arc<Pools>,
+    pub(super) deletions: Arc<Deletions>,
+    pub(super) endpoints: Arc<EndpointDriver>,
+    pub(super) state: Arc<State>,
+}
+
+impl IpamDriver {
     pub(super) fn ipam_capabilities() -> Capabilities {
         Capabilities { requires_mac_address: true, requires_request_replay: false }
     }
@@ -81,27 +103,28 @@ impl Plugin {
         // A network may have been deleted or replaced while this agent was down.
         self.definitions.wait_for_sync().await?;
         if swarm {
-            self.delete_predecessors(network.as_deref(), asked.pool).await?;
+            self.deletions.delete_predecessors(network.as_deref(), asked.pool).await?;
         }
-        self.finish_deletions(network.as_deref(), asked.pool).await?;
-        let wanted = PoolSpec { network: network.clone(), pool: asked.pool, v6, swarm };
+        self.deletions.finish_deletions(network.as_deref(), asked.pool).await?;
+        let wanted =
+            PoolSpec { network: network.clone(), pool: asked.pool, v6, swarm, scope: self.scope };
         let taken = {
             let _lock = self.state.pools.lock().await;
-            self.take_pool(&wanted).await
+            self.pools.take_pool(&wanted).await
         };
         let pool = match taken {
             Ok(pool) => pool,
             Err(error) if swarm => return Err(error),
             Err(error) => {
                 let wanted = (network.as_deref(), asked.pool);
-                return Err(self.await_lingering_network(wanted, error).await);
+                return Err(self.deletions.await_lingering_network(wanted, error).await);
             }
         };
         if asked.pool.is_none() && !swarm {
-            let counted = self.pool_retries().count(network.as_deref(), v6, Instant::now());
+            let counted = self.state.pool_retries().count(network.as_deref(), v6, Instant::now());
             if counted.is_err() {
                 let _lock = self.state.pools.lock().await;
-                self.abandon_pool(pool).await?;
+                self.pools.abandon_pool(pool).await?;
             }
             counted?;
         }
@@ -133,13 +156,13 @@ impl Plugin {
 
     pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Answer<()> {
         let id = PoolId::from_str(&request.pool_id)?;
-        self.pool_retries().end(&id);
+        self.state.pool_retries().end(&id);
         let _lock = self.state.pools.lock().await;
         // The leader's engine may release a removed network's pool while the leader allocates the
         // same subnet again.
-        let is_leaders = self.records().reservation(id.pool).is_some_and(|known| known.swarm);
+        let is_leaders = self.state.records().reservation(id.pool).is_some_and(|known| known.swarm);
         if id.space == AddressSpace::Global || !is_leaders {
-            self.abandon_pool(id.pool).await?;
+            self.pools.abandon_pool(id.pool).await?;
         }
         match id.space {
             AddressSpace::Global => Ok(()),
@@ -152,7 +175,7 @@ impl Plugin {
         request: RequestAddressRequest,
     ) -> Answer<RequestAddressResponse> {
         let id = PoolId::from_str(&request.pool_id)?;
-        self.pool_retries().end(&id);
+        self.state.pool_retries().end(&id);
         let address = address_in(&id, &request.address)?;
         let named = if address.is_some() { Named::Yes } else { Named::No };
         let serial = is_serial(&request.options);
@@ -161,7 +184,7 @@ impl Plugin {
             Purpose::Endpoint(mac) => {
                 let definition = self.network_of(&id).await?;
                 if let Some(address) = address {
-                    self.delete_orphan_at(definition.id, address).await?;
+                    self.endpoints.delete_orphan_at(definition.id, address).await?;
                 }
                 // In a Swarm, the leader allocates each task's address, and the task's node then
                 // requests that same address again. A request for a specific address therefore
@@ -204,7 +227,7 @@ impl Plugin {
         let network = definition.id;
         match id.space {
             AddressSpace::Global => {
-                let write = self.granted().revoke(id.pool, address);
+                let write = self.state.granted().revoke(id.pool, address);
                 self.core.persist(write).await?;
                 self.addresses.release_held(network, id.pool, address, Held::Swarm).await
             }
@@ -213,6 +236,54 @@ impl Plugin {
                 self.release_auxiliary(&definition, id.pool, address).await
             }
         }
+    }
+
+    /// Allocates an address at the Swarm leader's request, for a task or service on any node. A
+    /// second request for the same address fails until the address is released.
+    async fn grant(&self, id: &PoolId, want: Want) -> Answer<IpNetwork> {
+        let definition = self.network_of(id).await?;
+        let named = match want {
+            Want::Replay(address) | Want::Exact(address) => Some(address),
+            Want::First | Want::Serial => None,
+        };
+        if let Some(address) = named
+            && !self.state.granted().grant(id.pool, address)
+        {
+            return Err(ControlError::forbidden(format!(
+                "address `{address}` of network `{}`: Address already in use: allocated to the \
+                 Swarm",
+                definition.name
+            ))
+            .with_hint("choose another --ip, or omit it"));
+        }
+        let (network, purpose) = (definition.id, Held::Swarm);
+        let allocated =
+            self.addresses.allocate_held(network, id.pool, want, id.sub_pool, purpose).await;
+        match (&allocated, named) {
+            (Ok(allocated), _) => {
+                self.state.granted().grant(id.pool, allocated.ip());
+                self.core.persist([address_write(id.pool, allocated.ip())]).await?;
+            }
+            (Err(_), Some(address)) => {
+                // The allocation failed, so remove the address from the set of granted addresses.
+                // The address was only added in memory, so there is no record on disk to delete.
+                drop(self.state.granted().revoke(id.pool, address));
+            }
+            (Err(_), None) => {}
+        }
+        allocated
+    }
+
+    /// Refuses a Swarm leader's request to the host-local driver `weft` if the Swarm plugin
+    /// `weft:latest` is also installed. The leader can call any driver that its engine has loaded,
+    /// but the other nodes would not accept addresses from the host-local driver.
+    fn check_serves_swarm(&self) -> Answer<()> {
+        if self.scope == Scope::Local && self.state.serves_swarm() {
+            let error = format!("IPAM driver `{}` serves only local networks", self.name);
+            let hint = format!("omit --ipam-driver, or use `--ipam-driver {SWARM_PLUGIN}`");
+            return Err(ControlError::invalid(error).with_hint(hint));
+        }
+        Ok(())
     }
 
     /// Returns the gateway, which is the same on every host for the network's lifetime.
@@ -231,7 +302,8 @@ impl Plugin {
             // request has just created the network and nothing uses it yet, so recreate the network
             // with the requested gateway.
             Some(asked)
-                if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? =>
+                if asked != theirs
+                    && self.pools.is_new_and_unused(&definition, id.pool).await? =>
             {
                 self.reserved_gateway(id, Some(asked)).await
             }
@@ -276,31 +348,15 @@ impl Plugin {
         taken
     }
 
-    /// Returns whether the network was created by this engine's request for `pool`, and no engine
-    /// or node uses the network yet.
-    pub(super) async fn is_new_and_unused(
-        &self,
-        definition: &Definition,
-        pool: IpNetwork,
-    ) -> Answer<bool> {
-        let named = self.records().reservation(pool).is_some_and(
-            |known| matches!(&known.origin, Origin::Named(name) if *name == definition.name),
-        );
-        Ok(named
-            && is_created_by_docker(definition)
-            && !self.holds.is_held(definition.id).await?
-            && self.definitions.attached_members(definition.id).await?.is_empty())
-    }
-
     async fn reserved_gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
         let _lock = self.state.pools.lock().await;
-        let Some(mut reservation) = self.records().reservation(id.pool).cloned() else {
+        let Some(mut reservation) = self.state.records().reservation(id.pool).cloned() else {
             return Err(unknown_pool(id));
         };
         let gateway = asked.or(reservation.gateway).unwrap_or_else(|| first_host(id.pool));
         if reservation.gateway != Some(gateway) {
             reservation.gateway = Some(gateway);
-            self.persist_reservation(reservation).await?;
+            self.pools.persist_reservation(reservation).await?;
         }
         with_prefix(gateway, id.pool)
     }
@@ -313,7 +369,7 @@ impl Plugin {
         let Some(definition) = self.definitions.with_subnet(id.pool).await? else {
             // The network does not exist yet, so only check that its pool is reserved. The address
             // is reserved when the network is created.
-            if self.records().reservation(id.pool).is_none() {
+            if self.state.records().reservation(id.pool).is_none() {
                 return Err(unknown_pool(id));
             }
             return with_prefix(address, id.pool);
@@ -385,7 +441,7 @@ impl Plugin {
         if let Some(definition) = self.definitions.with_subnet(id.pool).await? {
             return Ok(definition);
         }
-        if self.records().reservation(id.pool).is_some() && id.space == AddressSpace::Local {
+        if self.state.records().reservation(id.pool).is_some() && id.space == AddressSpace::Local {
             return Err(ControlError::forbidden(format!(
                 "cannot allocate an endpoint address: subnet `{}` has no network yet",
                 id.pool

@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
 use weft_agent_client::network_options::{self, bridge};
 use weft_agent_diagnostics::doctor::overlap;
+pub(super) use weft_agent_docker::provisioning::{DOCKER, is_created_by_docker};
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
@@ -17,8 +18,6 @@ use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Marks a network created for an engine. It is deleted when the last engine removes it.
 pub(super) const MADE_BY: &str = weft_networkdb::MADE_BY_OPTION;
-/// The value of that marker.
-pub(super) const DOCKER: &str = "docker";
 
 /// A network as an engine describes it.
 #[derive(Debug, Clone, PartialEq)]
@@ -166,11 +165,6 @@ pub(super) fn has_name_or_subnet(
 ) -> bool {
     Some(definition.name.as_str()) == name
         || pool.is_some_and(|pool| definition.subnets.iter().any(|one| overlap(one.pool, pool)))
-}
-
-/// Returns whether a network was created for an engine.
-pub(super) fn is_created_by_docker(definition: &Definition) -> bool {
-    definition.options.get(MADE_BY).is_some_and(|by| by == DOCKER)
 }
 
 /// Builds the error for an existing Weft network whose settings differ from those that Docker

@@ -1,6 +1,7 @@
 //! `CreateNetwork` and `DeleteNetwork`: maps an engine's network to a cluster network.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use serde_json::Value;
 use weft_agent_client::docker_names::{LOCAL_PREFIX, SHORT_ID_LENGTH, is_engine_local};
@@ -45,7 +46,9 @@ impl Plugin {
     /// Returns the network driver's capabilities. An engine requests them at startup, and
     /// occasionally afterwards.
     pub(super) fn network_capabilities(&self) -> Capabilities {
-        self.engine_started();
+        self.state.orphans().handle_start(Instant::now());
+        self.state.wake.notify_one();
+        self.engine.note_activity();
         Capabilities {
             scope: self.scope.to_string(),
             connectivity_scope: Scope::Global.to_string(),
@@ -105,7 +108,7 @@ impl Plugin {
             return Err(error);
         }
         for pool in spec.data.iter().filter_map(|data| data.pool) {
-            self.end_reservation(pool).await?;
+            self.pools.end_reservation(pool).await?;
         }
         Ok(())
     }
@@ -152,7 +155,7 @@ impl Plugin {
         for data in &spec.data {
             let Some(pool) = data.pool else { continue };
             for address in data.aux_addresses.values() {
-                self.reserve_auxiliary(definition, pool, Want::Replay(address.ip())).await?;
+                self.ipam.reserve_auxiliary(definition, pool, Want::Replay(address.ip())).await?;
             }
         }
         Ok(())
@@ -223,7 +226,7 @@ impl Plugin {
         let pools = spec.data.iter().filter_map(|data| data.pool);
         let mut names = Vec::new();
         for pool in pools {
-            let reserved = self.records().reservation(pool).map(|known| known.origin.clone());
+            let reserved = self.state.records().reservation(pool).map(|known| known.origin.clone());
             match reserved {
                 Some(Origin::Named(name)) => {
                     if asked.as_ref().is_some_and(|asked| *asked != name) {
@@ -284,7 +287,7 @@ impl Plugin {
         let swarm = more.get(SWARM_NETWORK_OPTION).map(String::as_str);
         let mut refused = None;
         for _ in 0..ATTEMPTS {
-            self.finish_deletions(Some(name), None).await?;
+            self.deletions.finish_deletions(Some(name), None).await?;
             if let Some(definition) = self.definitions.named(name).await? {
                 check_swarm_owner(&definition, swarm)?;
                 let contradictions = spec.contradictions(&definition);
@@ -292,12 +295,15 @@ impl Plugin {
                 if contradictions.is_empty() && marked {
                     return Ok(definition);
                 }
-                if !self.replace(&definition, swarm).await? {
+                if !self.deletions.replace(&definition, swarm).await? {
                     if contradictions.is_empty() {
                         return Ok(definition);
                     }
                     let error = mismatch_error(&definition, &contradictions);
-                    return Err(self.await_lingering_network((Some(name), None), error).await);
+                    return Err(self
+                        .deletions
+                        .await_lingering_network((Some(name), None), error)
+                        .await);
                 }
             }
             match self.networks.get_or_create(spec.request(name, more.clone())).await {
@@ -323,9 +329,9 @@ impl Plugin {
         let definition = self.definitions.get(network).await?;
         let Some(definition) = definition.filter(|_| !is_swarm_network(id)) else { return Ok(()) };
         if is_provisioned(&definition.options) {
-            self.state.provisioner.request_round();
+            self.provisioner.request_round();
         } else if is_created_by_docker(&definition) {
-            self.retire(network, RetryPolicy::Briefly).await?;
+            self.deletions.retire(network, RetryPolicy::Briefly).await?;
         }
         Ok(())
     }

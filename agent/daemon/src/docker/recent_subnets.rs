@@ -4,7 +4,6 @@
 //! the network in between. Whichever node creates the network again must choose the same subnet,
 //! because the first engine can no longer change it.
 
-use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,8 +14,8 @@ use weft_collections::SortedMap;
 use weft_ipam::Space;
 use weft_node::Node;
 
-use super::Plugin;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
+use super::pools::Pools;
 use crate::control::Answer;
 use crate::host_routes;
 
@@ -54,8 +53,8 @@ impl RecentSubnets {
     }
 }
 
-impl Plugin {
-    pub(super) async fn follow_subnets(&self) -> Infallible {
+impl Pools {
+    pub(super) async fn follow_subnets(&self) {
         loop {
             let changed = self.definitions.changed();
             self.state.recent_subnets.update(&self.definitions.all().await.unwrap_or_default());

@@ -38,6 +38,10 @@ impl Refusals {
         self.has_retriable.swap(false, Ordering::Relaxed)
     }
 
+    pub(super) fn set_retriable(&self) {
+        self.has_retriable.store(true, Ordering::Relaxed);
+    }
+
     fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Refusal)>> {
         let mut all = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|(at, _)| at.elapsed() < REPORTED_FOR);
@@ -90,6 +94,7 @@ impl Plugin {
             let (journal, text) = (&self.journal, format!("refused: {error}"));
             journal.record((Severity::Error, Topic::Network), network.as_deref(), &subject, &text);
         }
+        self.state.wake.notify_one();
     }
 
     /// Lists the leader's recently refused calls.

@@ -27,6 +27,7 @@ use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};
 
 use super::Plugin;
+use super::ipam::IpamDriver;
 use super::transient::{BACKOFF, RETRY_DURATION};
 use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, is_authorized};
 
@@ -147,7 +148,7 @@ async fn respond(
     body: Bytes,
     stop: &CancellationToken,
 ) -> Option<Response<Full<Bytes>>> {
-    plugin.record_engine_call();
+    plugin.note_call();
     let started = std::time::Instant::now();
     let mut backoff = BACKOFF;
     let outcome = loop {
@@ -222,7 +223,6 @@ impl Outcome {
 
 /// Dispatches a call by its path.
 async fn dispatch(plugin: &Arc<Plugin>, path: &str, body: &[u8]) -> Outcome {
-    plugin.note_call();
     if path == ACTIVATE {
         let implements = [NETWORK_PLUGIN_ENDPOINT_TYPE, PLUGIN_ENDPOINT_TYPE];
         let implements = implements.map(ToOwned::to_owned).to_vec();
@@ -232,7 +232,7 @@ async fn dispatch(plugin: &Arc<Plugin>, path: &str, body: &[u8]) -> Outcome {
         return dispatch_network(plugin, call, path, body).await;
     }
     if let Some(call) = path.strip_prefix(ipam::PATH) {
-        return dispatch_ipam(plugin, call, path, body).await;
+        return dispatch_ipam(&plugin.ipam, call, path, body).await;
     }
     Outcome::NotACall
 }
@@ -251,19 +251,21 @@ async fn dispatch_network(plugin: &Arc<Plugin>, call: &str, path: &str, body: &[
     match call {
         "GetCapabilities" => done(Ok(plugin.network_capabilities())),
         "AllocateNetwork" => done(plugin.allocate_network(decoded!(path, body)).await),
-        "FreeNetwork" => empty(plugin.free_network(decoded!(path, body)).await),
+        "FreeNetwork" => empty(plugin.deletions.free_network(decoded!(path, body)).await),
         "CreateNetwork" => empty(plugin.create_network(decoded!(path, body)).await),
         "DeleteNetwork" => empty(plugin.delete_network(decoded!(path, body)).await),
-        "CreateEndpoint" => done(plugin.create_endpoint(decoded!(path, body)).await),
-        "DeleteEndpoint" => empty(plugin.delete_endpoint(decoded!(path, body)).await),
-        "EndpointOperInfo" => done(plugin.endpoint_oper_info(&decoded!(path, body)).await),
-        "Join" => done(plugin.join(decoded!(path, body)).await),
-        "Leave" => empty(plugin.leave(decoded!(path, body)).await),
+        "CreateEndpoint" => done(plugin.endpoints.create_endpoint(decoded!(path, body)).await),
+        "DeleteEndpoint" => empty(plugin.endpoints.delete_endpoint(decoded!(path, body)).await),
+        "EndpointOperInfo" => {
+            done(plugin.endpoints.endpoint_oper_info(&decoded!(path, body)).await)
+        }
+        "Join" => done(plugin.endpoints.join(decoded!(path, body)).await),
+        "Leave" => empty(plugin.endpoints.leave(decoded!(path, body)).await),
         "ProgramExternalConnectivity" => {
-            empty(plugin.program_external_connectivity(decoded!(path, body)).await)
+            empty(plugin.endpoints.program_external_connectivity(decoded!(path, body)).await)
         }
         "RevokeExternalConnectivity" => {
-            empty(plugin.revoke_external_connectivity(decoded!(path, body)).await)
+            empty(plugin.endpoints.revoke_external_connectivity(decoded!(path, body)).await)
         }
         "DiscoverNew" => empty(plugin.discover_new(&decoded!(path, body))),
         "DiscoverDelete" => empty(plugin.discover_delete(&decoded!(path, body))),
@@ -271,14 +273,14 @@ async fn dispatch_network(plugin: &Arc<Plugin>, call: &str, path: &str, body: &[
     }
 }
 
-async fn dispatch_ipam(plugin: &Arc<Plugin>, call: &str, path: &str, body: &[u8]) -> Outcome {
+async fn dispatch_ipam(driver: &IpamDriver, call: &str, path: &str, body: &[u8]) -> Outcome {
     match call {
-        "GetCapabilities" => done(Ok(Plugin::ipam_capabilities())),
-        "GetDefaultAddressSpaces" => done(Ok(Plugin::address_spaces())),
-        "RequestPool" => done(plugin.request_pool(decoded!(path, body)).await),
-        "ReleasePool" => empty(plugin.release_pool(decoded!(path, body)).await),
-        "RequestAddress" => done(plugin.request_address(decoded!(path, body)).await),
-        "ReleaseAddress" => empty(plugin.release_address(decoded!(path, body)).await),
+        "GetCapabilities" => done(Ok(IpamDriver::ipam_capabilities())),
+        "GetDefaultAddressSpaces" => done(Ok(IpamDriver::address_spaces())),
+        "RequestPool" => done(driver.request_pool(decoded!(path, body)).await),
+        "ReleasePool" => empty(driver.release_pool(decoded!(path, body)).await),
+        "RequestAddress" => done(driver.request_address(decoded!(path, body)).await),
+        "ReleaseAddress" => empty(driver.release_address(decoded!(path, body)).await),
         _ => Outcome::NotACall,
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+pub(super) use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION as CLUSTER_NETWORK;
 use weft_agent_client::docker_networks::GATEWAY_OPTION as GATEWAY;
 use weft_agent_client::network_options::bridge;
 use weft_agent_client::network_options::{self, EncryptionRequest};
@@ -20,9 +21,6 @@ use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
 /// option only after the subnet is chosen, so the user must also pass `--subnet`. With
 /// `--ipam-opt network=NAME`, `--subnet` is not needed.
 pub(super) const NETWORK: &str = "network";
-/// The driver option with the Weft network's id. This driver returns the option to the Swarm
-/// leader, which passes it to all nodes.
-pub(super) const CLUSTER_NETWORK: &str = "weft.network.id";
 /// The key under which libnetwork puts the driver options.
 const GENERIC: &str = "com.docker.network.generic";
 /// Prefix of the labels that engines add to the user's options.

@@ -1,7 +1,6 @@
 //! Swarm-only calls: allocation of Swarm-wide networks, and node discovery.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,22 +13,20 @@ use weft_api::driver::Scope;
 use weft_api::plugin::network::{
     AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,
 };
-use weft_ipam::{Purpose, Want};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::Node;
 use weft_node::policies::{self, waiting};
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
 
-use super::leader_addresses::{Registration, address_write};
+use super::leader_addresses::Registration;
 use super::network_match::{NetworkSpec, vnis_of};
 use super::networks::{check_swarm_owner, create_hint, own_name};
-use super::pool_id::PoolId;
 use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
-use super::swarm_listing::{SwarmListing, swarm_id};
 use super::transient::{RETRY_DELAY, concurrent_change};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
+use crate::engine_api::{EngineApi, swarm_id, swarm_listing};
 use crate::networks::check_network_name;
 use crate::overlay_driver::options::VXLAN_IDS;
 
@@ -42,10 +39,6 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 const SUFFIX_LENGTH: usize = 5;
 /// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
-/// The initial delay between two reads of the Swarm's managers.
-const MANAGERS_POLL_MIN: Duration = Duration::from_secs(1);
-/// The longest delay between two reads of the Swarm's managers.
-const MANAGERS_POLL_MAX: Duration = Duration::from_secs(30);
 
 impl Plugin {
     /// Handles `AllocateNetwork`. The Swarm leader calls it once per network, and every new leader
@@ -55,7 +48,7 @@ impl Plugin {
         request: AllocateNetworkRequest,
     ) -> Answer<AllocateNetworkResponse> {
         let id = checked_id("NetworkID", &request.network_id)?;
-        self.state.engine_runs.send_replace(true);
+        self.engine.note_activity();
         if self.scope == Scope::Local {
             return Err(ControlError::forbidden(
                 "the plugin has scope `local`, but a Swarm network needs scope `global`",
@@ -93,10 +86,10 @@ impl Plugin {
             None => Registration::First,
         };
         let pools: Vec<_> = definition.subnets.iter().map(|subnet| subnet.pool).collect();
-        let writes = self.granted().register_network(&pools, id, registration);
+        let writes = self.state.granted().register_network(&pools, id, registration);
         self.core.persist(writes).await?;
         for pool in spec.data.iter().filter_map(|data| data.pool) {
-            self.end_reservation(pool).await?;
+            self.pools.end_reservation(pool).await?;
         }
         let mut options = request.options;
         options.insert(CLUSTER_NETWORK.to_owned(), definition.id.to_string());
@@ -122,17 +115,20 @@ impl Plugin {
         let pools: Vec<IpNetwork> = spec.data.iter().filter_map(|data| data.pool).collect();
         // Weft's IPAM driver records a reservation for every pool that it returns. If none of these
         // pools has a reservation, they came from the Swarm's own IPAM driver.
-        let reserved = pools.iter().filter_map(|pool| self.records().reservation(*pool).cloned());
+        let reserved =
+            pools.iter().filter_map(|pool| self.state.records().reservation(*pool).cloned());
         let origins: Vec<Origin> = reserved.filter(|one| one.swarm).map(|one| one.origin).collect();
         let mut options = BTreeMap::from([(SWARM_NETWORK_OPTION.to_owned(), id.to_owned())]);
         if origins.is_empty() {
             options.insert(SWARM_IPAM_OPTION.to_owned(), "true".to_owned());
         }
-        let swarm = self.read_swarm(|engine| async move { swarm_id(&engine).await }).await;
+        let swarm = read_swarm(&self.engine, |engine| async move { swarm_id(&engine).await }).await;
         options.extend(swarm.map(|swarm| (SWARM_OPTION.to_owned(), swarm)));
         for pool in pools {
-            self.delete_predecessors(spec.settings.network.as_deref(), Some(pool)).await?;
-            self.finish_deletions(None, Some(pool)).await?;
+            self.deletions
+                .delete_predecessors(spec.settings.network.as_deref(), Some(pool))
+                .await?;
+            self.deletions.finish_deletions(None, Some(pool)).await?;
         }
         let reserved = origins.into_iter().find_map(|origin| match origin {
             Origin::Named(name) => Some(name),
@@ -160,7 +156,7 @@ impl Plugin {
     async fn default_name(&self, id: &str) -> Answer<String> {
         // Policies apply by name, so wait for a busy engine longer than usual.
         let mut name = self.engine_name(id, NAME_TIMEOUT).await;
-        if name.is_none() && self.engine.exists() {
+        if name.is_none() && self.engine.socket().exists() {
             tokio::time::sleep(RETRY_DELAY).await;
             name = self.engine_name(id, ENGINE_TIMEOUT).await;
             if name.is_none() {
@@ -169,12 +165,13 @@ impl Plugin {
         }
         let name = name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
-        self.delete_predecessors(Some(&name), None).await?;
-        self.finish_deletions(Some(&name), None).await?;
+        self.deletions.delete_predecessors(Some(&name), None).await?;
+        self.deletions.finish_deletions(Some(&name), None).await?;
         // A suffix would evade the name's policies, so the name's holder must be known to stay.
         let holder = self.definitions.named(&name).await?;
         if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some()) {
-            let read = self.read_swarm(|engine| async move { SwarmListing::read(&engine).await });
+            let read =
+                read_swarm(&self.engine, |engine| async move { swarm_listing(&engine).await });
             if read.await.is_none_or(|listing| listing.owns(&holder) && listing.lacks(&holder)) {
                 return Err(concurrent_change(&name));
             }
@@ -189,7 +186,7 @@ impl Plugin {
     }
 
     /// Refuses a network whose name is unknown if a policy may be waiting for that network.
-    /// `retry_refused` makes the Swarm repeat the call.
+    /// The reconciler makes the Swarm repeat the call.
     async fn check_no_policy_waits(&self) -> Answer<()> {
         let read = |node: &mut Node, _| (waiting::unbound(node), policies::versions(node));
         let (unbound, versions) = self.core.with_node(read).await?;
@@ -198,7 +195,7 @@ impl Plugin {
         let mut removed = self.definitions.all().await?;
         removed.retain(|one| {
             let mut own = versions.get(&one.id).into_iter().flatten();
-            self.is_retired(one)
+            self.deletions.is_retired(one)
                 && swarm_network_id(one) != Some(&one.name)
                 && own.any(|(_, version)| version.digest.is_some())
         });
@@ -213,79 +210,15 @@ impl Plugin {
 
     /// Looks up a Swarm network's name, which plugin calls do not include.
     pub(super) async fn engine_name(&self, id: &str, timeout: Duration) -> Option<String> {
-        let read = async { Engine::connect(&self.engine).await?.swarm_network(id).await };
+        let read = async { self.engine.client().await?.swarm_network(id).await };
         Some(tokio::time::timeout(timeout, read).await.ok()?.ok()?.name)
-    }
-
-    /// Reads from the API of the local engine, which is the Swarm leader. Returns `None` if the
-    /// read fails or is slow.
-    pub(super) async fn read_swarm<T, F: Future<Output = Result<T, EngineError>>>(
-        &self,
-        read: impl FnOnce(Engine) -> F,
-    ) -> Option<T> {
-        let read = async { read(Engine::connect(&self.engine).await?).await };
-        let read = tokio::time::timeout(ENGINE_TIMEOUT, read).await.ok()?;
-        read.inspect_err(|error| tracing::debug!(%error, "cannot read the Swarm's objects")).ok()
-    }
-
-    /// Allocates an address at the Swarm leader's request, for a task or service on any node. A
-    /// second request for the same address fails until the address is released.
-    pub(super) async fn grant(&self, id: &PoolId, want: Want) -> Answer<IpNetwork> {
-        let definition = self.network_of(id).await?;
-        let named = match want {
-            Want::Replay(address) | Want::Exact(address) => Some(address),
-            Want::First | Want::Serial => None,
-        };
-        if let Some(address) = named
-            && !self.granted().grant(id.pool, address)
-        {
-            return Err(ControlError::forbidden(format!(
-                "address `{address}` of network `{}`: Address already in use: allocated to the \
-                 Swarm",
-                definition.name
-            ))
-            .with_hint("choose another --ip, or omit it"));
-        }
-        let (network, purpose) = (definition.id, Purpose::Swarm);
-        let allocated =
-            self.addresses.allocate_held(network, id.pool, want, id.sub_pool, purpose).await;
-        match (&allocated, named) {
-            (Ok(allocated), _) => {
-                self.granted().grant(id.pool, allocated.ip());
-                self.core.persist([address_write(id.pool, allocated.ip())]).await?;
-            }
-            (Err(_), Some(address)) => {
-                // The allocation failed, so remove the address from the set of granted addresses.
-                // The address was only added in memory, so there is no record on disk to delete.
-                drop(self.granted().revoke(id.pool, address));
-            }
-            (Err(_), None) => {}
-        }
-        allocated
-    }
-
-    /// Adds the Swarm's managers to the discovered nodes until this node is in a cluster. The
-    /// engine itself announces only the nodes that join the Swarm after the plugin was enabled.
-    pub(super) async fn discover_managers(&self, engine: &Engine) -> Infallible {
-        let mut delay = MANAGERS_POLL_MIN;
-        while !self.core.is_member().await {
-            match engine.host().await {
-                Ok(host) => {
-                    for address in host.swarm.other_managers() {
-                        self.state.discovered.send_if_modified(|known| known.insert(address));
-                    }
-                }
-                Err(error) => tracing::debug!(%error, "cannot list the Swarm's managers"),
-            }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MANAGERS_POLL_MAX);
-        }
-        std::future::pending().await
     }
 
     pub(super) fn discover_new(&self, notification: &DiscoveryNotification) -> Answer<()> {
         let Some(address) = other_node(notification)? else { return Ok(()) };
-        self.state.discovered.send_if_modified(|known| known.insert(address));
+        self.state.discover(address);
+        // The engine has joined a Swarm.
+        self.engine.update(|follower, now| follower.handle_activity(now));
         Ok(())
     }
 
@@ -294,6 +227,17 @@ impl Plugin {
         self.state.discovered.send_if_modified(|known| known.remove(&address));
         Ok(())
     }
+}
+
+/// Reads from the API of the local engine, which is the Swarm leader. Returns `None` if the read
+/// fails or is slow.
+pub(super) async fn read_swarm<T, F: Future<Output = Result<T, EngineError>>>(
+    engine: &EngineApi,
+    read: impl FnOnce(Engine) -> F,
+) -> Option<T> {
+    let read = async { read(engine.client().await?).await };
+    let read = tokio::time::timeout(ENGINE_TIMEOUT, read).await.ok()?;
+    read.inspect_err(|error| tracing::debug!(%error, "cannot read the Swarm's objects")).ok()
 }
 
 /// Returns the notification's address if it is about another Swarm node.

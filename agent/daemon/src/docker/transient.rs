@@ -14,6 +14,7 @@ use weft_node::services::{self, Service};
 use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
+use super::deletions::Deletions;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use crate::control::ErrorKind;
 use crate::errors;
@@ -38,6 +39,14 @@ impl Plugin {
         read.await.unwrap_or_default()
     }
 
+    /// Returns whether the cause of an error may pass within seconds.
+    pub(super) async fn is_transient(&self, error: &ControlError) -> bool {
+        errors::is_transient(error)
+            || (error.kind != ErrorKind::InvalidParameter && self.is_settling().await)
+    }
+}
+
+impl Deletions {
     /// Replaces an error with a transient one if it is caused by a network that all engines have
     /// removed. Such a network stays until its labels' ports close, and until this node learns that
     /// all peers have detached.
@@ -49,7 +58,7 @@ impl Plugin {
         if !matches!(error.kind, ErrorKind::Conflict | ErrorKind::Forbidden) {
             return error;
         }
-        let retiring = self.records().retiring();
+        let retiring = self.state.records().retiring();
         let lingering = self.core.with_node(move |node, _| {
             let all = node.db().definitions();
             all.filter(|one| may_linger(node, one, retiring.contains_key(&one.id)))
@@ -73,12 +82,6 @@ impl Plugin {
             backoff.wait().await;
         }
         error
-    }
-
-    /// Returns whether the cause of an error may pass within seconds.
-    pub(super) async fn is_transient(&self, error: &ControlError) -> bool {
-        errors::is_transient(error)
-            || (error.kind != ErrorKind::InvalidParameter && self.is_settling().await)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Reads this host's addresses and its containers' published ports, and publishes them.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use tokio::sync::Mutex;
@@ -19,7 +18,7 @@ use weft_planner::publish::PublishedPort;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
 use crate::core::CoreHandle;
-use crate::dns_state::DnsState;
+use crate::engine_api::EngineState;
 use crate::overlay_driver::OverlayDriver;
 
 /// kube-proxy assigns the addresses of all Kubernetes services to this link.
@@ -33,7 +32,7 @@ const ON_LINK: [&str; 4] = ["255.255.255.255/32", "224.0.0.0/4", "ff00::/8", "fe
 pub(crate) struct OwnPerimeter {
     core: CoreHandle,
     overlay: OverlayDriver,
-    dns: Arc<DnsState>,
+    engine: EngineState,
     /// The last addresses that could be read, and whether the latest read succeeded.
     addresses: Mutex<(HostAddresses, bool)>,
     /// Locked from reading the ports until their record is written.
@@ -74,8 +73,8 @@ fn binding(published: &PublishedPort) -> Option<Binding> {
 }
 
 impl OwnPerimeter {
-    pub(super) fn new(core: CoreHandle, overlay: OverlayDriver, dns: Arc<DnsState>) -> Self {
-        Self { core, overlay, dns, addresses: Mutex::default(), publishing: Mutex::default() }
+    pub(super) fn new(core: CoreHandle, overlay: OverlayDriver, engine: EngineState) -> Self {
+        Self { core, overlay, engine, addresses: Mutex::default(), publishing: Mutex::default() }
     }
 
     /// Returns the addresses as they were last read. Repeats a read that failed.
@@ -109,7 +108,7 @@ impl OwnPerimeter {
         });
         let (endpoints, recorded) = read.await?;
         let own = self.overlay.ports_of(network, endpoints.iter().map(|it| it.0).collect()).await;
-        let (containers, mut all) = (self.dns.containers(), ContainerPorts::new());
+        let (containers, mut all) = (self.engine.containers(), ContainerPorts::new());
         for (id, engine_id) in endpoints {
             let own = own.get(&id).map(|ports| Binding::merged(ports.iter().filter_map(binding)));
             let known = match engine_id.filter(|_| own.as_ref().is_some_and(Vec::is_empty)) {

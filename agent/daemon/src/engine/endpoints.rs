@@ -8,7 +8,6 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
-use weft_collections::SortedMap;
 use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
     FamilyPolicy, Leave, Place, PlacedBy, Sandbox,
@@ -18,8 +17,8 @@ use weft_policy::Binding;
 use crate::boot::host_boot;
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::dns_state::DnsState;
 use crate::enforcer::{Enforced, Enforcer};
+use crate::engine_api::EngineState;
 use crate::identity::random_endpoint_id;
 use crate::journal::Journal;
 use crate::requests;
@@ -60,7 +59,7 @@ pub(crate) struct EngineInterface {
 pub(crate) struct EngineEndpoints {
     core: CoreHandle,
     journal: Journal,
-    dns: Arc<DnsState>,
+    engine: EngineState,
     enforcer: Arc<Enforcer>,
 }
 
@@ -68,10 +67,10 @@ impl EngineEndpoints {
     pub(crate) const fn new(
         core: CoreHandle,
         journal: Journal,
-        dns: Arc<DnsState>,
+        engine: EngineState,
         enforcer: Arc<Enforcer>,
     ) -> Self {
-        Self { core, journal, dns, enforcer }
+        Self { core, journal, engine, enforcer }
     }
 
     /// Returns a network's policies, if it has any.
@@ -83,23 +82,6 @@ impl EngineEndpoints {
     pub(crate) async fn find(&self, engine_endpoint: &str) -> Answer<Option<Endpoint>> {
         let id = engine_endpoint.to_owned();
         self.core.with_endpoints(move |all| all.of_engine(&id).cloned()).await
-    }
-
-    /// Returns the given endpoints that are joined to a sandbox, keyed by the engine's ids.
-    pub(crate) async fn joined(
-        &self,
-        engine_endpoints: Vec<String>,
-    ) -> Answer<SortedMap<String, (Endpoint, Sandbox)>> {
-        self.core
-            .with_endpoints(move |all| {
-                let found = engine_endpoints.into_iter().filter_map(|id| {
-                    let endpoint = all.of_engine(&id)?.clone();
-                    let sandbox = endpoint.sandbox.clone()?;
-                    Some((id, (endpoint, sandbox)))
-                });
-                found.collect()
-            })
-            .await
     }
 
     /// Returns the engine endpoints that are not joined to a sandbox.
@@ -231,7 +213,8 @@ impl EngineEndpoints {
     ) -> Answer<()> {
         match self.find(engine_endpoint).await? {
             Some(endpoint) => {
-                let is_unrecorded = awaits_name(&self.dns, &endpoint) && endpoint.sandbox.is_some();
+                let is_unrecorded =
+                    awaits_name(&self.engine, &endpoint) && endpoint.sandbox.is_some();
                 let (id, rename) = (endpoint.id, EndpointCommand::Rename(names.clone()));
                 requests::submit(&self.core, move |node, call, now| {
                     node.set_labels(id, &labels);
@@ -310,6 +293,8 @@ fn engine_interface(
 ///
 /// The endpoint's join event is recorded only when that name arrives, because users would not
 /// recognise the endpoint's own name.
-pub(crate) fn awaits_name(dns: &DnsState, endpoint: &Endpoint) -> bool {
-    endpoint.engine.is_some() && endpoint.hostnames().is_empty() && !dns.containers().is_unreadable
+pub(crate) fn awaits_name(engine: &EngineState, endpoint: &Endpoint) -> bool {
+    endpoint.engine.is_some()
+        && endpoint.hostnames().is_empty()
+        && !engine.containers().is_unreadable
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use weft_agent_client::docker_names::is_swarm_network;
+use weft_agent_docker::coordinator::deleted_swarm_networks;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedSet;
@@ -70,29 +70,19 @@ impl Holds {
     }
 
     /// Deletes the holds of deleted Swarm networks, and their endpoints without a sandbox. A
-    /// restarted engine has forgotten both. Returns whether other endpoints remain in them.
-    pub(crate) async fn release_deleted(&self) -> Answer<bool> {
+    /// restarted engine has forgotten both.
+    pub(crate) async fn release_deleted(&self) -> Answer<()> {
         let deleted = self.core.with_node(|node, _| {
-            let all = node.endpoints();
-            let held = all.holds().map(|hold| (hold.network, &hold.engine_network));
-            let used = all.all().filter_map(|endpoint| {
-                Some((endpoint.network, &endpoint.engine.as_ref()?.engine_network))
-            });
-            held.chain(used)
-                .filter(|(network, id)| node.db().is_deleted(*network) && is_swarm_network(id))
-                .map(|(network, id)| (network, id.clone()))
-                .collect::<SortedSet<_>>()
+            let all = deleted_swarm_networks(node).map(|(network, id)| (network, id.clone()));
+            all.collect::<SortedSet<_>>()
         });
-        let mut has_endpoints = false;
         for (network, id) in deleted.await? {
             self.delete_unjoined(network).await?;
             if self.engine_endpoints.of_network(&id).await?.is_empty() {
                 self.release(&id).await?;
-            } else {
-                has_endpoints = true;
             }
         }
-        Ok(has_endpoints)
+        Ok(())
     }
 
     async fn delete_unjoined(&self, network: NetworkId) -> Answer<()> {

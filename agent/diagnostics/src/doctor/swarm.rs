@@ -132,6 +132,24 @@ pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
     checks.collect()
 }
 
+/// Reports a manager whose services cannot be read.
+pub fn unreadable_services(reason: &str) -> Check {
+    Check::warn(
+        "swarm service",
+        format!("cannot read the Swarm's services, so this node publishes no changes: {reason}"),
+        "check the Swarm with `docker service ls`; a socket proxy must allow `/services`",
+    )
+}
+
+/// Reports a running task that the engine has not connected to its network.
+pub fn task_without_network([task, service, network]: &[String; 3]) -> Check {
+    Check::warn(
+        "swarm task",
+        format!("Docker started task `{task}` without its network `{network}`"),
+        format!("on a manager, run `docker service update --force {service}`"),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

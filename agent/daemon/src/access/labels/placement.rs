@@ -12,7 +12,7 @@ use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE};
 use crate::access::check_gateway;
 use crate::control::Answer;
 use crate::discovery::check_service_support;
-use crate::engine_api::Details;
+use weft_agent_docker::engine::Details;
 
 /// A container's endpoint in a Weft network.
 pub(super) type Place<'n> = (&'n Endpoint, &'n Definition);

@@ -15,7 +15,7 @@ use weft_node::{Node, access, release};
 use super::placement::{Place, place};
 use super::reports::{Cause, Problem, Subject};
 use super::syntax::{self, Kind};
-use crate::engine_api::Details;
+use weft_agent_docker::engine::Details;
 
 /// A container that exits leaves its networks one by one. Its labels therefore move to another
 /// network only after this time.
@@ -54,7 +54,7 @@ impl Reader {
             (access::published(node), release::older_members(node).next().is_some());
         for (container, attachments) in containers {
             let last_record = before.get(&container.name).and_then(|it| it.swarm_service.clone());
-            let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping());
+            let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping);
             let endpoints = places.iter().flatten().map(|(endpoint, _)| endpoint.id).collect();
             if let Some(mut last) = before.remove(&container.name)
                 && (places.is_none() || is_smaller(&endpoints, &last.endpoints))

@@ -45,7 +45,7 @@ impl Doctor {
     /// Lists the Weft networks in which this host's engine runs containers.
     pub(crate) async fn networks_by_name(&self) -> Answer<NetworksByName> {
         let names: BTreeMap<String, String> = {
-            let containers = self.dns.containers();
+            let containers = self.engine.containers();
             containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()
         };
         let networks = self.core.with_endpoints(move |all| {

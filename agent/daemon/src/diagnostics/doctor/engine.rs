@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use weft_agent_client::engine::Engine;
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
+use weft_agent_docker::engine::{FailureKind, Status};
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;
@@ -30,22 +30,29 @@ impl Doctor {
             None => engine::plugin(None, &networks),
         };
         let mut checks = vec![plugin];
-        if self.docker.as_ref().is_some_and(|plugin| plugin.engine_is_stopped()) {
-            checks.push(engine::stopped());
-        } else if let Some(docker) = &self.settings.docker
-            // Skip this check on a host without Docker. Weft's package enables the Docker plugin on
-            // every host.
-            && (docker.engine.exists() || !networks.is_empty())
-        {
-            let result =
-                match timeout(ENGINE_TIMEOUT, Engine::new(&docker.engine).get("/_ping")).await {
-                    Ok(response) => response.map(drop).map_err(|error| error.to_string()),
-                    Err(_) => Err("the request timed out".to_owned()),
-                };
-            checks.push(engine::names(&docker.engine, result));
+        // Skip this check on a host without Docker. Weft's package enables the Docker plugin on
+        // every host.
+        let api = self.docker.as_ref().map(|plugin| &plugin.engine);
+        if let Some(api) = api.filter(|api| api.socket().exists() || !networks.is_empty()) {
+            let ping = async { api.client().await?.ping().await };
+            checks.push(
+                match (timeout(ENGINE_TIMEOUT, ping).await, self.engine.snapshot().status) {
+                    (Ok(Ok(_)), Status::Unreadable(failure))
+                        if failure.kind == FailureKind::Response =>
+                    {
+                        engine::names(api.socket(), Err(failure.reason))
+                    }
+                    (Ok(Ok(_)), _) => engine::names(api.socket(), Ok(())),
+                    _ if api.is_stopped() => engine::stopped(),
+                    (Ok(Err(error)), _) => engine::names(api.socket(), Err(error.to_string())),
+                    (Err(_), _) => {
+                        engine::names(api.socket(), Err("the request timed out".to_owned()))
+                    }
+                },
+            );
         }
         checks.extend(engine::networks(&networks));
-        checks.extend(self.docker.iter().flat_map(|plugin| plugin.provisioning_checks()));
+        checks.extend(self.docker.iter().flat_map(|plugin| plugin.provisioner.checks()));
         Ok(checks)
     }
 

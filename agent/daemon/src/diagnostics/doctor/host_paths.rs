@@ -1,15 +1,15 @@
 //! Checks what the host's routing rules and firewall do with the networks' traffic.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use weft_agent_client::engine::Engine;
 use weft_agent_diagnostics::doctor::{self, gateway_bridge, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_docker::engine::Network;
 use weft_api::control::{Check, NetworkResource};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::firewall::{Handled, forward_policy};
@@ -24,6 +24,7 @@ use weft_node::Node;
 use weft_node::endpoints::EgressProvider;
 
 use super::engine::ENGINE_TIMEOUT;
+use crate::engine_api::EngineApi;
 use crate::settings::Settings;
 
 /// How long quick checks, which the web UI repeats, reuse the results of the firewall probes.
@@ -51,10 +52,17 @@ impl Clients {
 }
 
 /// The last firewall probes. The lock also keeps two runs from overlapping.
-#[derive(Debug, Default)]
-pub(crate) struct HostPaths(Mutex<Option<(Instant, Vec<Probe>)>>);
+#[derive(Debug)]
+pub(crate) struct HostPaths {
+    last: Mutex<Option<(Instant, Vec<Probe>)>>,
+    engine: Option<Arc<EngineApi>>,
+}
 
 impl HostPaths {
+    pub(crate) fn new(engine: Option<Arc<EngineApi>>) -> Self {
+        Self { last: Mutex::default(), engine }
+    }
+
     pub(super) async fn checks(
         &self,
         settings: &Settings,
@@ -68,7 +76,7 @@ impl HostPaths {
         let mut used = EgressUse { own: settings.local_address, pools, bridge: None };
         let bridge = bridge_checks(&containers, &mut used).await;
         let mut checks = bridge.unwrap_or_else(|error| retry("docker gateway", error));
-        let firewall = self.firewall(settings, &used, networks, depth).await;
+        let firewall = self.firewall(&used, networks, depth).await;
         checks.extend(firewall.unwrap_or_else(|error| {
             let hint = "run `modprobe nf_tables`; networks with egress need nftables";
             let detail = format!("cannot read the nftables ruleset: {error}");
@@ -91,7 +99,6 @@ impl HostPaths {
     /// Checks a sandbox's path to an IPv4 address, if that path uses Docker's gateway bridge.
     pub(crate) async fn gateway_fault(
         &self,
-        settings: &Settings,
         (sandbox, name): (&str, String),
         to: IpAddr,
     ) -> Result<Option<Check>, NetlinkError> {
@@ -103,8 +110,9 @@ impl HostPaths {
             }
             Some(Ok(bridge)) => bridge,
         };
-        let _exclusive = self.0.lock().await;
-        let probes = excuse_routed_bridge(settings, probe_gateway(&host, bridge, to).await?).await;
+        let _exclusive = self.last.lock().await;
+        let probes =
+            excuse_routed_bridge(&self.engine, probe_gateway(&host, bridge, to).await?).await;
         // If Docker's rules masquerade the other probe, the administrator has exempted `to`.
         let has_rules = probes.iter().any(|probe| probe.outcome == Outcome::Forwarded);
         Ok(probes.first().filter(|_| !has_rules).and_then(gateway_bridge::missing_rules))
@@ -112,14 +120,13 @@ impl HostPaths {
 
     async fn firewall(
         &self,
-        settings: &Settings,
         used: &EgressUse,
         networks: &[NetworkResource],
         depth: DoctorDepth,
     ) -> Result<Vec<Check>, NetlinkError> {
         let host = Namespace::current()?;
         let mut handled = uplink::obstacles(&host).await?;
-        let probes = self.probes(&host, settings, used, depth).await;
+        let probes = self.probes(&host, used, depth).await;
         let mut checks = match &probes {
             Ok(probes) => host_paths::firewall(probes, networks),
             Err(error) => vec![Check::warn(
@@ -140,11 +147,10 @@ impl HostPaths {
     async fn probes(
         &self,
         host: &Namespace,
-        settings: &Settings,
         used: &EgressUse,
         depth: DoctorDepth,
     ) -> Result<Vec<Probe>, NetlinkError> {
-        let mut last = self.0.lock().await;
+        let mut last = self.last.lock().await;
         if let Some((at, probes)) = &*last
             && depth == DoctorDepth::Quick
             && at.elapsed() < PROBES_AGE_MAX
@@ -152,7 +158,7 @@ impl HostPaths {
         {
             return Ok(probes.clone());
         }
-        let probes = excuse_routed_bridge(settings, probe_firewall(host, used).await?).await;
+        let probes = excuse_routed_bridge(&self.engine, probe_firewall(host, used).await?).await;
         *last = Some((Instant::now(), probes.clone()));
         Ok(probes)
     }
@@ -178,15 +184,20 @@ async fn bridge_checks(
 }
 
 /// Accepts probes without masquerading if the administrator created the gateway bridge that way.
-async fn excuse_routed_bridge(settings: &Settings, mut probes: Vec<Probe>) -> Vec<Probe> {
+async fn excuse_routed_bridge(
+    engine: &Option<Arc<EngineApi>>,
+    mut probes: Vec<Probe>,
+) -> Vec<Probe> {
     let unmasqueraded = probes.iter_mut().find(|probe| probe.outcome == Outcome::NotMasqueraded);
-    if let Some((probe, docker)) = unmasqueraded.zip(settings.docker.as_ref())
-        && let engine = Engine::new(&docker.engine)
-        && let read = engine.read::<Value>("/networks/docker_gwbridge")
+    if let Some((probe, engine)) = unmasqueraded.zip(engine.as_ref())
+        && let read =
+            async { engine.client().await?.read::<Network>("/networks/docker_gwbridge").await }
         && let Ok(Ok(bridge)) = timeout(ENGINE_TIMEOUT, read).await
     {
-        let option = |name| &bridge["Options"][format!("com.docker.network.bridge.{name}")];
-        if option("enable_ip_masquerade") == "false" || option("gateway_mode_ipv4") == "routed" {
+        let option = |name| bridge.option(&format!("com.docker.network.bridge.{name}"));
+        if option("enable_ip_masquerade") == Some("false")
+            || option("gateway_mode_ipv4") == Some("routed")
+        {
             probe.outcome = Outcome::Forwarded;
         }
     }

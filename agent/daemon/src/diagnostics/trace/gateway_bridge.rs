@@ -29,7 +29,7 @@ pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut Side) -> Answ
     let lost = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none());
     let Some(lost) = lost else { return Ok(()) };
     let container = (&*sandbox.key, walk.endpoint.called());
-    let found = this.host_paths.gateway_fault(&this.settings, container, lost.to).await;
+    let found = this.host_paths.gateway_fault(container, lost.to).await;
     let (state, detail, hint) = match found {
         Ok(None) => return Ok(()),
         Ok(Some(check)) => (HopState::Fault, check.detail, check.hint),

@@ -13,7 +13,7 @@ use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
 use crate::discovery::endpoint_changes::Change;
-use crate::engine_api::{ContainerNetwork, Containers};
+use weft_agent_docker::engine::{ContainerNetwork, Containers};
 
 /// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
@@ -239,6 +239,7 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
 
 #[cfg(test)]
 mod tests {
+    use weft_agent_docker::engine::Container;
     use weft_api::NodeId;
 
     use super::*;
@@ -289,7 +290,7 @@ mod tests {
         assert_eq!(inspections(views.update(attached, &containers)), [Inspection::Pending]);
         assert_eq!(inspections(views.update(Vec::new(), &containers)), []);
         let network = ContainerNetwork { endpoint: "e1".to_owned(), ..Default::default() };
-        containers.put("web", vec![network]);
+        containers.put("web", Some(Container { places: vec![network], ..Container::default() }));
         assert_eq!(inspections(views.update(Vec::new(), &containers)), [Inspection::Done]);
     }
 

@@ -2,19 +2,18 @@
 
 use tokio::time::timeout;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, SWARM_OPTION, is_provisioned};
-use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::network_options::VXLAN_IDS;
+use weft_agent_docker::engine::FailureKind;
+use weft_agent_docker::provisioning::SwarmRole;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::release::older_members;
 
-use super::ENGINE_TIMEOUT;
-use super::observation::SwarmRole;
+use super::{ENGINE_TIMEOUT, Provisioner};
 use crate::control::Answer;
-use crate::docker::Plugin;
 use crate::docker::network_match::{DOCKER, MADE_BY};
-use crate::docker::reservations::request_of;
+use crate::docker::pools::request_of;
 use crate::docker::settings::Settings;
 
 /// The names that `docker run --network` does not treat as a user's network.
@@ -22,22 +21,23 @@ const RESERVED_NAMES: [&str; 5] = ["bridge", "container", "default", "host", "no
 
 /// Completes a request with `--docker`. `existing` is the network that has its name.
 pub(crate) async fn admit(
-    plugin: Option<&Plugin>,
+    provisioner: Option<&Provisioner>,
     request: &mut NetworkCreate,
     existing: Option<&Definition>,
 ) -> Answer<()> {
     check(request)?;
     request.options.retain(|key, value| key != GATEWAY_OPTION || value != "engine");
-    let swarm = match plugin {
-        Some(plugin) => plugin.managed_swarm().await?,
+    let swarm = match provisioner {
+        Some(provisioner) => provisioner.managed_swarm().await?,
         None => None,
     };
     if let Some(existing) = existing {
         check_same_kind(existing, swarm.as_ref())?;
     }
-    let (Some(plugin), Some(swarm)) = (plugin, swarm) else { return Ok(()) };
+    let (Some(provisioner), Some(swarm)) = (provisioner, swarm) else { return Ok(()) };
     // An older leader would delete the network for good in a prune.
-    let older = plugin.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
+    let older =
+        provisioner.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
     if let Some(older) = older.await?.filter(|_| existing.is_none()) {
         let error = format!("in a Swarm, --docker needs this release on node `{older}` too");
         return Err(ControlError::forbidden(error).with_hint("upgrade all nodes first"));
@@ -47,11 +47,11 @@ pub(crate) async fn admit(
         || request.subnets.iter().any(|it| it.range.is_some())
     {
         let error = "in a Swarm, --docker supports neither --ip-range nor a fixed VNI";
-        let hint = format!("use `docker network create -d {}`", plugin.swarm_driver());
+        let hint = format!("use `docker network create -d {}`", provisioner.drivers.swarm);
         return Err(ControlError::invalid(error).with_hint(hint));
     }
-    plugin.routing.publish().await;
-    let overlap = plugin.routing.check_subnet_overlap(request).await;
+    provisioner.routing.publish().await;
+    let overlap = provisioner.routing.check_subnet_overlap(request).await;
     overlap.map_err(|error| error.with_hint("choose another subnet; a Swarm ignores --force"))?;
     request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
     request.options.insert(SWARM_OPTION.to_owned(), swarm);
@@ -101,32 +101,30 @@ fn add_allocation(request: &mut NetworkCreate, existing: &Definition) {
     }
 }
 
-impl Plugin {
+impl Provisioner {
     /// Returns the id of the engine's Swarm. Fails if this node cannot create networks in it.
     async fn managed_swarm(&self) -> Answer<Option<String>> {
         let unknown = |reason: &str| {
             ControlError::unavailable(format!("cannot read this host's role in a Swarm: {reason}"))
                 .with_hint("check Docker with `docker info`, or use another host")
         };
-        let read = async { SwarmRole::read(&Engine::connect(&self.engine).await?, self).await };
-        let role =
-            if self.engine_is_stopped() { None } else { Some(timeout(ENGINE_TIMEOUT, read).await) };
-        match role.transpose().map_err(|_| unknown("Docker does not respond"))? {
-            None | Some(Err(EngineError::Socket { .. })) => {
+        let role = timeout(ENGINE_TIMEOUT, self.read_role()).await;
+        match role.map_err(|_| unknown("Docker does not respond"))? {
+            Err(failure) if failure.kind != FailureKind::Response => {
                 let last = self.core.with_node(|node, _| node.declaration_of(node.id()).swarm);
                 last.await?.map_or(Ok(None), |_| Err(unknown("Docker is not running")))
             }
-            Some(Err(error)) => Err(unknown(&error.to_string())),
-            Some(Ok(None)) => Ok(None),
-            Some(Ok(Some(SwarmRole { manager_of: None, .. }))) => {
+            Err(failure) => Err(unknown(&failure.reason)),
+            Ok(None) => Ok(None),
+            Ok(Some(SwarmRole { manager_of: None, .. })) => {
                 Err(ControlError::forbidden("a Swarm worker cannot create a network with --docker")
                     .with_hint("run this command on a manager"))
             }
-            Some(Ok(Some(SwarmRole { has_plugin: false, .. }))) => {
+            Ok(Some(SwarmRole { has_plugin: false, .. })) => {
                 Err(ControlError::forbidden("this host is in a Swarm, but lacks Weft's plugin")
                     .with_hint("run `weft swarm setup` on every node"))
             }
-            Some(Ok(Some(role))) => Ok(role.manager_of),
+            Ok(Some(role)) => Ok(role.manager_of),
         }
     }
 }

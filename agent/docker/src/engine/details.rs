@@ -1,53 +1,56 @@
 //! The properties of a running container that do not depend on a network.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Port, Publisher};
 
-use super::{Container, SERVICE, SERVICE_ID};
+use super::container::{Inspection, SERVICE, SERVICE_ID};
 
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
-/// A container that still runs this long after its stop signal has ignored the signal.
-const STOPPING_MAX: Duration = Duration::from_secs(60);
 
 type Labels = BTreeMap<String, String>;
 
-#[derive(Debug, Clone)]
-pub(crate) struct Details {
-    pub(crate) name: String,
+/// The properties of a running container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Details {
+    /// The name, without a leading slash.
+    pub name: String,
     /// The Swarm service, if the container is a task.
-    pub(crate) swarm_service: Option<String>,
-    pub(crate) swarm_service_id: Option<String>,
-    pub(crate) compose_service: Option<String>,
+    pub swarm_service: Option<String>,
+    /// The id of that service.
+    pub swarm_service_id: Option<String>,
+    /// The Compose service.
+    pub compose_service: Option<String>,
     /// The default names for the container's Weft service, in order of preference.
-    pub(crate) service_names: Vec<String>,
+    pub service_names: Vec<String>,
     /// The `weft.*` labels.
-    pub(crate) labels: Labels,
+    pub labels: Labels,
     /// Whether `docker compose run` created the container.
-    pub(crate) is_one_off: bool,
+    pub is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
-    pub(crate) network_labels: SortedMap<String, Labels>,
+    pub network_labels: SortedMap<String, Labels>,
     /// The published ports, except those of Swarm's routing mesh.
     pub(super) ports: Vec<Binding>,
     /// The engine's timestamp, which identifies one run of the container.
     pub(super) started_at: String,
     stop_signal: Option<i32>,
-    pub(super) signalled_at: Option<Instant>,
+    /// Whether the container has received its stop signal.
+    pub is_stopping: bool,
 }
 
 impl Details {
-    pub(super) fn of(container: &Container) -> Self {
+    pub(super) fn of(container: &Inspection) -> Self {
         let name = container.name.trim_start_matches('/').to_owned();
         let labels = container.config.labels.clone().unwrap_or_default();
         let networks = container.network_settings.networks.iter().flatten();
         let aliases = networks.flat_map(|(_, network)| network.aliases.iter().flatten());
         // Engines before 25 list the short id as an alias.
-        let short_id = container.id.get(..super::SHORT_ID_LENGTH);
+        let short_id = container.id.get(..SHORT_ID_LENGTH);
         let aliases = aliases.filter(|alias| Some(alias.as_str()) != short_id);
         let names = labels.get(COMPOSE_SERVICE).into_iter().chain(aliases).chain([&name]);
         let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
@@ -63,23 +66,17 @@ impl Details {
             ports: ports_of(container),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
-            signalled_at: None,
+            is_stopping: false,
         }
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.signalled_at.is_some_and(|at| at.elapsed() < STOPPING_MAX)
-    }
-
-    /// Ignores signals that do not stop the container, such as a `SIGHUP` that reloads a server.
-    pub(super) fn note_signal(&mut self, signal: i32) {
-        if Some(signal) == self.stop_signal || signal == Signal::SIGKILL as i32 {
-            self.signalled_at = Some(Instant::now());
-        }
+    /// Returns false for signals such as a `SIGHUP` that reloads a server.
+    pub(super) fn is_stopped_by(&self, signal: i32) -> bool {
+        Some(signal) == self.stop_signal || signal == Signal::SIGKILL as i32
     }
 }
 
-fn ports_of(container: &Container) -> Vec<Binding> {
+fn ports_of(container: &Inspection) -> Vec<Binding> {
     let all = container.network_settings.ports.iter().flatten();
     Binding::merged(all.flat_map(|(target, hosts)| {
         hosts.iter().flatten().filter_map(|host| {
@@ -91,7 +88,7 @@ fn ports_of(container: &Container) -> Vec<Binding> {
 }
 
 /// Keeps the labels that are meant for Weft, including those with wrong capitalisation.
-pub(super) fn weft_labels(mut labels: Labels) -> Labels {
+pub(crate) fn weft_labels(mut labels: Labels) -> Labels {
     labels.retain(|key, _| key.trim().to_ascii_lowercase().starts_with("weft."));
     labels
 }

@@ -1,21 +1,33 @@
-//! Starts the containers whose restart failed because Weft's driver was unavailable (ADR 67).
+//! Recovers from an engine that started before the agent.
 //!
-//! Docker applies a restart policy to a container that exits. It never repeats a start that fails.
+//! If the managed plugin is installed, the engine expands `weft` to `weft:latest`, and so never
+//! loads the socket of `weft`. The agent therefore lists the engine's volumes, which makes the
+//! engine load every plugin socket. The engine serves that request only after it has tried to
+//! restart its containers (ADR 37).
+//!
+//! Docker applies a restart policy to a container that exits. It never repeats a start that fails,
+//! so the agent starts the containers that lacked Weft's driver (ADR 67).
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
+use weft_agent_client::backoff::Backoff;
 use weft_agent_client::client::segment;
-use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::views::{Severity, Topic};
 use weft_collections::SortedMap;
 
-use super::Plugin;
+use super::State;
+use crate::engine_api::EngineApi;
+use crate::journal::Journal;
 
 /// A label that only a Swarm's tasks have. The Swarm replaces its failed tasks itself.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
 /// A socket proxy may refuse the requests for ever.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -31,13 +43,13 @@ struct Summary {
 struct Container {
     id: String,
     name: String,
-    state: State,
+    state: ContainerState,
     host_config: HostConfig,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct State {
+struct ContainerState {
     /// Why the last start failed. A successful start clears it.
     error: String,
 }
@@ -71,25 +83,45 @@ impl Container {
     }
 }
 
-impl Plugin {
-    /// Returns whether the engine has Weft networks. An engine that started before the agent makes
-    /// no further plugin call for their containers, so the agent must connect by itself.
-    pub(crate) async fn may_have_missed_restarts(&self) -> bool {
-        let has_networks = self.core.with_node(|node, _| {
-            let mut networks = node.db().definitions();
-            networks.any(|one| node.endpoints().is_held(one.id) || is_provisioned(&one.options))
-        });
-        // A node outside a cluster has no networks.
-        has_networks.await.unwrap_or(false)
+#[derive(Debug)]
+pub(super) struct Recovery {
+    pub(super) engine: Arc<EngineApi>,
+    pub(super) journal: Journal,
+    pub(super) state: Arc<State>,
+    /// The plugin's name in the engine.
+    pub(super) name: String,
+}
+
+impl Recovery {
+    pub(super) async fn run(&self) {
+        let mut backoff = RETRY;
+        for _ in 0..ATTEMPTS_MAX {
+            let attempt = async {
+                let engine = self.engine.client().await?;
+                self.load_local_driver(&engine).await;
+                self.start_in_order(&engine, failed_restarts(&engine).await?).await;
+                Ok::<_, EngineError>(())
+            };
+            let Err(error) = attempt.await else { return };
+            tracing::warn!(%error, "cannot list the engine's exited containers");
+            backoff.wait().await;
+        }
     }
 
-    pub(super) async fn start_missed_containers(&self, engine: &Engine) {
-        for _ in 0..ATTEMPTS_MAX {
-            match failed_restarts(engine).await {
-                Ok(failed) => return self.start_in_order(engine, failed).await,
-                Err(error) => tracing::warn!(%error, "cannot list the engine's exited containers"),
+    pub(super) async fn load_local_driver(&self, engine: &Engine) {
+        let load = async {
+            let path = format!("/plugins/{SWARM_PLUGIN}/json");
+            if engine.find::<IgnoredAny>(&path).await?.is_some() {
+                self.state.has_relay.store(true, Ordering::Relaxed);
+                engine.read::<IgnoredAny>("/volumes").await?;
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            Ok::<_, EngineError>(())
+        };
+        if !self.state.is_global
+            && SWARM_PLUGIN.strip_suffix(":latest") == Some(&self.name)
+            && let Err(error) = load.await
+        {
+            tracing::debug!(%error, "cannot make the engine load the local driver");
         }
     }
 

@@ -4,7 +4,7 @@ use weft_api::{NetworkId, Stamp, Subnet, Vni};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 
 use super::*;
-use crate::docker::provisioner::observation::SwarmRole;
+use crate::provisioning::SwarmRole;
 
 const SHOP: NetworkId = NetworkId::from_bytes([1; 16]);
 const IN_SWARM: [(&str, &str); 2] = [(SWARM_OPTION, "s1"), (SWARM_NETWORK_OPTION, "n1")];

@@ -1,30 +1,30 @@
-//! Decides what to change in the engine, without I/O.
+//! Decides what to change in the engine.
 
 use weft_agent_client::docker_networks::EngineState::{self, Failed, Pending, Ready, Unavailable};
 use weft_agent_client::docker_networks::SWARM_OPTION;
-use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_collections::SortedMap;
 use weft_node::swarm::swarm_network_id;
 
-use super::observation::{ClusterView, EngineNetwork, EngineView};
+use super::views::{ClusterView, EngineNetwork, EngineView};
 
 const UNALLOCATED: &str = "the Swarm's leader has not allocated the network";
 
+/// What to do for one network name.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step<'a> {
+pub enum Step<'a> {
+    /// Create the network in this engine.
     CreateLocal(&'a Definition),
+    /// Create the network in this manager's Swarm.
     CreateInSwarm(&'a Definition),
+    /// Remove the engine's network.
     Remove(&'a EngineNetwork),
     /// Nothing is changed.
     Report(EngineState),
 }
 
 /// Returns the next step for each network name that the cluster wants or an agent has created.
-pub(super) fn steps<'a>(
-    cluster: &'a ClusterView,
-    engine: &'a EngineView,
-) -> SortedMap<&'a str, Step<'a>> {
+pub fn steps<'a>(cluster: &'a ClusterView, engine: &'a EngineView) -> SortedMap<&'a str, Step<'a>> {
     let wanted = cluster.wanted.iter();
     let mut steps: SortedMap<_, _> =
         wanted.map(|one| (one.name.as_str(), step_towards(one, cluster, engine))).collect();
@@ -44,7 +44,7 @@ pub(super) fn steps<'a>(
 }
 
 /// Lists the holds of the networks that the engine removed while the agent was down.
-pub(super) fn stale_holds<'a>(cluster: &'a ClusterView, engine: &EngineView) -> Vec<&'a String> {
+pub fn stale_holds<'a>(cluster: &'a ClusterView, engine: &EngineView) -> Vec<&'a String> {
     let all = cluster.idle_holds.iter();
     all.filter(|id| engine.networks.iter().all(|network| network.id != **id)).collect()
 }
@@ -114,7 +114,9 @@ fn conflict(wanted: &Definition, other: &EngineNetwork) -> Option<String> {
         return Some(format!("Docker has another network named `{name}`"));
     }
     wanted.subnets.iter().find_map(|own| {
-        let theirs = other.subnets.iter().find(|theirs| overlap(**theirs, own.pool))?;
+        let theirs = other.subnets.iter().find(|theirs| {
+            theirs.contains(own.pool.network()) || own.pool.contains(theirs.network())
+        })?;
         Some(format!("subnet {} overlaps {theirs} of Docker's network `{name}`", own.pool))
     })
 }

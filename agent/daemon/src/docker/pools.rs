@@ -1,22 +1,30 @@
 //! Pool requests: finds the subnet of an existing network, or reserves a pool for a new one.
 
+use std::sync::Arc;
+
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::is_provisioned;
 use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
+use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::Scope;
-use weft_api::{Definition, Write};
 use weft_ipam::BlockWant;
 use weft_node::swarm::swarm_network_id;
 
-use super::Plugin;
-use super::network_match::{DOCKER, MADE_BY, has_name_or_subnet, is_created_by_docker};
+use super::State;
+use super::deletions::Deletions;
+use super::network_match::{DOCKER, MADE_BY, is_created_by_docker};
 use super::records::{Origin, Reservation, RetryPolicy};
 use super::transient::concurrent_change;
+use crate::addresses::Addresses;
 use crate::clock::now_s;
 use crate::control::Answer;
-use crate::engine::only_built_in;
+use crate::core::CoreHandle;
+use crate::definitions::Definitions;
+use crate::engine::{Holds, only_built_in};
+use crate::host::HostRouting;
+use crate::networks::Networks;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Attempts to resolve a network that other nodes create or delete concurrently.
@@ -24,6 +32,9 @@ const ATTEMPTS: u32 = 5;
 
 /// Maximum time between the pool requests of one `docker network create`, in seconds.
 const COMMAND_S_MAX: u64 = 10;
+
+/// The delay after a failed release, in seconds.
+const RETRY_S: u64 = 30;
 
 /// A pool request.
 #[derive(Debug, Clone)]
@@ -34,9 +45,27 @@ pub(super) struct PoolSpec {
     pub(super) v6: bool,
     /// Whether the request comes from a Swarm leader.
     pub(super) swarm: bool,
+    /// The scope of the driver that received the request.
+    pub(super) scope: Scope,
 }
 
-impl Plugin {
+/// The pools that engines have requested for networks that they have not created yet.
+#[derive(Debug)]
+pub(super) struct Pools {
+    pub(super) core: CoreHandle,
+    pub(super) definitions: Arc<Definitions>,
+    pub(super) addresses: Arc<Addresses>,
+    pub(super) routing: Arc<HostRouting>,
+    pub(super) networks: Arc<Networks>,
+    pub(super) holds: Arc<Holds>,
+    pub(super) deletions: Arc<Deletions>,
+    pub(super) state: Arc<State>,
+    /// How long a pool or address may stay reserved without a network or endpoint, in seconds. An
+    /// engine needs far less time to use a reservation, so an older one belongs to an aborted call.
+    pub(super) unused_s_max: u64,
+}
+
+impl Pools {
     /// Finds or reserves a pool. The caller holds the `pools` lock.
     pub(super) async fn take_pool(&self, wanted: &PoolSpec) -> Answer<IpNetwork> {
         if let Some(pool) = wanted.pool {
@@ -52,9 +81,9 @@ impl Plugin {
             (None, Some(pool)) => (pool, self.origin_of(pool).await?),
             (None, None) => (self.default_pool(wanted.v6).await?, Origin::Default),
         };
-        let known = self.records().reservation(pool).is_some_and(|known| {
+        let known = self.state.records().reservation(pool).is_some_and(|known| {
             // A Swarm leader's reservation takes precedence over that of its own engine.
-            (known.swarm && !wanted.swarm && self.scope == Scope::Global)
+            (known.swarm && !wanted.swarm && wanted.scope == Scope::Global)
                 || (known.swarm == wanted.swarm && known.origin == origin)
         });
         if !known {
@@ -67,7 +96,7 @@ impl Plugin {
     }
 
     pub(super) async fn persist_reservation(&self, reservation: Reservation) -> Answer<()> {
-        let write = self.records().reserve(reservation);
+        let write = self.state.records().reserve(reservation);
         self.core.persist([write]).await?;
         self.state.cluster_gc.notify_one();
         Ok(())
@@ -75,7 +104,9 @@ impl Plugin {
 
     /// Removes a reservation, because its network was created or abandoned.
     pub(super) async fn end_reservation(&self, pool: IpNetwork) -> Answer<Option<Reservation>> {
-        let Some((reservation, write)) = self.records().unreserve(pool) else { return Ok(None) };
+        let Some((reservation, write)) = self.state.records().unreserve(pool) else {
+            return Ok(None);
+        };
         self.core.persist([write]).await?;
         Ok(Some(reservation))
     }
@@ -97,41 +128,10 @@ impl Plugin {
                     && swarm_network_id(&definition).is_none()
                     && !self.holds.is_held(definition.id).await?
                 {
-                    self.retire(definition.id, RetryPolicy::Briefly).await?;
+                    self.deletions.retire(definition.id, RetryPolicy::Briefly).await?;
                 }
             }
             Origin::Found(_) | Origin::Asked => {}
-        }
-        Ok(())
-    }
-
-    /// Schedules a network for deletion once it is unused.
-    pub(super) async fn retire(
-        &self,
-        network: weft_api::NetworkId,
-        policy: RetryPolicy,
-    ) -> Answer<()> {
-        let write: Write = self.records().retire(network, policy);
-        self.core.persist([write]).await?;
-        self.state.cluster_gc.notify_one();
-        Ok(())
-    }
-
-    /// Deletes the unused networks with this name or subnet whose deletion is already scheduled or
-    /// proposed, so that a new network neither joins them nor conflicts with them.
-    pub(super) async fn finish_deletions(
-        &self,
-        name: Option<&str>,
-        pool: Option<IpNetwork>,
-    ) -> Answer<()> {
-        let retiring = self.records().retiring();
-        for old in self.definitions.all().await? {
-            if has_name_or_subnet(&old, name, pool)
-                && is_created_by_docker(&old)
-                && (retiring.contains_key(&old.id) || self.definitions.is_ending(old.id).await?)
-            {
-                self.networks.delete_if_unused(old.id).await?;
-            }
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Plugin {
                 return self.offered(pool, &definition, wanted).await;
             }
             let grown = self.grown_request(&definition, wanted).await?;
-            if !self.replace(&definition, None).await? {
+            if !self.deletions.replace(&definition, None).await? {
                 return Err(no_such_subnet(&definition, wanted));
             }
             match self.networks.get_or_create(grown).await {
@@ -249,32 +249,48 @@ impl Plugin {
     /// Returns whether a pool was requested recently enough to belong to the
     /// `docker network create` command that is in progress.
     fn is_from_current_command(&self, pool: IpNetwork) -> bool {
-        let asked_s = self.records().reservation(pool).map(|known| known.since_s);
+        let asked_s = self.state.records().reservation(pool).map(|known| known.since_s);
         asked_s.is_some_and(|asked_s| now_s().saturating_sub(asked_s) <= COMMAND_S_MAX)
     }
 
-    /// Deletes an unused network that was created for Docker, so that it can be recreated with
-    /// different settings. Returns `false` if the network is in use or was not created for Docker.
-    ///
-    /// A Swarm network may be unused only temporarily, while it has no tasks. It is therefore
-    /// deleted only if the request is for that same Swarm network, whose id is `swarm`.
-    pub(super) async fn replace(
+    /// Returns whether the network was created by this engine's request for `pool`, and no engine
+    /// or node uses the network yet.
+    pub(super) async fn is_new_and_unused(
         &self,
         definition: &Definition,
-        swarm: Option<&str>,
+        pool: IpNetwork,
     ) -> Answer<bool> {
-        let is_anothers = swarm_network_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
-        if !is_created_by_docker(definition)
-            || is_anothers
-            || (swarm.is_none() && is_provisioned(&definition.options))
-            || self.holds.is_held(definition.id).await?
-        {
-            return Ok(false);
+        let named = self.state.records().reservation(pool).is_some_and(
+            |known| matches!(&known.origin, Origin::Named(name) if *name == definition.name),
+        );
+        Ok(named
+            && is_created_by_docker(definition)
+            && !self.holds.is_held(definition.id).await?
+            && self.definitions.attached_members(definition.id).await?.is_empty())
+    }
+
+    /// Releases expired pool reservations, and returns the seconds until the next one expires.
+    pub(super) async fn expire_pools(&self) -> Option<u64> {
+        let now = now_s();
+        let mut next: Option<u64> = None;
+        let mut over = Vec::new();
+        for reservation in self.state.records().reservations().filter(|r| !r.swarm) {
+            let left = (reservation.since_s + self.unused_s_max).saturating_sub(now);
+            if left == 0 {
+                over.push(reservation.pool);
+            } else {
+                next = Some(next.map_or(left, |next| next.min(left)));
+            }
         }
-        if !self.definitions.attached_members(definition.id).await?.is_empty() {
-            return Ok(false);
+        for pool in over {
+            let _lock = self.state.pools.lock().await;
+            tracing::info!(%pool, "releasing pool that no network uses");
+            if let Err(error) = self.abandon_pool(pool).await {
+                tracing::warn!(%error, %pool, "cannot release unused pool");
+                next = Some(RETRY_S);
+            }
         }
-        self.networks.delete_if_unused(definition.id).await
+        next
     }
 
     /// Classifies a pool that was specified with `--subnet`.
@@ -306,7 +322,8 @@ impl Plugin {
 
     async fn default_pool(&self, v6: bool) -> Answer<IpNetwork> {
         let want = if v6 { BlockWant::Default6 } else { BlockWant::Default4 };
-        let avoid = self.records().reservations().map(|reservation| reservation.pool).collect();
+        let avoid =
+            self.state.records().reservations().map(|reservation| reservation.pool).collect();
         self.addresses.reserve_pool(want, avoid).await
     }
 }

@@ -1,26 +1,30 @@
-//! Reads the state of the cluster and of the engine for one round.
+//! The state of the cluster and of the engine in one round.
 
 use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
-use serde_json::Value;
 use weft_agent_client::docker_names::is_swarm_network;
-use weft_agent_client::docker_networks::{DOCKER_OPTION, SWARM_OPTION, is_provisioned};
-use weft_agent_client::engine::swarm::{items, text};
-use weft_agent_client::engine::{Engine, EngineError};
-use weft_api::driver::Scope;
+use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
 use weft_node::{Node, access, conflicts, policies, release};
 
-use crate::core::CoreHandle;
-use crate::docker::Plugin;
-use crate::docker::network_match::is_created_by_docker;
-use crate::docker::settings::CLUSTER_NETWORK;
+use super::is_created_by_docker;
+use crate::engine::{Failure, Network, Snapshot};
 
+/// The names under which the engine reaches this agent.
+#[derive(Debug, Clone)]
+pub struct Drivers {
+    /// The driver of local networks. `None` if the plugin's scope is global.
+    pub local: Option<String>,
+    /// The driver of Swarm networks.
+    pub swarm: String,
+}
+
+/// The cluster's side of a round.
 #[derive(Debug, Default)]
-pub(super) struct ClusterView {
+pub struct ClusterView {
     /// The networks with `--docker`.
     pub(super) wanted: Vec<Definition>,
     /// Those of them whose deletion is proposed.
@@ -35,27 +39,33 @@ pub(super) struct ClusterView {
     pub(super) idle_holds: BTreeSet<String>,
 }
 
+/// The engine's side of a round.
 #[derive(Debug, Default)]
-pub(super) struct EngineView {
+pub struct EngineView {
     pub(super) networks: Vec<EngineNetwork>,
     /// False if the plugin's scope is global.
     pub(super) has_local_driver: bool,
     /// `None` outside a Swarm, and if no network concerns a Swarm.
-    pub(super) swarm: Option<SwarmRole>,
+    pub swarm: Option<SwarmRole>,
 }
 
+/// The engine's role in its Swarm.
 #[derive(Debug, Default)]
-pub(super) struct SwarmRole {
+pub struct SwarmRole {
     /// The Swarm's id, which only a manager knows.
-    pub(super) manager_of: Option<String>,
+    pub manager_of: Option<String>,
     pub(super) is_leader: bool,
-    pub(super) has_plugin: bool,
+    /// The Swarm can reach this agent.
+    pub has_plugin: bool,
 }
 
+/// One of the engine's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct EngineNetwork {
-    pub(super) id: String,
-    pub(super) name: String,
+pub struct EngineNetwork {
+    /// The engine's id.
+    pub id: String,
+    /// The name in the engine.
+    pub name: String,
     pub(super) subnets: Vec<IpNetwork>,
     pub(super) is_swarms: bool,
     /// An agent created the network.
@@ -67,20 +77,13 @@ pub(super) struct EngineNetwork {
 }
 
 impl ClusterView {
-    /// Returns `None` until the node has synced. A node outside a cluster has no networks.
-    pub(super) async fn read(core: &CoreHandle) -> Option<Self> {
-        let read = core.with_core(|core, _| match core.node() {
-            Some(node) => node.db().is_ready().then(|| Self::of(node)),
-            None => Some(Self::default()),
-        });
-        read.await.ok()?
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
+    /// Returns whether the cluster needs nothing from the engine.
+    pub fn is_empty(&self) -> bool {
         self.wanted.is_empty() && self.idle_holds.is_empty()
     }
 
-    fn of(node: &Node) -> Self {
+    /// Reads a node that has synced. Read the engine afterwards.
+    pub fn of(node: &Node) -> Self {
         let (db, mut view) = (node.db(), Self::default());
         let wanted = db.definitions().filter(|one| {
             is_provisioned(&one.options)
@@ -120,64 +123,56 @@ impl ClusterView {
 }
 
 impl EngineView {
-    pub(super) async fn read(
-        engine: &Engine,
-        plugin: &Plugin,
-        cluster: &ClusterView,
-    ) -> Result<Self, EngineError> {
-        let listed: Vec<Value> = engine.read("/networks").await?;
-        let mut networks: Vec<_> = listed.iter().map(|one| parse(one, &plugin.name)).collect();
-        for network in networks.iter_mut().filter(|one| one.is_owned) {
-            let Some(id) = network.target else { continue };
-            let is_deleted = plugin.core.with_node(move |node, _| node.db().is_deleted(id));
-            network.is_deleted = is_deleted.await.unwrap_or_default();
+    /// Converts the engine's networks. `node` is `None` outside a cluster.
+    pub fn of(listed: &[Network], drivers: &Drivers, node: Option<&Node>) -> Self {
+        let networks = listed.iter().map(|network| {
+            let (is_swarms, target) = (network.is_swarms(), network.target());
+            // A Swarm's network has no driver until it is allocated.
+            let is_wefts = match target {
+                Some(_) => is_swarms || Some(&network.driver) == drivers.local.as_ref(),
+                None => is_swarms && network.driver.is_empty(),
+            };
+            EngineNetwork {
+                id: network.id.clone(),
+                name: network.name.clone(),
+                subnets: network.subnets(),
+                is_swarms,
+                is_owned: is_wefts && is_provisioned(&network.labels),
+                target,
+                is_deleted: node.zip(target).is_some_and(|(node, id)| node.db().is_deleted(id)),
+            }
+        });
+        Self {
+            networks: networks.collect(),
+            has_local_driver: drivers.local.is_some(),
+            swarm: None,
         }
-        // The engine runs several programs to report its role.
-        let needs_role = networks.iter().any(|one| one.is_owned && one.is_swarms)
-            || cluster.wanted.iter().any(|one| one.options.contains_key(SWARM_OPTION));
-        let swarm = if needs_role { SwarmRole::read(engine, plugin).await? } else { None };
-        Ok(Self { networks, has_local_driver: plugin.scope == Scope::Local, swarm })
+    }
+
+    /// Returns whether the round needs the engine's role, for which the engine runs programs.
+    pub fn needs_role(&self, cluster: &ClusterView) -> bool {
+        self.networks.iter().any(|one| one.is_owned && one.is_swarms)
+            || cluster.wanted.iter().any(|one| one.options.contains_key(SWARM_OPTION))
     }
 }
 
 impl SwarmRole {
-    /// Returns `None` outside a Swarm. Fails on a manager whose Swarm has no leader.
-    pub(super) async fn read(
-        engine: &Engine,
-        plugin: &Plugin,
-    ) -> Result<Option<Self>, EngineError> {
-        let own = engine.host().await?.swarm;
+    /// Returns `None` outside a Swarm. Refresh the membership, the plugins and the nodes first.
+    ///
+    /// # Errors
+    /// A part could not be read, such as the nodes of a Swarm without a leader.
+    pub fn of(engine: &Snapshot, drivers: &Drivers) -> Result<Option<Self>, Failure> {
+        let own = engine.membership.require()?;
         if own.node_id.is_empty() {
             return Ok(None);
         }
-        let plugins: Value = engine.read("/plugins").await?;
-        let is_wefts = |one: &Value| one["Name"] == plugin.swarm_driver() && one["Enabled"] == true;
-        let nodes = if own.is_manager { engine.swarm_nodes().await? } else { Vec::new() };
+        let mut plugins = engine.plugins.require()?.iter();
+        let nodes = if own.is_manager { engine.nodes.require()?.as_slice() } else { &[] };
         Ok(Some(Self {
             manager_of: own.swarm_id().map(str::to_owned),
             is_leader: nodes.iter().any(|one| one.id == own.node_id && one.is_leader),
-            has_plugin: plugin.scope == Scope::Global || items(&plugins).any(is_wefts),
+            has_plugin: drivers.local.is_none()
+                || plugins.any(|one| one.name == drivers.swarm && one.enabled),
         }))
-    }
-}
-
-/// Converts an item of `GET /networks`.
-fn parse(network: &Value, local_driver: &str) -> EngineNetwork {
-    let is_swarms = network["Scope"] == "swarm";
-    let target = text(&network["Options"][CLUSTER_NETWORK]).parse().ok();
-    // A Swarm's network has no driver until it is allocated.
-    let is_wefts = match target {
-        Some(_) => is_swarms || network["Driver"] == local_driver,
-        None => is_swarms && network["Driver"] == "",
-    };
-    let subnets = items(&network["IPAM"]["Config"]).map(|config| text(&config["Subnet"]));
-    EngineNetwork {
-        id: text(&network["Id"]),
-        name: text(&network["Name"]),
-        subnets: subnets.filter_map(|subnet| subnet.parse().ok()).collect(),
-        is_swarms,
-        is_owned: is_wefts && network["Labels"][DOCKER_OPTION] == "true",
-        target,
-        is_deleted: false,
     }
 }

@@ -1,0 +1,112 @@
+//! Runs the decisions that follow both the cluster and the engine.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use weft_agent_client::docker_names::is_swarm_network;
+use weft_agent_client::docker_networks::is_provisioned;
+use weft_api::{NetworkId, NodeId};
+use weft_node::Node;
+use weft_node::access::swarm_services;
+use weft_node::swarm::swarm_network_id;
+
+use crate::engine::Status;
+use crate::orphans::Orphans;
+use crate::plan::{Inputs, Plan, Query, Step};
+use crate::swarm::{
+    Aliases, AllocationRetry, Lookups, MemberRemovals, NetworkRemovals, Readiness, ServiceRecords,
+};
+
+/// The interval between attempts to release what remains of deleted Swarm networks.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns whether the agent must follow the engine without waiting for a plugin call, which an
+/// idle engine never makes. `node` is `None` outside a cluster.
+pub fn needs_engine(node: Option<&Node>, joins_through_swarm: bool) -> bool {
+    let Some(node) = node else { return joins_through_swarm };
+    let mut networks = node.db().definitions();
+    node.endpoints().holds().next().is_some()
+        || networks.any(|one| is_provisioned(&one.options) || swarm_network_id(one).is_some())
+        || node.declaration_of(node.id()).swarm.is_some()
+}
+
+/// The memory of the decisions. None of it has to survive the agent.
+#[derive(Debug, Default)]
+pub struct Coordinator {
+    node: NodeId,
+    /// The last engine session that was recovered.
+    session: u64,
+    /// The cluster's networks at the last release of deleted ones, and its time.
+    released: Option<(Vec<NetworkId>, Instant)>,
+    lookups: Lookups,
+    readiness: Readiness,
+    aliases: Aliases,
+    services: ServiceRecords,
+    members: MemberRemovals,
+    networks: NetworkRemovals,
+    allocations: AllocationRetry,
+}
+
+impl Coordinator {
+    /// Updates the `Node`, and returns the remaining work. Call it after each change of the `Node`
+    /// or of the inputs, after each answer, and at the plan's deadline.
+    pub fn decide(
+        &mut self,
+        node: &mut Node,
+        inputs: &Inputs<'_>,
+        orphans: &mut Orphans,
+        now: Instant,
+    ) -> Plan {
+        if self.node != node.id() {
+            *self = Self { node: node.id(), ..Self::default() };
+        }
+        let (engine, mut plan) = (inputs.engine, Plan::default());
+        if engine.status == Status::Running && self.session != engine.session {
+            self.session = engine.session;
+            plan.steps.push(Step::RecoverEngine);
+        }
+        let mut records = swarm_services::all(node);
+        self.services.decide(node, engine, &mut records, &mut plan, now);
+        self.readiness.decide(node, engine, &records, &mut self.lookups, &mut plan, now);
+        self.aliases.decide(node, inputs, &records, &mut self.lookups, &mut plan, now);
+        plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));
+        self.members.decide(node, engine, &mut plan, now);
+        self.networks.decide(node, engine, &mut plan, now);
+        self.allocations.decide(node, inputs, &mut plan, now);
+        // Deleting an endpoint writes to this node's tables, which must wait for the sync.
+        if node.db().is_ready() {
+            orphans.decide(node, &mut plan, now);
+            self.release_deleted(node, &mut plan, now);
+        }
+        plan
+    }
+
+    /// Handles the result of a [`Step::Resolve`]. `None` is a failure, unlike an empty answer.
+    pub fn handle_answer(&mut self, query: Query, addresses: Option<Vec<IpAddr>>) {
+        self.lookups.handle_answer(query, addresses);
+    }
+
+    fn release_deleted(&mut self, node: &Node, plan: &mut Plan, now: Instant) {
+        let networks: Vec<_> = node.db().definitions().map(|one| one.id).collect();
+        let has_leftovers = deleted_swarm_networks(node).next().is_some();
+        let is_due = self.released.as_ref().is_none_or(|(known, at)| {
+            *known != networks || (has_leftovers && plan.is_due(*at + RELEASE_INTERVAL, now))
+        });
+        if is_due {
+            self.released = Some((networks, now));
+            plan.steps.push(Step::ReleaseDeleted);
+            if has_leftovers {
+                plan.wake_at(now + RELEASE_INTERVAL);
+            }
+        }
+    }
+}
+
+/// Lists the deleted Swarm networks that still have a hold or an endpoint here, with the engine's
+/// ids. A network may appear several times.
+pub fn deleted_swarm_networks(node: &Node) -> impl Iterator<Item = (NetworkId, &String)> {
+    let all = node.endpoints();
+    let held = all.holds().map(|hold| (hold.network, &hold.engine_network));
+    let used = all.all().filter_map(|it| Some((it.network, &it.engine.as_ref()?.engine_network)));
+    held.chain(used).filter(|(network, id)| node.db().is_deleted(*network) && is_swarm_network(id))
+}

@@ -1,0 +1,18 @@
+//! The Docker Engine's state, and the state machines that read it.
+
+mod container;
+mod containers;
+mod details;
+mod follower;
+mod gate;
+mod objects;
+mod snapshot;
+
+pub use container::{Container, Inspection};
+pub use containers::{ContainerNetwork, Containers};
+pub use details::Details;
+pub(crate) use details::weft_labels;
+pub use follower::{Follower, Request, Response, Ticket};
+pub use gate::{Gate, Listener};
+pub use objects::{ContainerSummary, EVENT_FILTER, Event, Network, Plugin, Service};
+pub use snapshot::{Failure, FailureKind, Part, Reading, Snapshot, Status};

@@ -1,0 +1,258 @@
+//! A container, and the response of the engine's API that describes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::Deserialize;
+use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_agent_client::docker_networks::DOCKER_OPTION;
+use weft_collections::SortedMap;
+use weft_names::TASKS;
+
+use super::{ContainerNetwork, Details, Network, weft_labels};
+
+/// The label with the service name of a Swarm task.
+pub(super) const SERVICE: &str = "com.docker.swarm.service.name";
+pub(super) const SERVICE_ID: &str = "com.docker.swarm.service.id";
+/// The label with the name of a Swarm task's stack.
+const STACK: &str = "com.docker.stack.namespace";
+
+/// A container as the engine last reported it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Container {
+    /// The attachments that have an endpoint.
+    pub places: Vec<ContainerNetwork>,
+    /// All labels.
+    pub labels: Vec<(String, String)>,
+    /// `None` unless the container is known to be running.
+    pub details: Option<Details>,
+}
+
+/// The response to `GET /containers/ID/json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Inspection {
+    pub(super) id: String,
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) config: ContainerConfig,
+    #[serde(default)]
+    host_config: HostConfig,
+    #[serde(default)]
+    pub(super) state: State,
+    pub(super) network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    dns: Option<Vec<String>>,
+    network_mode: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct State {
+    running: bool,
+    restarting: bool,
+    pub(super) started_at: String,
+    paused: bool,
+    health: Option<Health>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Health {
+    status: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerConfig {
+    #[serde(default)]
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    pub(super) stop_signal: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    #[serde(default)]
+    pub(super) networks: Option<SortedMap<String, EndpointSettings>>,
+    /// The bindings of each container port, such as `53/udp`.
+    pub(super) ports: Option<SortedMap<String, Option<Vec<PortBinding>>>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct PortBinding {
+    pub(super) host_ip: String,
+    pub(super) host_port: String,
+}
+
+impl NetworkSettings {
+    /// Lists the attachments that have an endpoint, sorted by the network's name.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = &EndpointSettings> {
+        self.networks.iter().flat_map(SortedMap::values).filter(|it| !it.endpoint_id.is_empty())
+    }
+
+    fn published_udp_ports(&self) -> BTreeSet<u16> {
+        let is_local =
+            |it: &PortBinding| it.host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let all = self.ports.iter().flatten();
+        let public = all.filter(|(_, bindings)| !bindings.iter().flatten().all(is_local));
+        public.filter_map(|(port, _)| port.strip_suffix("/udp")?.parse().ok()).collect()
+    }
+}
+
+/// A container's settings in one network.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct EndpointSettings {
+    #[serde(rename = "EndpointID", default)]
+    pub(super) endpoint_id: String,
+    #[serde(rename = "NetworkID", default)]
+    network_id: String,
+    #[serde(default)]
+    gw_priority: i64,
+    #[serde(rename = "IPAddress", default)]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    ipv6: String,
+    /// The container's `--link` entries, each as `CONTAINER:ALIAS`.
+    #[serde(default)]
+    links: Option<Vec<String>>,
+    #[serde(default)]
+    pub(super) aliases: Option<Vec<String>>,
+    /// All DNS names of the container in this network. Engines report them from version 25 on.
+    #[serde(rename = "DNSNames", default)]
+    dns_names: Option<Vec<String>>,
+}
+
+impl Inspection {
+    /// Lists the ids of the networks that [`Self::into_container`] needs.
+    pub fn network_ids(&self) -> Vec<String> {
+        self.network_settings.endpoints().map(|it| it.network_id.clone()).collect()
+    }
+
+    /// Returns the container whose network namespace this one uses, if it runs under this name.
+    pub fn namespace_owner(&self, name: &str) -> Option<&str> {
+        // The engine also accepts short prefixes of ids, which a name such as `db` can match.
+        let is_meant = self.name.strip_prefix('/') == Some(name) || name.len() >= SHORT_ID_LENGTH;
+        let owner = self.host_config.network_mode.strip_prefix("container:");
+        owner.filter(|_| is_meant && self.state.running)
+    }
+
+    /// Converts the response. `networks` may lack those that a socket proxy hides.
+    pub fn into_container(self, networks: &[Network]) -> Container {
+        let labels = self.config.labels.clone().into_iter().flatten().collect();
+        let is_running = self.state.running && !self.state.restarting;
+        let mut details = Details::of(&self);
+        let mut places = places_of(self);
+        for place in &mut places {
+            let Some(network) = networks.iter().find(|it| it.id == place.network) else { continue };
+            place.is_internal = network.internal;
+            let mut misplaced = weft_labels(network.labels.clone());
+            misplaced.remove(DOCKER_OPTION);
+            if !misplaced.is_empty() {
+                details.network_labels.insert(place.network_name.clone(), misplaced);
+            }
+        }
+        Container { places, labels, details: is_running.then_some(details) }
+    }
+}
+
+/// Lists a container's networks and names. Engines before 25 report only aliases, but also resolve
+/// the container's name and short id. No engine reports the names of a task's service.
+fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
+    let name = container.name.trim_start_matches('/').to_owned();
+    let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
+    let mut labels = container.config.labels.unwrap_or_default();
+    let service = labels.remove(SERVICE);
+    let service_id = labels.remove(SERVICE_ID).unwrap_or_default();
+    // In the Docker stack `shop`, the service `shop_web` also has the alias `web`.
+    let alias = labels.remove(STACK).zip(service.as_ref());
+    let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
+    let of_service = service.as_deref().into_iter().chain(alias);
+    let of_service: Vec<String> =
+        of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
+    let State { paused, health, .. } = container.state;
+    let health = health.unwrap_or_default().status;
+    let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
+    let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
+    let udp_ports = container.network_settings.published_udp_ports();
+    let places = container.network_settings.networks.unwrap_or_default().into_iter();
+    let places = places.map(|(network_name, entry)| {
+        let others = entry.dns_names.or(entry.aliases).unwrap_or_default();
+        let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
+        let links = entry.links.unwrap_or_default();
+        ContainerNetwork {
+            network: entry.network_id,
+            network_name,
+            endpoint: entry.endpoint_id,
+            names: names.chain(of_service.clone()).collect(),
+            links: links.iter().filter_map(|link| parse_link(link)).collect(),
+            priority: entry.gw_priority,
+            is_internal: false,
+            is_dual_stack: !entry.ipv4.is_empty() && !entry.ipv6.is_empty(),
+            has_dns,
+            udp_ports: udp_ports.clone(),
+            is_unhealthy,
+            is_starting,
+            service: service.clone(),
+            service_id: service_id.clone(),
+        }
+    });
+    places.filter(|place| !place.endpoint.is_empty()).collect()
+}
+
+/// Parses `TARGET:ALIAS` or `/TARGET:/CONTAINER/ALIAS` into alias and target.
+fn parse_link(link: &str) -> Option<(String, String)> {
+    let (target, alias) = link.rsplit_once(':')?;
+    let name = |path: &str| path.rsplit('/').next().map(str::to_ascii_lowercase);
+    name(alias).zip(name(target))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places(container: &str) -> Vec<ContainerNetwork> {
+        places_of(serde_json::from_str(container).unwrap())
+    }
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn names_match_those_the_engine_resolves() {
+        let old = r#"{"Id": "0123456789abcdef", "Name": "/shop-web-1", "NetworkSettings":
+            {"Networks": {"blue": {"EndpointID": "e1", "NetworkID": "n1", "Aliases": ["web"],
+            "Links": ["shop-db-1:db", "odd"]}, "red": {"EndpointID": "e2", "Aliases": null},
+            "off": {"EndpointID": ""}}}}"#;
+        let [blue, red] = <[ContainerNetwork; 2]>::try_from(places(old)).unwrap();
+        assert_eq!(blue.names, texts(&["shop-web-1", "web", "0123456789ab"]));
+        assert_eq!((&*blue.network, &*blue.network_name, &*blue.endpoint), ("n1", "blue", "e1"));
+        assert_eq!(blue.links, BTreeMap::from([("db".to_owned(), "shop-db-1".to_owned())]));
+        assert!(red.links.is_empty());
+        assert_eq!(red.names, texts(&["shop-web-1", "0123456789ab"]));
+        let new = r#"{"Id": "0123456789abcdef", "Name": "/one", "NetworkSettings": {"Networks":
+            {"blue": {"EndpointID": "e1", "Aliases": ["a"], "DNSNames": ["one", "a", "host"]}}}}"#;
+        assert_eq!(places(new)[0].names, texts(&["one", "one", "a", "host", "0123456789ab"]));
+        assert!(places(r#"{"Id": "0", "Name": "", "NetworkSettings": {}}"#).is_empty());
+    }
+
+    #[test]
+    fn a_task_is_found_by_its_service() {
+        let task = r#"{"Id": "0123456789abcdef", "Name": "/web.1.x",
+            "Config": {"Labels": {"com.docker.swarm.service.name": "web"}},
+            "NetworkSettings": {"Networks": {"blue": {"EndpointID": "e1"}}}}"#;
+        let names = texts(&["web.1.x", "0123456789ab", "tasks.web", "web"]);
+        assert_eq!(places(task)[0].names, names);
+        let labels = r#""shop_web", "com.docker.stack.namespace": "shop""#;
+        let in_stack = places(&task.replace(r#""web""#, labels));
+        let names = texts(&["tasks.shop_web", "shop_web", "tasks.web", "web"]);
+        assert_eq!(in_stack[0].names[2..], names);
+    }
+}

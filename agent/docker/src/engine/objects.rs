@@ -1,0 +1,216 @@
+//! The objects of the engine's API, with the fields that Weft reads. The engine omits empty fields,
+//! or sends `null` for them.
+
+use std::collections::BTreeMap;
+
+use ipnetwork::IpNetwork;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION;
+use weft_api::NetworkId;
+
+use super::container::NetworkSettings;
+
+/// The `filters` of `GET /events`.
+pub const EVENT_FILTER: &str = concat!(
+    r#"{"type":["container","network","service","node","plugin"],"event":["start","die","rename","#,
+    r#""connect","disconnect","pause","unpause","health_status","kill","create","update","#,
+    r#""remove","destroy","enable","disable"]}"#
+);
+
+pub(super) fn or_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    input: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(input)?.unwrap_or_default())
+}
+
+/// A line of `GET /events`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Event {
+    #[serde(rename = "Type")]
+    pub(super) kind: String,
+    pub(super) action: String,
+    pub(super) actor: Actor,
+    /// The event's time, in nanoseconds since 1970.
+    #[serde(rename = "timeNano", default)]
+    pub time_ns: Option<u64>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Actor {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    #[serde(default, deserialize_with = "or_empty")]
+    pub(super) attributes: BTreeMap<String, String>,
+}
+
+/// An item of `GET /containers/json`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerSummary {
+    pub(super) id: String,
+    #[serde(default, deserialize_with = "or_empty")]
+    pub(super) names: Vec<String>,
+    /// Text such as `Up 2 minutes (unhealthy)`.
+    #[serde(default)]
+    pub(super) status: String,
+    #[serde(default, deserialize_with = "or_empty")]
+    pub(super) network_settings: NetworkSettings,
+}
+
+/// An item of `GET /networks`.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Network {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// Empty until a Swarm's leader has allocated the network.
+    pub(crate) driver: String,
+    scope: String,
+    pub(crate) internal: bool,
+    #[serde(deserialize_with = "or_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_empty")]
+    options: BTreeMap<String, String>,
+    #[serde(rename = "IPAM")]
+    ipam: Ipam,
+    pub(crate) containers: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Ipam {
+    #[serde(deserialize_with = "or_empty")]
+    config: Vec<Pool>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Pool {
+    subnet: String,
+}
+
+impl Network {
+    /// Returns a driver option.
+    pub fn option(&self, key: &str) -> Option<&str> {
+        self.options.get(key).map(String::as_str)
+    }
+
+    pub(crate) fn is_swarms(&self) -> bool {
+        self.scope == "swarm"
+    }
+
+    /// Returns the cluster's network in the driver options. A Swarm adds it during the allocation.
+    pub(crate) fn target(&self) -> Option<NetworkId> {
+        self.option(CLUSTER_NETWORK_OPTION)?.parse().ok()
+    }
+
+    pub(crate) fn subnets(&self) -> Vec<IpNetwork> {
+        self.ipam.config.iter().filter_map(|pool| pool.subnet.parse().ok()).collect()
+    }
+}
+
+/// An item of `GET /plugins`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Plugin {
+    pub(crate) name: String,
+    pub(crate) enabled: bool,
+}
+
+/// An item of `GET /services`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Service {
+    #[serde(rename = "ID")]
+    pub(crate) id: String,
+    pub(crate) spec: ServiceSpec,
+    #[serde(default)]
+    pub(crate) endpoint: ServiceEndpoint,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ServiceSpec {
+    pub(crate) name: String,
+    #[serde(deserialize_with = "or_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+    task_template: TaskTemplate,
+    networks: Vec<Attachment>,
+    mode: ServiceMode,
+    endpoint_spec: EndpointSpec,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct TaskTemplate {
+    networks: Vec<Attachment>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Attachment {
+    pub(crate) target: String,
+    pub(crate) aliases: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ServiceMode {
+    replicated: Replicated,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Replicated {
+    replicas: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct EndpointSpec {
+    mode: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ServiceEndpoint {
+    #[serde(rename = "VirtualIPs")]
+    pub(crate) virtual_ips: Vec<VirtualIp>,
+    pub(crate) ports: Vec<ServicePort>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct VirtualIp {
+    #[serde(rename = "NetworkID")]
+    pub(crate) network_id: String,
+    pub(crate) addr: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ServicePort {
+    pub(crate) protocol: String,
+    pub(crate) target_port: u32,
+    pub(crate) published_port: u32,
+    pub(crate) publish_mode: String,
+}
+
+impl ServiceSpec {
+    /// Old clients put the networks in the service instead of its task template.
+    pub(crate) fn networks(&self) -> &[Attachment] {
+        let own = &self.task_template.networks;
+        if own.is_empty() { &self.networks } else { own }
+    }
+
+    pub(crate) fn is_dnsrr(&self) -> bool {
+        self.endpoint_spec.mode == "dnsrr"
+    }
+
+    pub(crate) const fn replicas(&self) -> u64 {
+        self.mode.replicated.replicas
+    }
+}

@@ -1,0 +1,15 @@
+//! The coordination with a Docker Engine, without I/O or a clock (ADR 69).
+//!
+//! [`engine::Follower`] turns the engine's events and responses into a [`engine::Snapshot`]. All
+//! decisions read a snapshot and the `Node`, so the order in which they start does not matter. A
+//! decision that needs a reading newer than something it saw in the cluster requests one.
+//!
+//! This crate is internal.
+
+pub mod coordinator;
+pub mod engine;
+pub mod names;
+pub mod orphans;
+pub mod plan;
+pub mod provisioning;
+pub mod swarm;

@@ -1,0 +1,45 @@
+//! Copies the containers' names and labels to their endpoints. Plugin calls include neither.
+
+use std::cell::LazyCell;
+
+use weft_node::Node;
+use weft_node::access::swarm_services::{self, task_names};
+
+use crate::engine::Containers;
+
+/// An endpoint's new identity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rename {
+    /// The engine's id of the endpoint.
+    pub endpoint: String,
+    /// The DNS names, with the service's aliases if the container is a task.
+    pub names: Vec<String>,
+    /// The container's labels.
+    pub labels: Vec<(String, String)>,
+}
+
+/// Lists the endpoints whose container is new or has other names than in `earlier`.
+///
+/// Apply them before DNS gets the new containers, so that policies know a container before its
+/// first query is answered.
+pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Vec<Rename> {
+    let records = LazyCell::new(|| swarm_services::all(node));
+    let mut all = Vec::new();
+    for (container, old) in containers.changed_since(earlier) {
+        for place in &container.places {
+            let mut known = old.iter().flat_map(|old| &old.places);
+            let is_known = known.any(|it| it.endpoint == place.endpoint && it.names == place.names);
+            let Some(endpoint) = node.endpoints().of_engine(&place.endpoint) else { continue };
+            if is_known && !endpoint.hostnames.is_empty() {
+                continue;
+            }
+            let names = match place.service {
+                Some(_) => task_names(&records, &place.service_id, endpoint, place.names.clone()),
+                None => place.names.clone(),
+            };
+            let (endpoint, labels) = (place.endpoint.clone(), container.labels.clone());
+            all.push(Rename { endpoint, names, labels });
+        }
+    }
+    all
+}

@@ -1,0 +1,20 @@
+//! The decisions that concern a Swarm.
+
+mod aliases;
+mod listing;
+mod lookups;
+mod membership;
+mod readiness;
+mod repair;
+mod services;
+mod vips;
+
+pub(crate) use aliases::Aliases;
+pub use listing::SwarmListing;
+pub(crate) use lookups::Lookups;
+pub(crate) use membership::MemberRemovals;
+pub use membership::SwarmIdentity;
+pub(crate) use readiness::Readiness;
+pub(crate) use repair::{AllocationRetry, NetworkRemovals};
+pub(crate) use services::ServiceRecords;
+pub use services::{tasks_without_network, unattached_labels};

@@ -1,0 +1,125 @@
+//! Finds the failed members that their Swarm has removed (ADR 54).
+//!
+//! Each agent declares the ids of its engine's Swarm and Swarm node. A manager's agent reports a
+//! member of the same Swarm whose node id the Swarm no longer lists.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Instant;
+
+use weft_agent_client::engine::swarm::Membership;
+use weft_api::NodeId;
+use weft_collections::SortedMap;
+use weft_networkdb::{FactKind, MemberState};
+use weft_node::Node;
+use weft_node::voting::Declaration;
+
+use crate::engine::{Part, Snapshot};
+use crate::plan::{Plan, Step};
+
+/// Identifies a host's engine. An engine gets a new node id whenever it joins a Swarm.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SwarmIdentity {
+    swarm: String,
+    /// The Swarm's id of the node.
+    pub node: String,
+}
+
+impl SwarmIdentity {
+    /// Returns the identity that a member has declared.
+    pub fn of(node: &Node, member: NodeId) -> Option<Self> {
+        let text = node.declaration_of(member).swarm?;
+        let (swarm, node) = text.split_once('/')?;
+        let is_id = |id: &str| !id.is_empty() && id.bytes().all(|one| one.is_ascii_alphanumeric());
+        (is_id(swarm) && is_id(node)).then(|| Self { swarm: swarm.into(), node: node.into() })
+    }
+}
+
+impl fmt::Display for SwarmIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.swarm, self.node)
+    }
+}
+
+/// Declares this engine's identity, and reports the members that its Swarm has removed.
+#[derive(Debug, Default)]
+pub(crate) struct MemberRemovals {
+    identity: Option<SwarmIdentity>,
+    /// When each failed member was first seen with its Swarm node id. Only a later list of the
+    /// Swarm's nodes counts, so that a new node cannot appear to be missing.
+    failed: SortedMap<(NodeId, String), Instant>,
+    reported: BTreeSet<NodeId>,
+}
+
+impl MemberRemovals {
+    pub(crate) fn decide(
+        &mut self,
+        node: &mut Node,
+        engine: &Snapshot,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        if let Some(membership) = engine.membership.get() {
+            self.identity = declare(node, membership, self.identity.take(), now);
+        }
+        let (mut earlier, mut removed) = (std::mem::take(&mut self.failed), BTreeSet::new());
+        let own = self.identity.as_ref().filter(|_| engine.is_manager());
+        for member in node.db().members().filter(|member| member.state == MemberState::Failed) {
+            let Some((own, theirs)) = own.zip(SwarmIdentity::of(node, member.id)) else { continue };
+            if theirs.swarm != own.swarm {
+                continue;
+            }
+            let key = (member.id, theirs.node);
+            let since = earlier.remove(&key).unwrap_or(now);
+            match engine.nodes.since(since) {
+                None => plan.steps.push(Step::Refresh(Part::Nodes, since)),
+                Some(listed) => {
+                    let has = |id: &str| listed.is_ok_and(|all| all.iter().any(|it| it.id == id));
+                    // The manager's own id shows that the list comes from the expected Swarm.
+                    removed.extend((has(&own.node) && !has(&key.1)).then_some(member.id));
+                }
+            }
+            self.failed.insert(key, since);
+        }
+        if removed != self.reported {
+            node.set_swarm_removals(removed.clone(), now);
+            self.reported = removed;
+        }
+    }
+}
+
+/// Updates this node's declaration, and returns the engine's current or last identity.
+fn declare(
+    node: &mut Node,
+    membership: &Membership,
+    last: Option<SwarmIdentity>,
+    now: Instant,
+) -> Option<SwarmIdentity> {
+    // The rest of the declaration is read from this record.
+    if node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).is_none() {
+        return last;
+    }
+    let has_left = membership.node_id.is_empty();
+    let last = last.or_else(|| SwarmIdentity::of(node, node.id()));
+    let identity = last
+        .filter(|last| has_left || last.node == membership.node_id)
+        .or_else(|| identify(node, membership).filter(|_| !has_left));
+    // `docker swarm leave` usually precedes a host's removal, so the last identity still counts.
+    // But a host that runs containers outside the Swarm must survive its next restart.
+    let is_standalone = has_left && node.endpoints().all().next().is_some();
+    let swarm = identity.as_ref().filter(|_| !is_standalone).map(ToString::to_string);
+    let declared = node.declaration_of(node.id());
+    if declared.swarm != swarm {
+        node.declare(Declaration { swarm, ..declared }, now);
+    }
+    identity
+}
+
+/// A worker's engine does not know the Swarm's id, so it comes from a manager's declaration.
+fn identify(node: &Node, membership: &Membership) -> Option<SwarmIdentity> {
+    let swarm = membership.swarm_id().map(str::to_owned).or_else(|| {
+        let mut peers = node.db().members().filter_map(|peer| SwarmIdentity::of(node, peer.id));
+        Some(peers.find(|peer| membership.has_manager(&peer.node))?.swarm)
+    })?;
+    Some(SwarmIdentity { swarm, node: membership.node_id.clone() })
+}

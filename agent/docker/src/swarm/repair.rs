@@ -1,0 +1,140 @@
+//! Makes up for the calls of a Swarm leader that were lost or refused, because the Swarm does not
+//! repeat them by itself (ADR 49).
+
+use std::time::{Duration, Instant};
+
+use weft_agent_client::backoff::Backoff;
+use weft_agent_client::docker_networks::SWARM_OPTION;
+use weft_api::{Definition, NodeId};
+use weft_collections::SortedSet;
+use weft_node::Node;
+use weft_node::swarm::swarm_network_id;
+
+use crate::engine::{Part, Snapshot};
+use crate::plan::{Inputs, Plan, Step};
+
+/// The interval between searches for networks whose removal this agent missed.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
+/// The delay between a refusal and its retry, which combines the refusals of one deployment.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The intervals between retries while the cluster does not change.
+const RETRY: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(300));
+/// After this time without a retry, a refusal counts as a new problem.
+const RETRY_MEMORY: Duration = Duration::from_secs(600);
+
+/// On a manager, finds the networks that the Swarm no longer has.
+#[derive(Debug, Default)]
+pub(crate) struct NetworkRemovals {
+    /// The cluster's networks when the search began, so that none is newer than the Swarm's list.
+    searched: Option<Vec<Definition>>,
+    /// When the last search began, in which session, and the number of duplicates at that time.
+    last: Option<(Instant, u64, usize)>,
+}
+
+impl NetworkRemovals {
+    pub(crate) fn decide(&mut self, node: &Node, engine: &Snapshot, plan: &mut Plan, now: Instant) {
+        let all = || node.db().definitions();
+        if !engine.is_manager() || !all().any(|one| one.options.contains_key(SWARM_OPTION)) {
+            (self.searched, self.last) = (None, None);
+            return;
+        }
+        let mut seen = SortedSet::new();
+        let duplicates = all().filter_map(swarm_network_id).filter(|id| !seen.insert(*id)).count();
+        if let Some((began, ..)) = self.last
+            && let Some(result) = engine.swarm_listing.since(began)
+            && let (Some(all), Ok(listing)) = (self.searched.take(), result)
+        {
+            for one in &all {
+                if listing.owns(one) && listing.lacks(one) {
+                    plan.steps.push(Step::Retire(Box::new(one.clone())));
+                } else if listing.has_replaced(one, &all) {
+                    plan.steps.push(Step::DeleteDuplicate(Box::new(one.clone())));
+                }
+            }
+        }
+        let is_due = self.last.is_none_or(|(at, session, known)| {
+            session != engine.session
+                || known < duplicates
+                || plan.is_due(at + SEARCH_INTERVAL, now)
+        });
+        if is_due && self.searched.is_none() {
+            self.searched = Some(all().cloned().collect());
+            self.last = Some((now, engine.session, duplicates));
+        }
+        if let Some((began, ..)) = self.last.filter(|_| self.searched.is_some()) {
+            plan.steps.push(Step::Refresh(Part::SwarmListing, began));
+        }
+    }
+}
+
+/// The state whose change can end a refusal.
+#[derive(Debug, PartialEq, Eq)]
+struct Conditions {
+    is_ready: bool,
+    /// Each member, and whether it is live.
+    members: SortedSet<(NodeId, bool)>,
+    networks: SortedSet<String>,
+}
+
+impl Conditions {
+    fn of(node: &Node) -> Self {
+        let members = node.db().members().filter(|member| !member.state.is_gone());
+        Self {
+            is_ready: node.db().is_ready(),
+            members: members.map(|member| (member.id, member.state.is_live())).collect(),
+            networks: node.db().definitions().map(|network| network.name.clone()).collect(),
+        }
+    }
+}
+
+/// Makes the Swarm repeat its refused calls whenever their cause may have passed.
+#[derive(Debug, Default)]
+pub(crate) struct AllocationRetry {
+    has_started: bool,
+    /// The earliest time at which to look for unallocated objects, if a call may have failed.
+    due: Option<Instant>,
+    /// When the current look began.
+    asked_at: Option<Instant>,
+    /// The conditions at the last retry, the earliest next retry under them, and the later delays.
+    last: Option<(Conditions, Instant, Backoff)>,
+}
+
+impl AllocationRetry {
+    pub(crate) fn decide(
+        &mut self,
+        node: &Node,
+        inputs: &Inputs<'_>,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        // Calls may have failed while the agent was down.
+        if !std::mem::replace(&mut self.has_started, true) || inputs.has_refusal {
+            self.due.get_or_insert(now + RETRY_DELAY);
+        }
+        if !inputs.serves_swarm || !inputs.engine.is_manager() {
+            return;
+        }
+        if let Some(at) = self.asked_at {
+            let Some(result) = inputs.engine.has_unallocated.since(at) else {
+                return plan.steps.push(Step::Refresh(Part::HasUnallocated, at));
+            };
+            self.asked_at = None;
+            match result.map(|has| **has) {
+                Ok(true) => {
+                    let mut backoff = self.last.take().map_or(RETRY, |(.., backoff)| backoff);
+                    self.last = Some((Conditions::of(node), now + backoff.next_delay(), backoff));
+                    plan.steps.push(Step::RetryAllocations);
+                }
+                Ok(false) => self.last = None,
+                Err(_) => self.due = Some(now + RETRY_DELAY),
+            }
+        }
+        let Some(due) = self.due else { return };
+        self.last
+            .take_if(|(then, at, _)| *then != Conditions::of(node) || *at + RETRY_MEMORY < now);
+        if plan.is_due(self.last.as_ref().map_or(due, |(_, at, _)| due.max(*at)), now) {
+            (self.due, self.asked_at) = (None, Some(now));
+            plan.steps.push(Step::Refresh(Part::HasUnallocated, now));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Publishes the Swarm's services while this host's engine is a manager (ADR 52).
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use ipnetwork::IpNetwork;
+use weft_api::NetworkId;
+use weft_collections::{SortedMap, SortedSet};
+use weft_node::Node;
+use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
+use weft_node::swarm::swarm_network_id;
+use weft_policy::{Binding, Publisher};
+
+use super::vips;
+use crate::engine::{Part, Service, Snapshot, weft_labels};
+use crate::plan::{Plan, Step};
+
+/// The cluster's Swarm networks by the Swarm's id.
+type Networks<'a> = SortedMap<&'a str, NetworkId>;
+
+/// Keeps the records of the services equal to the engine's services.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceRecords {
+    has_withdrawn_legacy: bool,
+    /// The records after the last round.
+    known: SwarmServices,
+    /// When another manager changed the records, until they match this engine's services.
+    changed_at: Option<Instant>,
+    /// The last error that was logged.
+    refused: Option<String>,
+}
+
+impl ServiceRecords {
+    /// `stored` has the node's records, before and after the call.
+    pub(crate) fn decide(
+        &mut self,
+        node: &mut Node,
+        engine: &Snapshot,
+        stored: &mut SwarmServices,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        if node.db().is_ready() && !std::mem::replace(&mut self.has_withdrawn_legacy, true) {
+            vips::withdraw_legacy(node, now);
+        }
+        let Some(services) = engine.services.get() else { return };
+        if self.known != *stored {
+            (self.known, self.changed_at) = (stored.clone(), Some(now));
+        }
+        let networks = networks(node);
+        let wanted = services.values().flat_map(|service| records(service, &networks));
+        let wanted: SwarmServices = wanted.map(|(id, it)| ((id, it.name.clone()), it)).collect();
+        // A network without services here may belong to another Swarm in the same cluster.
+        let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
+        let listed = listed.filter_map(|it| networks.get(it.id.as_str()).copied());
+        let own: SortedSet<_> = listed.chain(wanted.keys().map(|key| key.0)).collect();
+        let outdated = wanted.iter().filter(|(key, record)| stored.get(*key) != Some(*record));
+        let removed =
+            stored.keys().filter(|key| !wanted.contains_key(*key) && own.contains(&key.0));
+        let differing: SortedSet<_> =
+            outdated.map(|it| it.0).chain(removed).map(|it| it.0).collect();
+        // The other manager may have read a later state than this engine's events have shown.
+        if let Some(at) = self.changed_at.filter(|_| !differing.is_empty())
+            && engine.services.since(at).is_none()
+        {
+            return plan.steps.push(Step::Refresh(Part::Services, at));
+        }
+        self.changed_at = None;
+        for &network in &differing {
+            let all = wanted.iter().filter(|(key, _)| key.0 == network).map(|(_, it)| it.clone());
+            if let Err(error) = swarm_services::replace(node, network, all.collect(), now) {
+                let error = format!("network `{}`: {error}", node.network_name(network));
+                if self.refused.replace(error.clone()).is_none_or(|last| last != error) {
+                    tracing::warn!(
+                        error,
+                        "cannot publish the aliases and labels of some Swarm \
+                         services"
+                    );
+                }
+            }
+        }
+        if !differing.is_empty() {
+            *stored = swarm_services::all(node);
+            self.known = stored.clone();
+        }
+    }
+}
+
+/// On a manager, lists the `weft.*` labels of the services without a Weft network, by name.
+pub fn unattached_labels(
+    node: &Node,
+    engine: &Snapshot,
+) -> Vec<(String, BTreeMap<String, String>)> {
+    let networks = networks(node);
+    let all = engine.services.get().into_iter().flat_map(|all| all.values()).map(|it| &it.spec);
+    let unattached =
+        all.filter(|it| it.networks().iter().all(|to| !networks.contains_key(to.target.as_str())));
+    let labelled = unattached.map(|spec| (spec.name.clone(), weft_labels(spec.labels.clone())));
+    labelled.filter(|(_, labels)| !labels.is_empty()).collect()
+}
+
+/// Lists the running tasks that have no endpoint in any network of their service. Each item has the
+/// names of the task, the service and a network. The engine can start such a task after a
+/// redeployment.
+pub fn tasks_without_network(node: &Node, engine: &Snapshot) -> Vec<[String; 3]> {
+    let records = swarm_services::all(node);
+    let tasks = engine.containers.running().filter_map(|(task, places)| {
+        // An update that adds a service's first Weft network leaves tasks in its other networks.
+        let is_attached = places.iter().any(|place| place.network_name != "ingress");
+        let id = task.swarm_service_id.as_ref().filter(|_| !is_attached && !task.is_stopping)?;
+        let ((network, service), _) = records.iter().find(|(_, record)| record.id == *id)?;
+        Some([task.name.clone(), service.clone(), node.network_name(*network)])
+    });
+    tasks.collect()
+}
+
+fn networks(node: &Node) -> Networks<'_> {
+    node.db().definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id))).collect()
+}
+
+/// Converts a service to one record for each of its Weft networks.
+fn records(
+    service: &Service,
+    networks: &Networks<'_>,
+) -> impl Iterator<Item = (NetworkId, SwarmService)> {
+    let Service { id, spec, endpoint } = service;
+    spec.networks().iter().filter_map(move |attachment| {
+        let network = *networks.get(attachment.target.as_str())?;
+        let vips = endpoint.virtual_ips.iter().filter(|vip| vip.network_id == attachment.target);
+        let vips = vips.filter_map(|vip| vip.addr.parse::<IpNetwork>().ok());
+        let ports = endpoint.ports.iter().filter(|it| it.publish_mode != "host").filter_map(|it| {
+            let port = format!("{}/{}", it.published_port, it.protocol).parse().ok()?;
+            Binding::new(Publisher::Mesh, None, port, it.target_port.try_into().ok()?)
+        });
+        let record = SwarmService {
+            id: id.clone(),
+            name: spec.name.clone(),
+            addresses: vips.map(|vip| vip.ip()).collect(),
+            aliases: attachment.aliases.clone(),
+            is_dnsrr: spec.is_dnsrr(),
+            replicas: spec.replicas(),
+            labels: weft_labels(spec.labels.clone()),
+            mesh_ports: Binding::merged(ports),
+        };
+        Some((network, record))
+    })
+}
