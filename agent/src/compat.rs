@@ -9,7 +9,7 @@ use weft_api::driver::{Capability, Scope};
 use weft_node::{Node, host_routes};
 
 pub use weft_agent_daemon::core::CoreEvent as News;
-pub use weft_agent_daemon::journal::JournalWriter as Scribe;
+pub use weft_agent_daemon::runtime::journal::JournalWriter as Scribe;
 
 /// Returns the host routes and DNS server addresses of all nodes that have not left the cluster.
 #[deprecated(note = "use `host_routes::of_members`")]

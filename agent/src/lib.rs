@@ -20,7 +20,7 @@ pub use weft_node as node;
 /// function, so their build omits it.
 #[cfg(not(test))]
 pub fn program() -> std::process::ExitCode {
-    weft_agent_daemon::panics::install_hook();
+    weft_agent_daemon::runtime::panics::install_hook();
     if weft_agent_cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {
         return weft_agent_cni_plugin::run();
     }
@@ -28,7 +28,7 @@ pub fn program() -> std::process::ExitCode {
         return weft_agent_cni_plugin::netavark::run();
     }
     if weft_agent_dns::is_called_by(std::env::args_os().next().as_deref()) {
-        weft_agent_daemon::panics::exit_on_panic(|_| {});
+        weft_agent_daemon::runtime::panics::exit_on_panic(|_| {});
         return weft_agent_dns::run();
     }
     if weft_agent_swarm::relay::is_called_by(std::env::args_os().next().as_deref()) {

@@ -18,6 +18,20 @@ pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
     })
 }
 
+/// The daemon's modules that contain former top-level modules.
+const DAEMON_TOPICS: [&str; 10] = [
+    "app",
+    "control",
+    "core",
+    "drivers",
+    "endpoints",
+    "host",
+    "networks",
+    "policies",
+    "runtime",
+    "services",
+];
+
 /// Makes `weft_agent::MODULE` log filters also match the agent's internal crates.
 ///
 /// Each such directive is copied for every crate that may define the module, for example as
@@ -26,7 +40,12 @@ pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
 fn with_internal_crates(filter: &str) -> String {
     let modules = filter.split(',').filter_map(|directive| directive.strip_prefix("weft_agent::"));
     let more = modules.flat_map(|module| {
-        ["client", "daemon", "diagnostics"].map(|name| format!(",weft_agent_{name}::{module}"))
+        let topics = DAEMON_TOPICS.map(|topic| format!("daemon::{topic}"));
+        let crates = ["client", "daemon", "diagnostics"].map(str::to_owned).into_iter();
+        let copies = crates.chain(topics).map(move |name| format!(",weft_agent_{name}::{module}"));
+        copies.chain(
+            module.strip_prefix("docker=").map(|level| format!(",weft_agent_docker={level}")),
+        )
     });
     let data_path = filter.split(',').flat_map(data_path_directives);
     filter.to_owned() + &more.chain(data_path).collect::<String>()

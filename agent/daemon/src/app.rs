@@ -1,12 +1,18 @@
 //! The daemon's lifecycle: binds its sockets, runs its tasks, and stops them in order.
 
+pub(crate) mod api;
+pub mod controller;
+pub(crate) mod dispatch;
+pub(crate) mod operations;
+pub(crate) mod restore;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, TryFutureExt};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -28,31 +34,31 @@ use weft_datapath::routing::uplink;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_planner::{Host, Planner};
 
-use crate::access::{HostAccess, LabelPublisher};
-use crate::addresses::{Addresses, LINGERING_S_MAX};
-use crate::api::Handlers;
-use crate::capacities;
-use crate::catalog::CatalogHandle;
+use crate::app::api::Handlers;
+use crate::app::controller::Controller;
+use crate::app::restore::RestoreOutcome;
 use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
-use crate::controller::Controller;
+use crate::core::catalog::CatalogHandle;
+use crate::core::gossip::streams::{self, SharedSecrets};
+use crate::core::state_guard;
+use crate::core::store::Store;
 use crate::core::{Channels, Core, CoreEvent, Inputs, Task, removal};
 use crate::diagnostics::MetricsServer;
-use crate::discovery::{Balancing, DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
-use crate::gossip::streams::{self, SharedSecrets};
+use crate::drivers::ipam_driver::{self, WeftIpam};
+use crate::drivers::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
+use crate::drivers::plugins::{PluginTimeouts, Plugins};
+use crate::drivers::registry::Registry;
 use crate::host::bridge_guard;
-use crate::ipam_driver::{self, WeftIpam};
-use crate::journal::{Journal, JournalWriter};
-use crate::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
-use crate::plugins::{PluginTimeouts, Plugins};
-use crate::readiness::Readiness;
-use crate::registry::Registry;
-use crate::restore::RestoreOutcome;
-use crate::startup::{self, Membership};
-use crate::state_guard;
-use crate::store::Store;
-use crate::supervisor::{Supervisor, TaskGroup};
+use crate::host::startup::{self, Membership};
+use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
+use crate::runtime::capacities;
+use crate::runtime::journal::{Journal, JournalWriter};
+use crate::runtime::readiness::Readiness;
+use crate::runtime::supervisor::{Supervisor, TaskGroup};
+use crate::services::access::{HostAccess, LabelPublisher};
+use crate::services::discovery::{Balancing, DnsSync, HealthChecker};
 
 /// Maximum number of incoming streams queued for the core.
 const INCOMING_QUEUED_MAX: usize = 64;
@@ -196,7 +202,7 @@ impl App {
         let registry = Arc::new(Registry::with_plugins(plugins));
         register(&registry, driver.clone(), WeftIpam::new(handle.clone()))?;
         let controller = Controller::new(
-            crate::settings::Settings {
+            crate::runtime::settings::Settings {
                 name: config.name.clone(),
                 advertise: config.advertise_addr(),
                 local_address: config.local_address,
@@ -257,7 +263,7 @@ impl App {
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
         let api = controller.new_handlers(plugin);
         let Controller { events, operations, cluster, .. } = &controller;
-        let core = |stop| self.core.run(self.inputs, stop);
+        let core = |stop| self.core.run(self.inputs, stop).err_into();
         let mut tasks =
             Supervisor::start(controller.tasks.clone(), controller.failures.clone(), core);
         tasks.data_path.essential("overlay", |stop| self.overlay.run(stop));
@@ -383,7 +389,7 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
             bridge_guard::maintain(&core, &definitions, &overlay, changes.subscribe()).await
         },
     );
-    tasks.supervise("firewalld", &(), |(), _| crate::firewalld::maintain_zone());
+    tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, stop| async move { this.monitor(stop).await });
     tasks.supervise("WireGuard", wireguard, |this, stop| async move { this.maintain(stop).await });
     let parts = (enforcer.clone(), changes.clone(), catalog);
@@ -542,6 +548,6 @@ fn cluster_pools(pools: &Pools) -> Result<ClusterPools, Failure> {
 fn random_ula() -> anyhow::Result<ipnetwork::Ipv6Network> {
     let mut octets = [0; 16];
     octets[0] = 0xfd;
-    octets[1..6].copy_from_slice(&crate::identity::random::<5>()?);
+    octets[1..6].copy_from_slice(&crate::core::identity::random::<5>()?);
     Ok(ipnetwork::Ipv6Network::new(octets.into(), 48)?)
 }

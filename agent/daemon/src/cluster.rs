@@ -18,13 +18,13 @@ use weft_node::endpoints::{End, EndpointCommand};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
+use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle};
-use crate::definitions::Definitions;
-use crate::errors::{Names, no_cluster, stopping};
-use crate::ipam_driver::GLOBAL_SPACE;
-use crate::overlay_driver::{DataPathStatus, OverlayDriver};
-use crate::requests;
-use crate::settings::Settings;
+use crate::drivers::ipam_driver::GLOBAL_SPACE;
+use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
+use crate::networks::requests;
+use crate::runtime::errors::{Names, no_cluster, stopping};
+use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
 mod evict;

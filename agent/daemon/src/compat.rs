@@ -10,14 +10,14 @@ use weft_agent_client::config;
 use weft_agent_client::views::Event;
 use weft_api::control::{EventKind, EventQuery, EventResource};
 
-use crate::api::{HandlerSource, Handlers};
-use crate::controller::Controller;
+use crate::app::api::{HandlerSource, Handlers};
+use crate::app::controller::Controller;
+use crate::core::gossip::streams::{Incoming, SharedSecrets};
+use crate::core::store::Store;
 use crate::core::{Channels, Core, CoreEvent, CoreHandle, Inputs, Settings, Task};
 use crate::docker::Plugin;
-use crate::gossip::streams::{Incoming, SharedSecrets};
-use crate::journal::Journal;
-use crate::overlay_driver::Vanished;
-use crate::store::Store;
+use crate::drivers::overlay_driver::Vanished;
+use crate::runtime::journal::Journal;
 
 /// The control API of a controller that runs without an [`App`](crate::app::App).
 #[derive(Debug, Clone)]
@@ -157,7 +157,7 @@ impl Journal {
 /// The conversion runs on a thread, because callers may have no Tokio runtime. The thread exits
 /// when the journal is dropped, or at the first event after the receiver is dropped.
 fn released_events(mut events: broadcast::Receiver<Event>) -> broadcast::Receiver<EventResource> {
-    let (sender, receiver) = broadcast::channel(crate::journal::LAG_MAX);
+    let (sender, receiver) = broadcast::channel(crate::runtime::journal::LAG_MAX);
     std::thread::spawn(move || {
         while events.blocking_recv().is_ok_and(|event| sender.send(event.into()).is_ok()) {}
     });

@@ -7,6 +7,7 @@
 mod access;
 pub(crate) mod extract;
 mod listening;
+pub mod metrics;
 pub(crate) mod respond;
 pub(crate) mod routes;
 mod server;

@@ -20,28 +20,40 @@ use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, Wa
 use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
 
-use crate::catalog::{CatalogHandle, Publisher};
-use crate::clock::sleep_until;
-use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
-use crate::identity::Identity;
-use crate::invitations::Ledger;
-use crate::journal::Journal;
-use crate::store::{Store, StoreError};
-use crate::tunnel_keys::TunnelKeys;
+use crate::core::catalog::{CatalogHandle, Publisher};
+use crate::core::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
+use crate::core::identity::Identity;
+use crate::core::invitations::Ledger;
+use crate::core::store::{Store, StoreError};
+use crate::core::tunnel_keys::TunnelKeys;
+use crate::runtime::clock::sleep_until;
+use crate::runtime::journal::Journal;
 use calls::Decision;
 use operations::OperationQueue;
 use rate_limit::{RateLimit, refused};
 
 pub mod calls;
+pub(crate) mod catalog;
 pub mod cluster;
+pub(crate) mod containers;
+pub(crate) mod definitions;
 mod effects;
+pub(crate) mod failed_nodes;
+pub mod gossip;
 mod handle;
+pub mod identity;
+pub mod invitations;
 mod operations;
 mod queries;
+pub(crate) mod quorum;
 mod rate_limit;
 pub(crate) mod removal;
+pub(crate) mod state_guard;
+pub mod store;
+pub(crate) mod subscriptions;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod tunnel_keys;
 
 pub use handle::{CoreHandle, Stopped};
 pub use operations::Task;

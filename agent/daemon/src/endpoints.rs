@@ -18,15 +18,18 @@ use weft_node::endpoints::{
 
 use crate::control::{Answer, EndpointRef, ErrorKind, NetworkRef, resolve};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::dns_state::DnsState;
-use crate::enforcer::Enforcer;
-use crate::identity::random_endpoint_id;
-use crate::locks::ResourceLocks;
-use crate::requests;
-use crate::third_party::ThirdParty;
+use crate::core::definitions::Definitions;
+use crate::core::identity::random_endpoint_id;
+use crate::drivers::third_party::ThirdParty;
+use crate::endpoints::dns_state::DnsState;
+use crate::networks::requests;
+use crate::policies::enforcer::Enforcer;
+use crate::runtime::locks::ResourceLocks;
 
+pub(crate) mod attachments;
 mod container_ids;
+pub(crate) mod dns_state;
+pub(crate) mod docker;
 pub(crate) mod sandboxes;
 
 /// Maximum length of an endpoint name, in bytes.

@@ -1,7 +1,10 @@
 //! The host's side of the underlay: its uplink, routes, firewall guard and WireGuard device.
 
 pub(crate) mod bridge_guard;
+pub(crate) mod firewalld;
+pub mod host_routes;
 mod routing;
+pub mod startup;
 mod uplink;
 mod wireguard;
 

@@ -22,16 +22,18 @@ use weft_planner::{PEER_TABLE, PeerRecord};
 
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::errors::transient;
+use crate::core::definitions::Definitions;
+use crate::core::identity::random_id;
+use crate::drivers::overlay_driver::options::VXLAN_IDS;
+use crate::drivers::registry::IpamDriver;
+use crate::drivers::third_party::{self, ThirdParty};
 use crate::host::{HostRouting, Uplink, WireGuard};
-use crate::identity::random_id;
-use crate::overlay_driver::options::VXLAN_IDS;
-use crate::registry::IpamDriver;
-use crate::requests;
-use crate::settings::Settings;
-use crate::third_party::{self, ThirdParty};
+use crate::runtime::errors::transient;
+use crate::runtime::settings::Settings;
 
+pub(crate) mod addresses;
+pub(crate) mod requests;
+pub(crate) mod tables;
 mod version_check;
 mod waiting;
 

@@ -18,9 +18,9 @@ use weft_networkdb::MemberState;
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::errors::stopping;
-use crate::locks::locked;
-use crate::supervisor::RequestTasks;
+use crate::runtime::errors::stopping;
+use crate::runtime::locks::locked;
+use crate::runtime::supervisor::RequestTasks;
 
 pub(crate) use server::{Handler, RequestKey};
 
@@ -186,7 +186,7 @@ impl PeerCalls {
         timeouts: Timeouts,
         message: impl Fn(u64) -> PeerMessage,
     ) -> Result<T, RequestError> {
-        let request_id = crate::identity::random().map(u64::from_be_bytes);
+        let request_id = crate::core::identity::random().map(u64::from_be_bytes);
         let request_id = request_id.map_err(|error| RequestError::Failed(error.to_string()))?;
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
         locked(&self.outgoing).insert((peer, request_id), sender);

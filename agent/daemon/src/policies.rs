@@ -1,7 +1,8 @@
-//! Serves the requests for network policies. [`crate::enforcer`] applies the stored policies.
+//! Serves the requests for network policies. `enforcer` applies the stored policies.
 
 mod dry_run;
 mod editing;
+pub(crate) mod enforcer;
 mod learning;
 mod surveys;
 mod waiting;
@@ -20,9 +21,9 @@ use weft_policy::{Prediction, ScopedPolicy};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::enforcer::{Enforced, Enforcer, compiling};
-use crate::settings::Settings;
+use crate::core::definitions::Definitions;
+use crate::policies::enforcer::{Enforced, Enforcer, compiling};
+use crate::runtime::settings::Settings;
 
 pub(crate) use surveys::Surveys;
 

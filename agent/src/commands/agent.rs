@@ -9,7 +9,8 @@ use weft_agent_client::config::{Config, Layer, Limits, Sources, SystemHost};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
-use weft_agent_daemon::{panics, startup};
+use weft_agent_daemon::host::startup;
+use weft_agent_daemon::runtime::panics;
 
 use crate::cli::AgentArgs;
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_daemon::control::{Bounds, drive, serve_each};
-use weft_agent_daemon::identity;
+use weft_agent_daemon::core::identity;
 use weft_api::control::Secret;
 
 use crate::cli::UiArgs;

@@ -37,8 +37,8 @@ pub mod control {
 
 /// This node's networks and endpoints.
 pub mod controller {
+    pub use weft_agent_daemon::app::controller::{Controller, RestoreOutcome, Settings};
     pub use weft_agent_daemon::compat::{Api, Dispatcher};
-    pub use weft_agent_daemon::controller::{Controller, RestoreOutcome, Settings};
 
     pub use crate::compat::inventory;
 }
@@ -119,7 +119,7 @@ pub mod gossip {
 
     /// The Noise handshake and framing.
     pub mod noise {
-        pub use weft_agent_daemon::gossip::noise::{
+        pub use weft_agent_daemon::core::gossip::noise::{
             FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT, NoiseError, Reader, Secrets, VERSION,
             WRITE_TIMEOUT, Writer, accept, connect,
         };
@@ -127,7 +127,7 @@ pub mod gossip {
 
     /// TCP streams between agents.
     pub mod streams {
-        pub use weft_agent_daemon::gossip::streams::{
+        pub use weft_agent_daemon::core::gossip::streams::{
             Generation as Life, Incoming, SharedSecrets, Streams, listen,
         };
     }
@@ -135,7 +135,7 @@ pub mod gossip {
 
 /// The host's routes and name servers.
 pub mod host_routes {
-    pub use weft_agent_daemon::host_routes::read;
+    pub use weft_agent_daemon::host::host_routes::read;
     pub use weft_node::host_routes::*;
 
     #[expect(deprecated, reason = "released path")]
@@ -144,19 +144,19 @@ pub mod host_routes {
 
 /// The node's stored identity.
 pub mod identity {
-    pub use weft_agent_daemon::identity::{Identity, random};
+    pub use weft_agent_daemon::core::identity::{Identity, random};
 }
 
 /// The built-in IPAM driver.
 pub mod ipam_driver {
-    pub use weft_agent_daemon::ipam_driver::{
+    pub use weft_agent_daemon::drivers::ipam_driver::{
         AUXILIARY, ENDPOINT, GLOBAL_SPACE, LOCAL_SPACE, MAC_ADDRESS, NAME, PoolId, RANGE, WeftIpam,
     };
 }
 
 /// The event journal.
 pub mod journal {
-    pub use weft_agent_daemon::journal::Journal;
+    pub use weft_agent_daemon::runtime::journal::Journal;
 
     pub use crate::compat::Scribe;
 }
@@ -187,7 +187,7 @@ pub mod metrics {
 
     /// The definition of each metric.
     pub mod families {
-        pub use weft_agent_daemon::metrics::families::{
+        pub use weft_agent_daemon::control::metrics::families::{
             ALARMS, ALL, CNI_CALLS, CNI_REFUSED, CONFLICTS, ENCRYPTED_HANDSHAKE,
             ENCRYPTED_RECEIVED_BYTES, ENCRYPTED_SENT_BYTES, ENDPOINTS, ENGINE_CALLS,
             ENGINE_REFUSED, Family, GOSSIP_RECEIVED, GOSSIP_SENT, GOSSIP_SENT_BYTES, INCIDENTS,
@@ -202,13 +202,13 @@ pub mod metrics {
 
 /// The built-in network driver.
 pub mod overlay_driver {
-    pub use weft_agent_daemon::overlay_driver::{
+    pub use weft_agent_daemon::drivers::overlay_driver::{
         DataPathStatus, NETWORK_TYPE, OverlayDriver, OverlayTask, Vanished,
     };
 
     /// Network and endpoint options.
     pub mod options {
-        pub use weft_agent_daemon::overlay_driver::options::{
+        pub use weft_agent_daemon::drivers::overlay_driver::options::{
             ADOPT, DEFAULT_ROUTE, EGRESS_BURST, EGRESS_RATE, HANDOVER, IFNAME, INGRESS_BURST,
             INGRESS_RATE, INTERNAL, MTU, STAMP, VXLAN_IDS, definition_from, far_end_from,
             limits_from, limits_of, options_of, stamp_from,
@@ -217,28 +217,30 @@ pub mod overlay_driver {
 
     /// Published ports.
     pub mod portmap {
-        pub use weft_agent_daemon::overlay_driver::portmap::{
+        pub use weft_agent_daemon::drivers::overlay_driver::portmap::{
             PORT_MAP, PortBinding, bindings_from, bindings_of, to_value,
         };
     }
 
     /// The agent's task that configures the kernel's data path for the overlay networks.
     pub mod task {
-        pub use weft_agent_daemon::overlay_driver::task::{DataPathStatus, OverlayTask, Vanished};
+        pub use weft_agent_daemon::drivers::overlay_driver::task::{
+            DataPathStatus, OverlayTask, Vanished,
+        };
     }
 }
 
 /// Third-party network and IPAM plugins.
 pub mod plugins {
     pub use weft_agent_client::config::Directories;
-    pub use weft_agent_daemon::plugins::{
+    pub use weft_agent_daemon::drivers::plugins::{
         PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam,
     };
 }
 
 /// Drivers by name.
 pub mod registry {
-    pub use weft_agent_daemon::registry::{IpamDriver, NetworkDriver, Registry};
+    pub use weft_agent_daemon::drivers::registry::{IpamDriver, NetworkDriver, Registry};
 
     #[expect(deprecated, reason = "released path")]
     pub use crate::compat::is_global;
@@ -256,7 +258,7 @@ pub mod seed {
 
 /// The state file.
 pub mod store {
-    pub use weft_agent_daemon::store::{FORMAT, Record, Store, StoreError};
+    pub use weft_agent_daemon::core::store::{FORMAT, Record, Store, StoreError};
 }
 
 /// Join tokens.
@@ -287,7 +289,7 @@ pub mod trace {
 
 /// The node's WireGuard keys.
 pub mod tunnel_keys {
-    pub use weft_agent_daemon::tunnel_keys::TunnelKeys;
+    pub use weft_agent_daemon::core::tunnel_keys::TunnelKeys;
 }
 
 /// Tunnel probes.

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_agent_client::invitations::InviteRequest;
 use weft_agent_client::token::{Invitation, InvitationId};
-use weft_agent_daemon::gossip::redemption::{AwaitingReply, Responder, Verdict, invitation_id};
-use weft_agent_daemon::invitations::{Conditions, Ledger};
+use weft_agent_daemon::core::gossip::redemption::{
+    AwaitingReply, Responder, Verdict, invitation_id,
+};
+use weft_agent_daemon::core::invitations::{Conditions, Ledger};
 use weft_api::ClusterId;
 use weft_networkdb::Key;
 

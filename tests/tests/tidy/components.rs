@@ -78,5 +78,9 @@ fn no_component_holds_the_controller() {
         words(&code.replace("Space::Controller", "")).any(|word| word == "Controller")
     });
     let users: BTreeSet<&str> = users.map(|(file, _)| file.as_str()).collect();
-    assert_eq!(users, BTreeSet::from(["app.rs", "controller.rs"]), "pass narrow handles instead");
+    assert_eq!(
+        users,
+        BTreeSet::from(["app.rs", "app/controller.rs"]),
+        "pass narrow handles instead"
+    );
 }

@@ -108,12 +108,12 @@ fn cycles(mut imports: Imports) -> Imports {
 #[test]
 fn top_level_modules_form_no_cycle() {
     let crates = module_imports();
-    assert!(crates["agent/daemon"]["app"].contains("controller"), "imports are found");
+    assert!(crates["agent/daemon"]["app"].contains("core"), "imports are found");
     assert!(crates["overlay/datapath"]["programs"].contains("kernel"), "imports are found");
     for (directory, imports) in &crates {
         assert_eq!(cycles(imports.clone()), Imports::new(), "import cycle in {directory}");
     }
     let mut planted = crates["agent/daemon"].clone();
-    planted.get_mut("store").unwrap().insert("controller".to_owned());
-    assert!(cycles(planted).contains_key("store"));
+    planted.get_mut("runtime").unwrap().insert("app".to_owned());
+    assert!(cycles(planted).contains_key("runtime"));
 }

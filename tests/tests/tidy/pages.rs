@@ -186,7 +186,7 @@ fn checks() -> BTreeSet<String> {
             "agent/diagnostics/src/doctor",
             "agent/src/commands/doctor",
             "agent/daemon/src/diagnostics/doctor",
-            "agent/daemon/src/access/labels/reports",
+            "agent/daemon/src/services/access/labels/reports",
         ];
         if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
             continue;
@@ -247,7 +247,9 @@ fn counters() -> BTreeSet<String> {
                 let fields = fields.split(',').map(str::trim).filter(|field| !field.is_empty());
                 found.extend(fields.map(|field| format!("{prefix}{field}")));
             }
-        } else if path.starts_with("agent/daemon/src/core") || path == "agent/daemon/src/cluster.rs"
+        } else if path.starts_with("agent/daemon/src/core")
+            || path == "agent/daemon/src/cluster.rs"
+            || path == "agent/daemon/src/runtime/supervisor.rs"
         {
             let names = text.split('"').skip(1).step_by(2).filter(is_name);
             found.extend(names.map(|name| match name.split_once('{') {

@@ -18,8 +18,8 @@ use weft_node::Node;
 use super::Cluster;
 use super::forget::find_member;
 use crate::control::{Answer, ErrorKind};
-use crate::errors::listed;
-use crate::quorum;
+use crate::core::quorum;
+use crate::runtime::errors::listed;
 
 /// The delays before a step or a proposal is sent again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));

@@ -11,8 +11,9 @@ use weft_node::Node;
 use super::Cluster;
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::errors::{Names, listed};
-use crate::{quorum, requests};
+use crate::core::quorum;
+use crate::networks::requests;
+use crate::runtime::errors::{Names, listed};
 
 const FORCE: &str = "\
     or add --force if all named members are permanently stopped; addresses that an \

@@ -17,10 +17,10 @@ use weft_networkdb::Key;
 
 use super::{Cluster, membership_error};
 use crate::control::Answer;
-use crate::gossip::noise::{HANDSHAKE_TIMEOUT, NoiseError, read_reply, within};
-use crate::gossip::redemption::{AwaitingReply, Response, Verdict};
-use crate::identity::random_id;
-use crate::invitations::{Nonce, Refusal};
+use crate::core::gossip::noise::{HANDSHAKE_TIMEOUT, NoiseError, read_reply, within};
+use crate::core::gossip::redemption::{AwaitingReply, Response, Verdict};
+use crate::core::identity::random_id;
+use crate::core::invitations::{Nonce, Refusal};
 
 /// The directory of the retry nonces. The state file cannot hold them: a failed join clears it.
 const NONCES: &str = "pending-joins";

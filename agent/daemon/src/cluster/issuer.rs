@@ -10,15 +10,15 @@ use weft_api::control::{ClusterState, ControlError, Secret};
 use weft_networkdb::Key;
 
 use super::{Cluster, state_of};
-use crate::clock::now_s;
 use crate::control::Answer;
 use crate::core::Core;
-use crate::errors::no_cluster;
-use crate::gossip::noise::{NoiseError, OK, UNKNOWN_KEY};
-use crate::gossip::redemption::{Hello, Request, Responder, Verdict};
-use crate::gossip::streams::Issuer;
-use crate::identity::random_id;
-use crate::invitations::{Conditions, Refusal};
+use crate::core::gossip::noise::{NoiseError, OK, UNKNOWN_KEY};
+use crate::core::gossip::redemption::{Hello, Request, Responder, Verdict};
+use crate::core::gossip::streams::Issuer;
+use crate::core::identity::random_id;
+use crate::core::invitations::{Conditions, Refusal};
+use crate::runtime::clock::now_s;
+use crate::runtime::errors::no_cluster;
 
 fn conditions(key: &Key) -> Conditions {
     Conditions { key: key.fingerprint(), now_s: now_s() }

@@ -6,9 +6,9 @@ use weft_node::Node;
 
 use super::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::errors::{Names, listed, name};
-use crate::identity::random_id;
-use crate::requests;
+use crate::core::identity::random_id;
+use crate::networks::requests;
+use crate::runtime::errors::{Names, listed, name};
 
 impl Cluster {
     pub(crate) async fn list_keys(&self) -> Answer<Vec<KeyResource>> {

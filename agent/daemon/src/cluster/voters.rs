@@ -7,7 +7,8 @@ use weft_api::control::ControlError;
 
 use super::Cluster;
 use crate::control::Answer;
-use crate::{failed_nodes, quorum};
+use crate::core::failed_nodes;
+use crate::core::quorum;
 
 /// A little longer than the node repeats its proposal.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(6);

@@ -11,8 +11,8 @@ use weft_node::endpoints::{Answer, Call, OperationId, Outcome};
 use weft_node::{AGENTS_CHANNEL, Node};
 
 use super::{Core, PEER_MESSAGES_QUEUED_MAX, WATCH_QUEUED_MAX};
-use crate::store::{Record, StoreError};
-use crate::tunnel_keys::TunnelKeys;
+use crate::core::store::{Record, StoreError};
+use crate::core::tunnel_keys::TunnelKeys;
 
 /// The result of an IPAM request.
 pub type Grant = Result<Granted, weft_ipam::Error>;

@@ -13,11 +13,11 @@ use weft_node::policies::waiting::end_after_rollback;
 use weft_node::{Effect, Node, NodeConfig};
 
 use super::{Core, CoreEvent, Settings, removal};
-use crate::gossip::noise::Secrets;
-use crate::identity::{self, Identity};
-use crate::invitations::Ledger;
-use crate::store::Store;
-use crate::tunnel_keys::TunnelKeys;
+use crate::core::gossip::noise::Secrets;
+use crate::core::identity::{self, Identity};
+use crate::core::invitations::Ledger;
+use crate::core::store::Store;
+use crate::core::tunnel_keys::TunnelKeys;
 
 /// The key spaces of the state file that are wiped when the node's cluster membership ends.
 const CLUSTER_SPACES: [Space; 8] = [

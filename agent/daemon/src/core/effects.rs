@@ -9,7 +9,7 @@ use weft_node::endpoints::{Operation, OperationId};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent, removal};
-use crate::gossip::source::send_from;
+use crate::core::gossip::source::send_from;
 
 impl Core {
     pub(super) fn apply_effect(&mut self, effect: Effect) {

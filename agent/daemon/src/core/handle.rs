@@ -9,8 +9,8 @@ use weft_node::Node;
 use weft_node::endpoints::Endpoints;
 
 use super::{Core, Job, Revision};
-use crate::errors::{no_cluster, stopping};
-use crate::type_erasure::{AnyValue, Typed};
+use crate::runtime::errors::{no_cluster, stopping};
+use crate::runtime::type_erasure::{AnyValue, Typed};
 
 /// A closure for the core task. It returns `None` if it needs a cluster and the node has none.
 type Request = Box<dyn FnOnce(&mut Core, Instant) -> Option<AnyValue> + Send>;

@@ -5,7 +5,7 @@ use weft_api::control::ControlError;
 use weft_api::{NodeId, Space, Write};
 
 use super::CoreHandle;
-use crate::errors::Names;
+use crate::runtime::errors::Names;
 
 impl CoreHandle {
     /// Returns the id of this node, which must be in a cluster.

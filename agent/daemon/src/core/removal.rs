@@ -9,7 +9,7 @@ use weft_node::tunnel_ends;
 use weft_node::voting::Declaration;
 
 use super::Core;
-use crate::journal::Journal;
+use crate::runtime::journal::Journal;
 
 /// The settings that go into this node's tunnel record, which carries the declaration.
 #[derive(Debug, Clone, Copy)]

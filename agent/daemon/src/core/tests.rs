@@ -15,14 +15,14 @@ use weft_networkdb::Outcome;
 use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
+use crate::app::controller::{self, Controller};
 use crate::compat::Api;
 use crate::control::{Answer, ControlApi, NetworkRef};
-use crate::controller::{self, Controller};
 use crate::core::Settings;
-use crate::gossip::streams::SharedSecrets;
-use crate::overlay_driver::OverlayDriver;
-use crate::registry::Registry;
-use crate::store::Store;
+use crate::core::gossip::streams::SharedSecrets;
+use crate::core::store::Store;
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::drivers::registry::Registry;
 
 /// A core that processes one call at a time, and its control API.
 pub(crate) struct Fixture {
@@ -110,7 +110,7 @@ impl Fixture {
             socket: directory.join("weft.sock"),
             names: Default::default(),
             docker: None,
-            journal: crate::journal::Journal::default(),
+            journal: crate::runtime::journal::Journal::default(),
         };
         let registry = Arc::new(Registry::default());
         let controller = Controller::new(settings, handle, registry, driver, now);

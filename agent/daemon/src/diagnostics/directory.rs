@@ -15,13 +15,13 @@ use weft_collections::SharedSort;
 use weft_networkdb::MemberState;
 use weft_node::{Node, access, services};
 
-use crate::containers::{container_views, containers, is_called, with_reachability};
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::enforcer::Enforcer;
+use crate::core::containers::{container_views, containers, is_called, with_reachability};
+use crate::core::definitions::Definitions;
 use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
+use crate::policies::enforcer::Enforcer;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
 /// Maximum number of attached nodes that are asked for one network's containers.

@@ -15,7 +15,7 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::docker::Plugin;
 use crate::peer_calls::{PeerCalls, Timeouts};
-use crate::settings::Settings;
+use crate::runtime::settings::Settings;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
 /// How long one call waits for the engine. It is below the time limit for a peer's request.

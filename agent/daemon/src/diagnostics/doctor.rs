@@ -33,19 +33,19 @@ use super::{Monitor, Prober};
 use crate::cluster::Cluster;
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::discovery::{Services, monitored, without_pending_tasks};
-use crate::dns_state::DnsState;
+use crate::core::definitions::Definitions;
 use crate::docker::Plugin;
-use crate::engine_api::EngineState;
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::endpoints::dns_state::DnsState;
+use crate::engine::EngineState;
+use crate::host::startup::{Membership, next_start_failure};
 use crate::host::{Uplink, WireGuard};
 use crate::networks::Networks;
-use crate::overlay_driver::OverlayDriver;
 use crate::peer_calls::PeerCalls;
 use crate::policies::Surveys;
-use crate::settings::Settings;
-use crate::startup::{Membership, next_start_failure};
-use crate::supervisor::TaskFailures;
+use crate::runtime::settings::Settings;
+use crate::runtime::supervisor::TaskFailures;
+use crate::services::discovery::{Services, monitored, without_pending_tasks};
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
@@ -141,7 +141,7 @@ impl Doctor {
             vec![doctor::mtu(self.uplink.mtu(), self.settings.advertise.ip(), &networks)];
         let members = self.cluster.members().await?;
         let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
-        let failed = self.core.with_node(|node, _| crate::failed_nodes::all(node)).await?;
+        let failed = self.core.with_node(|node, _| crate::core::failed_nodes::all(node)).await?;
         checks.extend(doctor::peer_checks(&members, &foreign, failed.remedy()));
         checks.extend(membership::other_clusters(&foreign, &members));
         if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
@@ -167,7 +167,7 @@ impl Doctor {
         checks.extend(self.wireguard.checks(&networks, depth).await);
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
-        let quorum = self.core.with_node(|node, _| crate::quorum::status(node)).await?;
+        let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));
         let conflicts = self.core.with_node(|node, _| open(node)).await?;
@@ -212,7 +212,7 @@ impl Doctor {
         checks.extend(self.swarm_checks().await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
-            self.core.with_node(|node, _| crate::host_routes::by_host(node)).await?;
+            self.core.with_node(|node, _| crate::host::host_routes::by_host(node)).await?;
         checks.extend(doctor::overlaps(&networks, &routes));
         Ok(checks)
     }

@@ -16,10 +16,10 @@ use weft_networkdb::MemberState;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::journal::{Journal, now_ms};
-use crate::locks::locked;
 use crate::peer_calls::{PeerCalls, Timeouts};
-use crate::supervisor::RequestTasks;
+use crate::runtime::journal::{Journal, now_ms};
+use crate::runtime::locks::locked;
+use crate::runtime::supervisor::RequestTasks;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
 /// Capacity of each watcher's event queue.

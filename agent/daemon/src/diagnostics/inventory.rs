@@ -11,8 +11,8 @@ use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use super::Listings;
 use crate::control::Answer;
-use crate::enforcer::compiling;
 use crate::peer_calls::SLOW_CALL;
+use crate::policies::enforcer::compiling;
 
 const CONCURRENT_NETWORKS: usize = 4;
 const CONCURRENT_NODES: usize = 16;

@@ -18,12 +18,12 @@ use weft_node::swarm::has_swarm_ipam;
 use super::{Monitor, Prober, TrafficMeter};
 use crate::cluster::Cluster;
 use crate::control::Answer;
+use crate::control::metrics::families as f;
+use crate::control::metrics::{Calls, Page};
 use crate::core::CoreHandle;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::WireGuard;
-use crate::metrics::families as f;
-use crate::metrics::{Calls, Page};
-use crate::overlay_driver::OverlayDriver;
-use crate::supervisor::TaskFailures;
+use crate::runtime::supervisor::TaskFailures;
 
 const STATES: [(ClusterState, &str); 5] = [
     (ClusterState::None, "none"),

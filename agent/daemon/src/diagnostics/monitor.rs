@@ -15,13 +15,13 @@ use weft_api::control::{Check, CheckStatus};
 use weft_collections::SortedMap;
 
 use super::Prober;
+use crate::control::metrics::Page;
+use crate::control::metrics::families as f;
 use crate::core::CoreHandle;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::WireGuard;
-use crate::locks::locked;
-use crate::metrics::Page;
-use crate::metrics::families as f;
-use crate::overlay_driver::OverlayDriver;
-use crate::settings::Settings;
+use crate::runtime::locks::locked;
+use crate::runtime::settings::Settings;
 
 pub(super) use networks::pool_usage;
 

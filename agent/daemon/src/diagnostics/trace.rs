@@ -43,15 +43,15 @@ use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
 use crate::diagnostics::tunnels::find_member;
-use crate::dns_state::DnsState;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::endpoints::Endpoints;
-use crate::enforcer::Enforcer;
-use crate::engine_api::EngineApi;
+use crate::endpoints::dns_state::DnsState;
+use crate::engine::EngineApi;
 use crate::host::{Uplink, WireGuard};
-use crate::overlay_driver::OverlayDriver;
 use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
-use crate::settings::Settings;
+use crate::policies::enforcer::Enforcer;
+use crate::runtime::settings::Settings;
 
 /// How long a trace waits for peers to list the containers of other networks, if this node already
 /// knows the source container.

@@ -18,12 +18,12 @@ use weft_node::Node;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::WireGuard;
-use crate::locks::locked;
-use crate::overlay_driver::OverlayDriver;
 use crate::peer_calls::{PeerCalls, RequestKey, Timeouts};
-use crate::settings::Settings;
-use crate::supervisor::RequestTasks;
+use crate::runtime::locks::locked;
+use crate::runtime::settings::Settings;
+use crate::runtime::supervisor::RequestTasks;
 
 /// The measurement interval.
 const SPAN: Duration = Duration::from_secs(1);

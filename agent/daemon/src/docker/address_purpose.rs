@@ -8,7 +8,7 @@ use weft_api::ipam::{ALLOC_SERIAL_PREFIX, GATEWAY, REQUEST_ADDRESS_TYPE};
 
 use super::pool_id::AddressSpace;
 use crate::control::Answer;
-use crate::ipam_driver::MAC_ADDRESS;
+use crate::drivers::ipam_driver::MAC_ADDRESS;
 
 /// The purpose of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

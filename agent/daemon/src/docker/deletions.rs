@@ -28,9 +28,9 @@ use super::transient::concurrent_change;
 use super::{State, checked_id};
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::engine::Holds;
-use crate::engine_api::{EngineApi, swarm_listing};
+use crate::core::definitions::Definitions;
+use crate::endpoints::docker::Holds;
+use crate::engine::{EngineApi, swarm_listing};
 use crate::networks::Networks;
 
 /// The delays between attempts to delete a network that other nodes may still use.

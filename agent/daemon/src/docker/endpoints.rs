@@ -26,12 +26,14 @@ use weft_policy::{Binding, Port, Protocol, Publisher};
 
 use super::{State, checked_id, first_connections};
 use crate::control::Answer;
-use crate::definitions::Definitions;
-use crate::dns_state::DnsState;
-use crate::engine::{EngineEndpointRequest, EngineEndpoints, EngineInterface, Holds, PORT_MAP};
-use crate::engine_api::{EngineApi, EngineState};
-use crate::overlay_driver::portmap;
-use crate::supervisor::RequestTasks;
+use crate::core::definitions::Definitions;
+use crate::drivers::overlay_driver::portmap;
+use crate::endpoints::dns_state::DnsState;
+use crate::endpoints::docker::{
+    EngineEndpointRequest, EngineEndpoints, EngineInterface, Holds, PORT_MAP,
+};
+use crate::engine::{EngineApi, EngineState};
+use crate::runtime::supervisor::RequestTasks;
 
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";

@@ -19,7 +19,7 @@ use weft_agent_docker::engine::Snapshot;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 
-use crate::engine_api::EngineState;
+use crate::engine::EngineState;
 
 /// How long the engine may take to start and report the container.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

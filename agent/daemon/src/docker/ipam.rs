@@ -27,12 +27,12 @@ use super::pool_id::{AddressSpace, PoolId};
 use super::pools::{PoolSpec, Pools};
 use super::settings::{NETWORK, named_network};
 use super::{DEFINITION_TIMEOUT, State};
-use crate::addresses::{Addresses, RequestedAddress};
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::engine::Holds;
-use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::core::definitions::Definitions;
+use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::endpoints::docker::Holds;
+use crate::networks::addresses::{Addresses, RequestedAddress};
 
 /// How many addresses at the end of a pool are tried as the gateway if the pool's first address is
 /// in use.

@@ -10,9 +10,9 @@ use weft_agent_docker::engine::{Containers, Snapshot};
 use weft_agent_docker::names::{Rename, renames};
 
 use crate::core::CoreHandle;
-use crate::dns_state::DnsState;
-use crate::engine::EngineEndpoints;
-use crate::engine_api::EngineState;
+use crate::endpoints::dns_state::DnsState;
+use crate::endpoints::docker::EngineEndpoints;
+use crate::engine::EngineState;
 
 const CONCURRENT_MAX: usize = 16;
 /// How long an endpoint that is busy with a driver operation can delay a snapshot.

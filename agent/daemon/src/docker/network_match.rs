@@ -14,7 +14,7 @@ use weft_node::endpoints::EgressProvider;
 use weft_node::swarm::SWARM_IPAM_OPTION;
 
 use super::settings::Settings;
-use crate::overlay_driver::options::VXLAN_IDS;
+use crate::drivers::overlay_driver::options::VXLAN_IDS;
 
 /// Marks a network created for an engine. It is deleted when the last engine removes it.
 pub(super) const MADE_BY: &str = weft_networkdb::MADE_BY_OPTION;

@@ -21,8 +21,8 @@ use super::settings::{NETWORK, Settings};
 use super::transient::concurrent_change;
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
-use crate::errors::table_error;
-use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::runtime::errors::table_error;
 
 /// Suffixes of the address spaces of the engine's built-in IPAM driver.
 const ENGINE_SPACES: [&str; 2] = ["LocalDefault", "GlobalDefault"];

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use weft_api::NodeId;
 use weft_api::control::ControlError;
 
-use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
 /// The requester of a pool: a single engine, or the Swarm leader for all engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,15 +17,15 @@ use super::deletions::Deletions;
 use super::network_match::{DOCKER, MADE_BY, is_created_by_docker};
 use super::records::{Origin, Reservation, RetryPolicy};
 use super::transient::concurrent_change;
-use crate::addresses::Addresses;
-use crate::clock::now_s;
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::engine::{Holds, only_built_in};
+use crate::core::definitions::Definitions;
+use crate::drivers::overlay_driver::options::VXLAN_IDS;
+use crate::endpoints::docker::{Holds, only_built_in};
 use crate::host::HostRouting;
 use crate::networks::Networks;
-use crate::overlay_driver::options::VXLAN_IDS;
+use crate::networks::addresses::Addresses;
+use crate::runtime::clock::now_s;
 
 /// Attempts to resolve a network that other nodes create or delete concurrently.
 const ATTEMPTS: u32 = 5;
@@ -187,7 +187,7 @@ impl Pools {
         if wanted.pool.is_some() || wanted.swarm {
             return Ok(pool);
         }
-        let routes = crate::host_routes::read().await;
+        let routes = crate::host::host_routes::read().await;
         match routes.into_iter().find(|route| overlap(*route, pool)) {
             None => Ok(pool),
             Some(route) => Err(ControlError::conflict(format!(

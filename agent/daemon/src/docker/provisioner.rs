@@ -23,11 +23,11 @@ use weft_collections::SortedMap;
 pub(crate) use self::admission::admit;
 use super::recovery::Recovery;
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::engine::Holds;
-use crate::engine_api::{EngineApi, describe};
+use crate::core::definitions::Definitions;
+use crate::endpoints::docker::Holds;
+use crate::engine::{EngineApi, describe};
 use crate::host::HostRouting;
-use crate::journal::Journal;
+use crate::runtime::journal::Journal;
 
 /// The delay before each round. An engine still lists a network during its `DeleteNetwork` call.
 const DEBOUNCE: Duration = Duration::from_millis(100);

@@ -17,7 +17,7 @@ use weft_node::Node;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use super::pools::Pools;
 use crate::control::Answer;
-use crate::host_routes;
+use crate::host::host_routes;
 
 /// How long a deleted network's subnets are remembered.
 const KEPT_FOR: Duration = Duration::from_secs(20);

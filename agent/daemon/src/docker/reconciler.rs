@@ -19,11 +19,11 @@ use super::State;
 use super::deletions::Deletions;
 use super::endpoints::EndpointDriver;
 use super::recovery::Recovery;
-use crate::clock::sleep_until;
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::engine::EngineEndpoints;
-use crate::engine_api::{EngineApi, EngineState};
+use crate::endpoints::docker::EngineEndpoints;
+use crate::engine::{EngineApi, EngineState};
+use crate::runtime::clock::sleep_until;
 
 /// The minimum interval between rounds, which combines inputs that arrive together.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, Space, Write};
 use weft_collections::SortedMap;
 
-use crate::clock::since_s;
+use crate::runtime::clock::since_s;
 
 /// Key prefix of reservations.
 const RESERVATION: &[u8] = b"docker/pool/";

@@ -22,8 +22,8 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_collections::SortedMap;
 
 use super::State;
-use crate::engine_api::EngineApi;
-use crate::journal::Journal;
+use crate::engine::EngineApi;
+use crate::runtime::journal::Journal;
 
 /// A label that only a Swarm's tasks have. The Swarm replaces its failed tasks itself.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";

@@ -16,7 +16,7 @@ use weft_api::ipam::{GATEWAY, REQUEST_ADDRESS_TYPE};
 use super::swarm::ENGINE_TIMEOUT;
 use super::{Plugin, checked_id};
 use crate::control::ErrorKind;
-use crate::ipam_driver::GLOBAL_SPACE;
+use crate::drivers::ipam_driver::GLOBAL_SPACE;
 
 /// How long a refused plugin call stays in the diagnostics. The call is retried at least every
 /// five minutes, so a lasting problem is reported without a gap.

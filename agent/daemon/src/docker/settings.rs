@@ -15,7 +15,7 @@ use weft_api::driver::Options;
 use weft_node::endpoints::EgressProvider;
 
 use crate::control::Answer;
-use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
+use crate::drivers::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
 
 /// The driver option (`-o network=NAME`) that selects a Weft network by name. Docker sends this
 /// option only after the subnet is chosen, so the user must also pass `--subnet`. With

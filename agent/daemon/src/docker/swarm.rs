@@ -26,9 +26,9 @@ use super::settings::{CLUSTER_NETWORK, Settings};
 use super::transient::{RETRY_DELAY, concurrent_change};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::engine_api::{EngineApi, swarm_id, swarm_listing};
+use crate::drivers::overlay_driver::options::VXLAN_IDS;
+use crate::engine::{EngineApi, swarm_id, swarm_listing};
 use crate::networks::check_network_name;
-use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
 /// short because the leader allocates nothing else until its call returns.

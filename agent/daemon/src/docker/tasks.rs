@@ -13,10 +13,10 @@ use super::names::NamePublisher;
 use super::pools::Pools;
 use super::provisioner::Provisioner;
 use super::reconciler::Reconciler;
-use crate::addresses::Addresses;
-use crate::clock::sleep_until;
 use crate::core::{Core, CoreHandle};
-use crate::engine_api::EngineApi;
+use crate::engine::EngineApi;
+use crate::networks::addresses::Addresses;
+use crate::runtime::clock::sleep_until;
 
 /// The number of containers in which a starting agent looks for the engine's DNS server.
 const PROBES_MAX: usize = 16;

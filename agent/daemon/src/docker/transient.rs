@@ -17,7 +17,7 @@ use super::Plugin;
 use super::deletions::Deletions;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use crate::control::ErrorKind;
-use crate::errors;
+use crate::runtime::errors;
 
 /// No attempt starts later than this after the call arrived. An attempt can take ten seconds, and
 /// an engine may give up after thirty.

@@ -12,12 +12,12 @@ use weft_datapath::kernel::route;
 use weft_node::endpoints::{Endpoint, EndpointCommand, Leave, Place, PlacedBy, Sandbox};
 
 use super::Endpoints;
-use crate::boot::host_boot;
 use crate::control::Answer;
-use crate::errors::is_shortage;
-use crate::identity::random_endpoint_id;
-use crate::locks::{LockGuard, LockKey};
-use crate::requests;
+use crate::core::identity::random_endpoint_id;
+use crate::networks::requests;
+use crate::runtime::boot::host_boot;
+use crate::runtime::errors::is_shortage;
+use crate::runtime::locks::{LockGuard, LockKey};
 
 /// Maximum number of automatically named interfaces in a sandbox.
 const INTERFACES_MAX: usize = 256;

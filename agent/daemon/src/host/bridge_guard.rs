@@ -11,9 +11,9 @@ use weft_collections::SortedSet;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
+use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle};
-use crate::definitions::Definitions;
-use crate::overlay_driver::OverlayDriver;
+use crate::drivers::overlay_driver::OverlayDriver;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Guard {

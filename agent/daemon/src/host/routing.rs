@@ -26,8 +26,8 @@ use weft_node::Node;
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::definitions::Definitions;
-use crate::host_routes::{self, HostRoute, Reach};
+use crate::core::definitions::Definitions;
+use crate::host::host_routes::{self, HostRoute, Reach};
 
 /// Delay that batches route changes before they are published.
 const DEBOUNCE: Duration = Duration::from_secs(1);

@@ -15,8 +15,8 @@ use weft_datapath::kernel::neighbour_tables::{self, LowThreshold};
 use weft_datapath::routing::uplink;
 
 use crate::core::CoreHandle;
-use crate::overlay_driver::OverlayDriver;
-use crate::settings::Settings;
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::runtime::settings::Settings;
 
 /// The kernel sends no notification when another program changes a sysctl.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

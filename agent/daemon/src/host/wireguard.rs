@@ -20,9 +20,9 @@ use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::errors::no_cluster;
-use crate::overlay_driver::OverlayDriver;
-use crate::settings::Settings;
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::runtime::errors::no_cluster;
+use crate::runtime::settings::Settings;
 
 /// How long `weft doctor` waits for WireGuard handshakes. The kernel retries an unanswered
 /// handshake after five seconds.

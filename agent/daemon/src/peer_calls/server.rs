@@ -15,7 +15,7 @@ use weft_collections::SortedSet;
 
 use super::{PeerCalls, Reply};
 use crate::control::Answer;
-use crate::locks::locked;
+use crate::runtime::locks::locked;
 
 /// Maximum number of requests in progress. Further ones are dropped, and retransmitted.
 const CONCURRENT_REQUESTS_MAX: usize = 64;

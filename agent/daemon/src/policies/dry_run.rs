@@ -8,7 +8,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{PolicySet, Predictor, Selector, Site, TooLarge, Verdict, Via, Zone};
 
 use super::surveys::ClusterSurvey;
-use crate::enforcer::{now_ms, selector_at};
+use crate::policies::enforcer::{now_ms, selector_at};
 
 const PARTIAL_LISTED_MAX: usize = 50;
 

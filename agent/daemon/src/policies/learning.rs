@@ -15,7 +15,7 @@ use weft_policy::{
 use super::dry_run::{ends_of, open_under};
 use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
-use crate::enforcer::backends_at;
+use crate::policies::enforcer::backends_at;
 
 /// Drops the flows that passed their client's filter on the way to a published port, but that no
 /// path allows. `closed` has the servers and ports at which `host` was denied.

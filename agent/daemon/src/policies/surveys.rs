@@ -20,9 +20,9 @@ use weft_policy::{Port, Prediction, Predictor, Selector, Site, Topology, Verdict
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::enforcer::{Enforcer, compiling};
-use crate::overlay_driver::OverlayDriver;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::peer_calls::{PeerCalls, Responses, combine};
+use crate::policies::enforcer::{Enforcer, compiling};
 
 /// The maximum number of predictions per verdict.
 const PREDICTIONS_MAX: usize = 100;

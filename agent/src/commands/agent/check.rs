@@ -9,7 +9,7 @@ use weft_agent_client::config::{Setting, Sources, StartUp, SystemHost, explain};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
 use weft_agent_client::token::{TokenSource, read_credential};
-use weft_agent_daemon::startup::{Defaults, provisional};
+use weft_agent_daemon::host::startup::{Defaults, provisional};
 
 use crate::cli::AgentArgs;
 use crate::commands::output;

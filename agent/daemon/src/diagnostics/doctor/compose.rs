@@ -9,8 +9,8 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{Check, ContainerQuery, MemberResource, MemberState, NetworkResource};
 
 use super::Doctor;
-use crate::containers::list_containers;
 use crate::control::Answer;
+use crate::core::containers::list_containers;
 use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);

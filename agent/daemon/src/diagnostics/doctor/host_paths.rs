@@ -24,8 +24,8 @@ use weft_node::Node;
 use weft_node::endpoints::EgressProvider;
 
 use super::engine::ENGINE_TIMEOUT;
-use crate::engine_api::EngineApi;
-use crate::settings::Settings;
+use crate::engine::EngineApi;
+use crate::runtime::settings::Settings;
 
 /// How long quick checks, which the web UI repeats, reuse the results of the firewall probes.
 const PROBES_AGE_MAX: Duration = Duration::from_secs(30);

@@ -10,7 +10,7 @@ use weft_api::control::{Check, ServiceQuery};
 use super::Doctor;
 use super::engine::ENGINE_TIMEOUT;
 use crate::control::Answer;
-use crate::engine_api::has_unallocated;
+use crate::engine::has_unallocated;
 
 impl Doctor {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {

@@ -19,7 +19,7 @@ use weft_planner::FailedHosts;
 use super::Monitor;
 use super::tunnels::{Kind, SMALL_BYTES};
 use crate::core::Core;
-use crate::locks::locked;
+use crate::runtime::locks::locked;
 
 const ROUND_MIN: Duration = Duration::from_secs(5);
 /// A host is lost after this many silent rounds, which span at least 30 s. Rounds are counted

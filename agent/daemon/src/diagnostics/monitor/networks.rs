@@ -20,9 +20,9 @@ use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::swarm::has_swarm_ipam;
 
 use super::Monitor;
-use crate::containers::container_views;
-use crate::discovery::monitored;
-use crate::locks::locked;
+use crate::core::containers::container_views;
+use crate::runtime::locks::locked;
+use crate::services::discovery::monitored;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);

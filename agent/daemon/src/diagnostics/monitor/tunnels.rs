@@ -15,7 +15,7 @@ use weft_networkdb::MemberState;
 
 use super::Monitor;
 use crate::control::Answer;
-use crate::locks::locked;
+use crate::runtime::locks::locked;
 
 /// The minimum time between two probes, to any peers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

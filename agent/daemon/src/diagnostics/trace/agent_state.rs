@@ -25,8 +25,8 @@ use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
 use super::{Tracer, gateway_bridge, ipsec};
-use crate::containers::containers;
 use crate::control::Answer;
+use crate::core::containers::containers;
 
 /// Timeout for probing a tunnel.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
 use super::{Tracer, sidecar};
-use crate::containers::is_called;
 use crate::control::{Answer, EndpointRef, ErrorKind};
+use crate::core::containers::is_called;
 use crate::diagnostics::directory::Directory;
 use crate::diagnostics::tunnels::find_member;
 

@@ -27,8 +27,8 @@ use super::walk::{Destination, EchoIds, HostContext, SLOW, Walk};
 use crate::control::Answer;
 use crate::core::Settings;
 use crate::core::cluster::restore_node;
-use crate::identity::Identity;
-use crate::store::Store;
+use crate::core::identity::Identity;
+use crate::core::store::Store;
 
 /// The hint for an unknown source or destination.
 const NOT_FOUND_HINT: &str = "\

@@ -17,7 +17,7 @@ use weft_policy::{Decision, Port, Predictor, Protocol, Selector, Site, Topology,
 
 use super::Tracer;
 use crate::control::Answer;
-use crate::enforcer::{Enforced, selector_at};
+use crate::policies::enforcer::{Enforced, selector_at};
 
 /// How long a prediction waits for the nodes to report their containers.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);

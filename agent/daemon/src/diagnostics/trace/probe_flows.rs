@@ -10,7 +10,7 @@ use weft_policy::{MESH_MAC, Port, Publisher};
 
 use super::{Tracer, container};
 use crate::control::Answer;
-use crate::enforcer::Enforced;
+use crate::policies::enforcer::Enforced;
 
 /// Lists the containers and ports to which `docker-proxy` relays the probes. It does so for IPv6
 /// and loopback destinations, and for clients on `docker_gwbridge`. `own` has the host's addresses.

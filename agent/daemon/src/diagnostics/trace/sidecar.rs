@@ -13,7 +13,7 @@ use super::Tracer;
 use super::ends::own;
 use crate::control::Answer;
 use crate::diagnostics::doctor::ENGINE_TIMEOUT;
-use crate::engine_api::EngineApi;
+use crate::engine::EngineApi;
 use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 4000);

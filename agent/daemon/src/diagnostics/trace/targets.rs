@@ -15,8 +15,8 @@ use weft_node::Node;
 
 use super::Tracer;
 use super::ends::{dns_name, end};
-use crate::containers::is_called;
 use crate::control::Answer;
+use crate::core::containers::is_called;
 use crate::diagnostics::directory::Directory;
 use crate::peer_calls::Timeouts;
 

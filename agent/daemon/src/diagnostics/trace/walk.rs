@@ -58,7 +58,7 @@ pub(super) struct EchoIds {
 
 impl EchoIds {
     pub(super) fn random() -> Self {
-        let base = crate::identity::random().map_or(0, u16::from_be_bytes) & !3;
+        let base = crate::core::identity::random().map_or(0, u16::from_be_bytes) & !3;
         Self { single: base + 1, burst: base + 2, egress: base + 3 }
     }
 }

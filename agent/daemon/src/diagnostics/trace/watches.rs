@@ -18,8 +18,8 @@ use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
 
 use super::Tracer;
 use crate::control::Answer;
-use crate::locks::locked;
 use crate::peer_calls::Timeouts;
+use crate::runtime::locks::locked;
 
 /// If a node does not acknowledge a watch in time, the probes start without it.
 const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
@@ -50,7 +50,7 @@ pub(super) fn requests(
     flows: Flows,
     probes: ExpectedProbes,
 ) -> Answer<SortedMap<NodeId, WatchRequest>> {
-    let id = crate::identity::random().map(u64::from_be_bytes);
+    let id = crate::core::identity::random().map(u64::from_be_bytes);
     let id = id.map_err(|error| ControlError::internal(error.to_string()))?;
     let empty = WatchRequest { id, flows, host: Role::Transit, endpoints: Vec::new(), probes };
     let mut all = SortedMap::new();

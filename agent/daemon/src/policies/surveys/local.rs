@@ -12,7 +12,7 @@ use weft_policy::{Gaps, Mode, Via};
 
 use super::Surveys;
 use crate::control::Answer;
-use crate::enforcer::compiling;
+use crate::policies::enforcer::compiling;
 
 /// Reports the policies that no later network will receive.
 fn unbound_checks(node: &Node) -> Vec<Check> {

@@ -1,0 +1,440 @@
+//! Implements the control API by passing each call to its component.
+
+mod docker_networks;
+mod peer_requests;
+mod routes;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::Router;
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+use weft_agent_client::ports::PublishedAttachmentAdd;
+use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_api::control::{
+    AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
+    AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
+    DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource, EntryCreate,
+    EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest, IpamPool,
+    JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
+    NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
+    RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
+    TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchLine, WatchQuery,
+};
+use weft_node::endpoints::Endpoint;
+
+use crate::cluster::Cluster;
+use crate::control::metrics::Calls;
+use crate::control::{
+    Answer, Context, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
+};
+use crate::core::CoreHandle;
+use crate::core::containers::list_containers;
+use crate::core::definitions::Definitions;
+use crate::diagnostics::{
+    Doctor, EngineWaiter, Events, Listings, Metrics, Prober, Tracer, TrafficMeter,
+};
+use crate::docker::Plugin;
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::endpoints::Endpoints;
+use crate::endpoints::attachments::Attachments;
+use crate::endpoints::docker::Holds;
+use crate::host::{HostRouting, WireGuard};
+use crate::networks::Networks;
+use crate::networks::tables::Tables;
+use crate::peer_calls::PeerCalls;
+use crate::policies::Policies;
+use crate::policies::enforcer::Enforcer;
+use crate::runtime::supervisor::{RequestTasks, TaskFailures};
+use crate::services::access::HostAccess;
+use crate::services::discovery::Services;
+
+/// The components that serve the control API and the requests of peers.
+#[derive(Debug)]
+pub(crate) struct Handlers {
+    pub(crate) core: CoreHandle,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) failures: Arc<TaskFailures>,
+    pub(crate) calls: Arc<Calls>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) access: Arc<HostAccess>,
+    pub(crate) policies: Arc<Policies>,
+    pub(crate) listings: Arc<Listings>,
+    pub(crate) events: Arc<Events>,
+    pub(crate) traffic: Arc<TrafficMeter>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) doctor: Arc<Doctor>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) engines: EngineWaiter,
+    pub(crate) docker: Option<Arc<Plugin>>,
+}
+
+/// A source of [`Handlers`]. It lets `compat::Api` share their implementation of the API.
+pub(crate) trait HandlerSource: Send + Sync + 'static {
+    const HAS_BACKGROUND_TASKS: bool = false;
+
+    fn handlers(&self) -> Arc<Handlers>;
+
+    /// Runs an operation on its own task, so that it finishes even if the client disconnects.
+    fn run<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> Detached<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Answer<T>> + Send + 'static,
+    {
+        let handlers = self.handlers();
+        let (tasks, work) = (handlers.tasks.clone(), work(handlers));
+        Box::pin(async move { tasks.run(work).await? })
+    }
+}
+
+impl HandlerSource for Arc<Handlers> {
+    const HAS_BACKGROUND_TASKS: bool = true;
+
+    fn handlers(&self) -> Self {
+        self.clone()
+    }
+}
+
+type Detached<T> = BoxFuture<'static, Answer<T>>;
+
+#[async_trait]
+impl<S: HandlerSource> ControlApi for S {
+    fn routes(&self) -> Router<Context> {
+        let api = self.handlers();
+        let more = if S::HAS_BACKGROUND_TASKS { routes::data_path(&api) } else { Router::new() };
+        routes::cluster(&api).merge(more)
+    }
+
+    async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+        self.run(|api| async move { api.cluster.init(request).await }).await
+    }
+
+    async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
+        self.run(|api| async move { api.cluster.join(request).await }).await
+    }
+
+    async fn leave(&self, request: LeaveRequest) -> Answer<()> {
+        self.run(|api| async move { api.cluster.leave(request).await }).await
+    }
+
+    async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        self.run(|api| async move { api.cluster.forget(request).await }).await
+    }
+
+    async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        self.run(|api| async move { api.cluster.evict(request).await }).await
+    }
+
+    async fn keys(&self) -> Answer<Vec<KeyResource>> {
+        self.handlers().cluster.list_keys().await
+    }
+
+    async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
+        self.run(|api| async move { api.cluster.rotate_key(request).await }).await
+    }
+
+    async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()> {
+        self.run(|api| async move { api.cluster.retire_key(key, query).await }).await
+    }
+
+    async fn token(&self) -> Answer<TokenResponse> {
+        self.handlers().cluster.join_token().await
+    }
+
+    async fn members(&self) -> Answer<Vec<MemberResource>> {
+        let mut members = self.handlers().cluster.members().await?;
+        let mut tunnels = self.handlers().wireguard.tunnels().await;
+        members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
+        Ok(members)
+    }
+
+    async fn status(&self) -> Answer<StatusResource> {
+        let mut status = self.handlers().cluster.status().await?;
+        self.handlers().failures.add_counter(&mut status);
+        Ok(status)
+    }
+
+    async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
+        self.run(|api| async move { api.prober.ping(&member, request).await }).await
+    }
+
+    async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
+        self.handlers().tracer.trace(request).await.map(|trace| trace.report)
+    }
+
+    async fn doctor(&self) -> Answer<DoctorReport> {
+        Ok(DoctorReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
+    }
+
+    async fn ipam(&self) -> Answer<Vec<IpamPool>> {
+        self.handlers().cluster.list_ipam().await
+    }
+
+    async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+        self.handlers().networks.list(filter).await
+    }
+
+    async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create(request).await?).await
+        })
+        .await
+    }
+
+    async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create_overlapping(request).await?).await
+        })
+        .await
+    }
+
+    async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
+        self.handlers().routing.overlaps_of(&network).await
+    }
+
+    async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
+        self.handlers().networks.inspect(&network, detail).await
+    }
+
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
+        self.run(|api| async move {
+            if held == HeldByEngine::Refuse {
+                api.await_unused(&network).await?;
+                return api.networks.delete(&network).await;
+            }
+            api.holds.force_release(&network).await?;
+            api.networks.delete(&network).await.map_err(|mut error| {
+                if error.kind == ErrorKind::Forbidden {
+                    error.error.push_str(
+                        "; the Docker Engine on this host has been detached from the network",
+                    );
+                }
+                error
+            })
+        })
+        .await
+    }
+
+    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+        let api = self.handlers();
+        list_containers(&api.core, &api.definitions, query).await
+    }
+
+    async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+        self.handlers().services.list_services(query).await
+    }
+
+    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        self.run(|api| async move { api.services.create_service(request).await }).await
+    }
+
+    async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
+        self.run(|api| async move { api.services.delete_service(&network, &service).await }).await
+    }
+
+    async fn endpoints(
+        &self,
+        network: Option<NetworkRef>,
+        filter: ListFilter,
+    ) -> Answer<Vec<EndpointResource>> {
+        let endpoints = &self.handlers().endpoints;
+        Ok(endpoints.with_container_ids(endpoints.list(network, filter).await?).await)
+    }
+
+    async fn create_endpoint(
+        &self,
+        network: NetworkRef,
+        request: EndpointCreate,
+    ) -> Answer<EndpointResource> {
+        self.run(|api| async move {
+            api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
+        })
+        .await
+    }
+
+    async fn endpoint(
+        &self,
+        network: Option<NetworkRef>,
+        endpoint: EndpointRef,
+    ) -> Answer<EndpointResource> {
+        let found = self.handlers().endpoints.find(network.as_ref(), &endpoint).await?;
+        let added = self.handlers().doctor.added_to(&found).await?;
+        let found = EndpointResource { added, ..found.resource() };
+        let named = self.handlers().endpoints.with_container_ids(vec![found.clone()]).await;
+        Ok(named.into_iter().next().unwrap_or(found))
+    }
+
+    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()> {
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.delete(found.id).await
+        })
+        .await
+    }
+
+    async fn join_sandbox(
+        &self,
+        network: NetworkRef,
+        endpoint: EndpointRef,
+        request: EndpointJoin,
+    ) -> Answer<EndpointResource> {
+        self.run(|api| async move {
+            let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.join(found, request).await.map(|joined| joined.resource())
+        })
+        .await
+    }
+
+    async fn leave_sandbox(
+        &self,
+        network: NetworkRef,
+        endpoint: EndpointRef,
+        sandbox: Option<SandboxId>,
+    ) -> Answer<()> {
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.leave(found.id, sandbox).await
+        })
+        .await
+    }
+
+    async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
+        self.run(|api| async move { api.endpoints.attach(request).await }).await
+    }
+
+    async fn detach(&self, request: DetachRequest) -> Answer<()> {
+        self.run(|api| async move { api.endpoints.detach(request).await }).await
+    }
+
+    async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
+        let named = NamedAttachmentAdd { attachment: request, names: Vec::new() };
+        self.add_named_attachment(named).await
+    }
+
+    async fn add_named_attachment(
+        &self,
+        request: NamedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        self.add_published_attachment(PublishedAttachmentAdd::new(request, Vec::new())).await
+    }
+
+    async fn add_published_attachment(
+        &self,
+        request: PublishedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        let added = self.run(|api| async move { api.attachments.add(request).await });
+        self.handlers().calls.cni("add", added).await
+    }
+
+    async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        let id =
+            self.run(|api| async move { api.attachments.network_for(request).await }).await?.id;
+        self.handlers().networks.inspect(&NetworkRef::new(id.to_string()), Detail::Plain).await
+    }
+
+    async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
+        self.handlers().attachments.list(network).await
+    }
+
+    async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
+        self.handlers().calls.cni("check", self.handlers().attachments.inspect(&of)).await
+    }
+
+    async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
+        let ended = self.run(|api| async move { api.attachments.delete(&of).await });
+        self.handlers().calls.cni("del", ended).await
+    }
+
+    async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+        let collected =
+            self.run(|api| async move { api.attachments.collect_garbage(request).await });
+        self.handlers().calls.cni("gc", collected).await
+    }
+
+    async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
+        self.handlers().calls.cni("status", self.handlers().attachments.status(network)).await
+    }
+
+    async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
+        self.handlers().tables.list(&network).await
+    }
+
+    async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
+        self.handlers().tables.list_entries(&network, table).await
+    }
+
+    async fn create_entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        request: EntryCreate,
+    ) -> Answer<EntryResource> {
+        self.run(|api| async move { api.tables.create_entry(&network, table, request).await }).await
+    }
+
+    async fn entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        key: String,
+    ) -> Answer<EntryResource> {
+        self.handlers().tables.read_entry(&network, table, key).await
+    }
+
+    async fn update_entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        key: String,
+        request: EntryUpdate,
+    ) -> Answer<EntryResource> {
+        self.run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
+            .await
+    }
+
+    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()> {
+        self.run(|api| async move { api.tables.delete_entry(&network, table, key).await }).await
+    }
+
+    async fn traffic(&self) -> Answer<TrafficReport> {
+        self.handlers().traffic.read_traffic().await
+    }
+
+    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+        let events = self.handlers().events.list_events(query).await;
+        Ok(events.into_iter().map(Into::into).collect())
+    }
+
+    async fn follow_events(
+        &self,
+        query: EventQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+        self.handlers().events.clone().watch_events(query).await
+    }
+
+    async fn watch(
+        &self,
+        network: NetworkRef,
+        query: WatchQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine>> {
+        // Run on a separate task, so that a client that disconnects during setup does not leak a
+        // watch.
+        self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await
+    }
+}

@@ -1,0 +1,69 @@
+//! The routes that are not part of the released [`ControlApi`](crate::control::ControlApi). The
+//! clients in `weft-agent-client` document them.
+
+use std::sync::Arc;
+
+use axum::Router;
+use weft_agent_client::views::{DoctorQuery, Event};
+
+use super::{HandlerSource, Handlers};
+use crate::control::Context;
+use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
+use crate::control::routes::methods::routes;
+use crate::core::failed_nodes;
+
+/// Returns the routes that need no background tasks.
+pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
+    routes! { api;
+        GET "/cluster/quorum" () => found(api.cluster.quorum_status());
+        POST "/cluster/quorum" () => found(api.cluster.enable_quorum());
+        GET "/cluster/invitations" () => found(api.cluster.list_invitations());
+        POST "/cluster/invitations" (Body(body)) => created(api.cluster.invite(body));
+        DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
+        GET "/cluster/containers" (Query(query)) => found(api.listings.containers(query));
+        GET "/cluster/services" (Query(query)) => found(api.listings.services(query));
+        GET "/cluster/inventory" () => found(api.listings.inventory());
+        GET "/cluster/doctor" (Query(DoctorQuery { node, .. }))
+            => found(api.doctor.diagnose_nodes(node));
+        POST "/cluster/docker-networks" (Body(body)) => found(api.engines.await_all_engines(body));
+        GET "/cluster/failed" () => found(api.core.with_node(|node, _| failed_nodes::all(node)));
+        POST "/cluster/trace" (Body(body)) => found(api.tracer.trace(body));
+        GET "/cluster/events" (Query(query))
+            => found(async { Ok(api.events.list_events(query).await) });
+        GET "/cluster/events/follow" (Query(query))
+            => streamed(api.events.clone().watch_events::<Event>(query));
+        GET "/status/ebpf" () => found(async { Ok(api.overlay.ebpf_maps().await) });
+    }
+}
+
+/// Returns the routes for host access and policies, which background tasks keep in force.
+pub(super) fn data_path(api: &Arc<Handlers>) -> Router<Context> {
+    routes! { api;
+        GET "/exposures" () => found(api.access.exposures());
+        PUT "/networks/{network}/exposure" (Path(network), Body(body))
+            => found(api.run(|it| async move { it.access.expose_network(network, body).await }));
+        DELETE "/networks/{network}/exposure" (Path(network))
+            => done(api.run(|it| async move { it.access.unexpose_network(network).await }));
+        POST "/services/configured" (Body(body))
+            => created(api.run(|it| async move { it.access.create(body).await }));
+        GET "/networks/{network}/services/{service}/locality" (Path((network, service)))
+            => found(api.access.locality(network, service));
+        PUT "/networks/{network}/services/{service}/locality" (Path((network, service)), Body(new))
+            => found(api.access.set_locality(network, service, new));
+
+        GET "/policies" () => found(api.policies.list());
+        POST "/policies" (Body(body))
+            => found(api.run(|it| async move { it.policies.apply_policy(body).await }));
+        GET "/networks/{network}/policies/{name}" (Path((network, name)))
+            => found(api.policies.inspect(network, name));
+        DELETE "/networks/{network}/policies/{name}" (Path((network, name)))
+            => found(api.run(|it| async move { it.policies.remove_policy(network, name).await }));
+        POST "/networks/{network}/policy-check" (Path(network), Body(body))
+            => found(api.policies.check(network, body));
+        POST "/networks/{network}/policy-audit" (Path(network))
+            => found(api.run(|it| async move { it.policies.start_audit(network).await }));
+        POST "/networks/{network}/policy-learn" (Path(network), Body(body))
+            => found(api.policies.learn_policy(network, body));
+        GET "/flows" (Query(query)) => found(api.policies.flows(query));
+    }
+}

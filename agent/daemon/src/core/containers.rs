@@ -1,0 +1,76 @@
+//! Lists the containers of all hosts by name, from the catalog.
+
+use weft_agent_client::views::ContainerView;
+use weft_api::Definition;
+use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_collections::SharedSort;
+use weft_names::InNetwork;
+use weft_networkdb::MemberState;
+use weft_node::Node;
+
+use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::core::definitions::Definitions;
+
+/// Lists the containers of one network, or of all networks that this node is attached to.
+pub(crate) async fn list_containers(
+    core: &CoreHandle,
+    definitions: &Definitions,
+    query: ContainerQuery,
+) -> Answer<Vec<ContainerResource>> {
+    let only = match query.network {
+        Some(network) => Some(definitions.resolve_attached(&NetworkRef::new(network)).await?.id),
+        None => None,
+    };
+    core.with_node(move |node, _| {
+        let attached = node.db().own_attachments().into_iter();
+        let networks = attached.filter(|id| only.is_none_or(|only| only == *id));
+        let definitions = networks.filter_map(|id| node.db().definition(id));
+        let mut found: Vec<_> = definitions.flat_map(|of| containers(node, of)).collect();
+        if let Some(name) = query.name {
+            let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
+            found.retain(|one| is_called(one, &name));
+        }
+        found.shared_sort_by(|one, other| {
+            (&one.network, &one.name, &one.host).cmp(&(&other.network, &other.name, &other.host))
+        });
+        found
+    })
+    .await
+}
+
+/// Adds the reachability of a container's node.
+pub(crate) fn with_reachability(node: &Node, container: ContainerResource) -> ContainerView {
+    let member = node.db().member(container.node);
+    let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
+    ContainerView { container, reachable }
+}
+
+/// Like [`containers`], with the reachability of each.
+pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<ContainerView> {
+    containers(node, network).into_iter().map(|one| with_reachability(node, one)).collect()
+}
+
+pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
+    let place = InNetwork { network: one.network_id, name: one.network.clone() };
+    place.candidates(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
+}
+
+/// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes
+/// of older releases publish addresses but no names.
+pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
+    let known = node.catalog().network(network.id);
+    let all = known.containers().map(|(endpoint, container)| ContainerResource {
+        name: container.display_name(endpoint),
+        names: container.names.clone(),
+        network: network.name.clone(),
+        network_id: network.id,
+        endpoint,
+        host: node.member_name(container.node),
+        node: container.node,
+        addresses: container.addresses.clone(),
+        since_s: container.since_s,
+        serves: container.serves.clone(),
+    });
+    all.collect()
+}

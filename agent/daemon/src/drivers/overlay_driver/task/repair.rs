@@ -1,0 +1,92 @@
+//! Repairs differences (drift) between the kernel's state and the desired state.
+
+use std::time::{Duration, Instant};
+
+use weft_agent_client::views::{Severity, Topic};
+use weft_datapath::filters::Trigger;
+use weft_datapath::kernel::connection::response_count;
+use weft_datapath::watch::Notification;
+use weft_planner::{Drift, SyncState, names};
+
+use super::schedule::Scan;
+use super::{GracePeriod, OverlayTask, Sandbox, inode};
+use crate::drivers::overlay_driver::status::kind_names;
+
+/// Minimum interval between journal events for repairs of one kind.
+const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
+/// The delay before a scan after a rule or route changed, so that all notifications of that change
+/// arrive first.
+const RULE_DELAY: Duration = Duration::from_millis(20);
+/// The delay before a scan after a link changed. It is longer because programs change a link in
+/// several steps: they set it down, modify it, and set it up.
+const LINK_DELAY: Duration = Duration::from_millis(300);
+/// The name prefixes of an endpoint's interfaces: its bridge port (`names::port`), and the `ifb`
+/// device that limits its bandwidth (`names::shaper`).
+const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
+
+impl OverlayTask {
+    /// Returns how soon to scan for drift after a kernel notification. Returns `None` for a link of
+    /// a container that was detached or has exited, because there is nothing to repair.
+    pub(super) fn repair_delay(&self, notification: &Notification) -> Option<Duration> {
+        let Some(link) = &notification.link else { return Some(RULE_DELAY) };
+        if !ENDPOINT_LINKS.iter().any(|prefix| link.starts_with(prefix)) {
+            return Some(LINK_DELAY);
+        }
+        let has_link = |id| names::port(id) == *link || names::shaper(id) == *link;
+        let (_, joined) = self.joined.iter().find(|(id, _)| has_link(**id))?;
+        let exists = match joined.sandbox {
+            Sandbox::Managed { inode: before } => inode(joined.sandbox_key.as_ref()) == before,
+            Sandbox::Engine { .. } => true,
+        };
+        exists.then_some(LINK_DELAY)
+    }
+
+    /// Compares the kernel's state with the desired state, and repairs the differences.
+    pub(super) async fn reconcile(&mut self) -> Scan {
+        let (start, responses) = (Instant::now(), response_count());
+        let observed = match self.executor.observe().await {
+            Ok(observed) => observed,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read kernel state");
+                return Scan { took: start.elapsed(), networks: 0, failed: true };
+            }
+        };
+        let took = start.elapsed();
+        self.leave_vanished(&observed, GracePeriod::Full).await;
+        let unreachable = self.unreachable.all();
+        if self.sync_state == SyncState::Complete {
+            self.planner.note_synced(&observed, &unreachable);
+        }
+        let repair = self.planner.reconcile_without(&observed, self.sync_state, &unreachable);
+        for (kind, drift) in &repair.drift {
+            let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
+            tracing::warn!(kind, missing, wrong, stray, "drift repaired");
+            // Rate-limit the journal events, because another program may make the same change
+            // repeatedly.
+            let noted = self.repairs_noted.get(kind);
+            if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
+                let text =
+                    format!("were repaired: {missing} missing, {wrong} wrong, {stray} orphaned");
+                let severity = if missing + wrong > 0 { Severity::Warning } else { Severity::Info };
+                self.journal.record((severity, Topic::Repair), None, objects, &text);
+                self.repairs_noted.insert(kind, Instant::now());
+            }
+            if drift.missing > 0 || drift.wrong > 0 {
+                self.status.repaired_at = Some(Instant::now());
+            }
+            let parts =
+                [("missing", drift.missing), ("wrong", drift.wrong), ("stray", drift.stray)];
+            for (part, count) in parts.into_iter().filter(|(_, count)| *count > 0) {
+                *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
+            }
+        }
+        let operations = self.executor.restore_rules(&observed, repair.ops).await;
+        let failed = !self.apply(operations).await.is_empty();
+        self.allow_multihoming().await;
+        self.executor.sync_access(&self.planner, true).await;
+        self.filter_engine_links(Trigger::Scan).await;
+        self.note_conflicts();
+        tracing::debug!(netlink_messages = response_count() - responses, "scan complete");
+        Scan { took, networks: observed.namespaces.len() as u32, failed }
+    }
+}

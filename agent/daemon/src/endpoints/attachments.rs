@@ -1,0 +1,372 @@
+//! Attachments: endpoints of CNI containers, found by configuration, container and interface.
+//!
+//! A runtime may repeat or abort a call, and may send DEL for an ADD whose response it never
+//! received. Operations therefore lock their attachment key. Different keys do not block each
+//! other.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+use weft_api::control::{
+    AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
+    AttachmentResource, AttachmentsGone, Bandwidth, ControlError, EndpointCreate, EndpointJoin,
+    NetworkCreate,
+};
+use weft_api::{Definition, EndpointId, NetworkId};
+use weft_collections::{SharedSort, SortedSet};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
+
+use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
+use crate::core::definitions::Definitions;
+use crate::drivers::overlay_driver::options::{
+    EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE,
+};
+use crate::endpoints::sandboxes::{check_join, find, interfaces, open};
+use crate::endpoints::{EndpointSpec, Endpoints};
+use crate::host::WireGuard;
+use crate::networks::Networks;
+use crate::networks::requests;
+use crate::runtime::locks::{LockGuard, LockKey, ResourceLocks};
+use crate::runtime::settings::Settings;
+
+mod directory_watch;
+mod faults;
+pub(crate) mod ports;
+mod spooled_deletes;
+mod status;
+
+/// Maximum length of a container id, in bytes.
+const CONTAINER_BYTES_MAX: usize = 256;
+
+/// Serves the calls of CNI runtimes.
+#[derive(Debug)]
+pub(crate) struct Attachments {
+    core: CoreHandle,
+    settings: Arc<Settings>,
+    locks: ResourceLocks,
+    definitions: Arc<Definitions>,
+    wireguard: Arc<WireGuard>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
+}
+
+impl Attachments {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        settings: Arc<Settings>,
+        locks: ResourceLocks,
+        definitions: Arc<Definitions>,
+        wireguard: Arc<WireGuard>,
+        networks: Arc<Networks>,
+        endpoints: Arc<Endpoints>,
+    ) -> Self {
+        Self { core, settings, locks, definitions, wireguard, networks, endpoints }
+    }
+
+    /// Locks all attachments with this key, in any network.
+    pub(super) async fn lock(&self, key: &AttachmentKey) -> LockGuard<LockKey> {
+        self.locks.lock(LockKey::Attachment(key.clone())).await
+    }
+
+    pub(crate) async fn add(&self, request: PublishedAttachmentAdd) -> Answer<AttachmentResource> {
+        let PublishedAttachmentAdd { attachment: request, names, ports, .. } = request;
+        check_key(&request.key)?;
+        let _lock = self.lock(&request.key).await;
+        self.delete_if_spooled(&reference_for(&request)).await?;
+        self.add_locked(request, names, &ports).await
+    }
+
+    /// Creates the attachment for a CNI ADD. The caller holds the attachment's lock.
+    async fn add_locked(
+        &self,
+        request: AttachmentAdd,
+        names: Vec<String>,
+        ports: &[PortMapping],
+    ) -> Answer<AttachmentResource> {
+        let own = reference_for(&request);
+        let AttachmentAdd { network, key, configuration, netns, addresses, mac, bandwidth } =
+            request;
+        let namespace = open(&netns).map_err(as_invalid_request)?;
+        self.remove_stale(&own, &namespace).await?;
+        let join = EndpointJoin { netns, ifname: Some(key.ifname.clone()) };
+        check_join(&join).await.map_err(as_invalid_request)?;
+        let definition = self.network_for(network).await?;
+        let (asked, ranges, unasked) = match addresses {
+            AttachmentAddresses::Network { wanted, ranges } => {
+                (wanted, ranges, FamilyPolicy::Given)
+            }
+            AttachmentAddresses::Given { addresses } => {
+                let addresses = addresses.iter().map(IpNetwork::ip).collect();
+                (addresses, Vec::new(), FamilyPolicy::LeftOut)
+            }
+        };
+        self.remove_stale_at(definition.id, asked.clone()).await?;
+        let named = explicit_addresses(&definition, &asked);
+        let container = Container { key, configuration, named, names };
+        let mut options = ports::options(&definition, ports)?;
+        options.extend(bandwidth.map(limits).unwrap_or_default());
+        let request = EndpointCreate { name: None, addresses: asked, mac, options };
+        let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
+        let joined = self.endpoints.create_from_spec(&definition, spec, Some(join)).await?;
+        attachment_of(&joined)
+            .ok_or_else(|| ControlError::internal("the new attachment has no CNI container id"))
+    }
+
+    /// Deletes stale attachments with this key. A live attachment is a conflict, because CNI
+    /// forbids a second ADD without a DEL in between.
+    async fn remove_stale(&self, own: &AttachmentRef, namespace: &Namespace) -> Answer<()> {
+        for there in self.attached(own).await? {
+            if is_present_in(&there, namespace).await? {
+                return Err(ControlError::conflict(format!(
+                    "container `{}` is already attached to network `{}` as `{}`",
+                    own.key.container_id, there.network_name, own.key.ifname
+                ))
+                .with_hint("delete that attachment first"));
+            }
+            tracing::info!(endpoint = %there.id, "deleting stale attachment");
+            self.delete_endpoint(there.id).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the network, or creates it if it does not exist.
+    pub(crate) async fn network_for(&self, mut request: NetworkCreate) -> Answer<Definition> {
+        network_options::settle_encryption(&mut request)?;
+        if let Some(known) = self.known_network(&request).await? {
+            return Ok(known);
+        }
+        let _lock = self.locks.lock(LockKey::Network(request.name.clone())).await;
+        // Look again: the previous holder of the lock may have created the network.
+        if let Some(known) = self.known_network(&request).await? {
+            return Ok(known);
+        }
+        self.networks.get_or_create(request).await
+    }
+
+    /// Returns the network with the requested name, if known. Fails if its settings differ.
+    async fn known_network(&self, request: &NetworkCreate) -> Answer<Option<Definition>> {
+        let Some(known) = self.definitions.named(&request.name).await? else { return Ok(None) };
+        if let Err(what) = check_matches(&known, request) {
+            return Err(ControlError::conflict(format!(
+                "network `{}` already exists with a different {what}",
+                known.name
+            ))
+            .with_hint(format!(
+                "choose another name, or match the settings shown by `weft network inspect {}`",
+                known.name
+            )));
+        }
+        Ok(Some(known))
+    }
+
+    async fn attached(&self, of: &AttachmentRef) -> Answer<Vec<Endpoint>> {
+        let of = of.clone();
+        self.core
+            .with_endpoints(move |all| {
+                let named = all.of_containers().filter(|(endpoint, container)| {
+                    of.names(&endpoint.network_name, &container.configuration, &container.key)
+                });
+                named.map(|(endpoint, _)| endpoint.clone()).collect()
+            })
+            .await
+    }
+
+    /// Deletes stale attachments that hold one of the requested addresses. Their containers are
+    /// gone, for example after a reboot, but the runtime has not sent DEL yet.
+    async fn remove_stale_at(&self, network: NetworkId, addresses: Vec<IpAddr>) -> Answer<()> {
+        let gone = self.core.with_endpoints(move |all| {
+            let gone = all.of(network).filter(|endpoint| {
+                let is_there = addresses.iter().any(|address| endpoint.has(*address));
+                endpoint.container.is_some() && endpoint.stale && is_there
+            });
+            gone.map(|endpoint| endpoint.id).collect::<Vec<_>>()
+        });
+        for id in gone.await? {
+            tracing::info!(endpoint = %id, "deleting stale attachment to reuse its address");
+            self.delete_endpoint(id).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_endpoint(&self, id: EndpointId) -> Answer<()> {
+        requests::command(&self.core, id, EndpointCommand::End(End::Always)).await.map(drop)
+    }
+
+    /// Deletes an attachment. Succeeds if it does not exist.
+    pub(crate) async fn delete(&self, of: &AttachmentRef) -> Answer<()> {
+        let _lock = self.lock(&of.key).await;
+        self.delete_locked(of).await
+    }
+
+    /// Deletes an attachment if it exists. The caller holds the attachment's lock.
+    pub(crate) async fn delete_locked(&self, of: &AttachmentRef) -> Answer<()> {
+        for there in self.attached(of).await? {
+            self.delete_endpoint(there.id).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
+        let found = self.core.with_endpoints(move |all| {
+            let wanted = |name: &str| network.as_ref().is_none_or(|network| network == name);
+            let all = all.of_containers().filter(|(e, _)| wanted(&e.network_name));
+            all.filter_map(|(endpoint, _)| attachment_of(endpoint)).collect::<Vec<_>>()
+        });
+        let mut found = found.await?;
+        found.shared_sort_by(|a, b| {
+            (&a.endpoint.network, &a.key).cmp(&(&b.endpoint.network, &b.key))
+        });
+        Ok(found)
+    }
+
+    pub(crate) async fn inspect(&self, of: &AttachmentRef) -> Answer<AttachmentResource> {
+        let AttachmentRef { network, key, .. } = of;
+        let absent = || {
+            ControlError::not_found(format!(
+                "container `{}` is not attached to network `{network}` as `{}`",
+                key.container_id, key.ifname
+            ))
+        };
+        let endpoint = self.attached(of).await?.pop().ok_or_else(absent)?;
+        let found = attachment_of(&endpoint).ok_or_else(absent)?;
+        let faults = self.faults_of(&endpoint).await?;
+        Ok(AttachmentResource { faults, ..found })
+    }
+
+    /// Deletes a configuration's attachments that the runtime does not list as valid (CNI GC).
+    /// Endpoints created by Docker or by hand are not affected.
+    pub(crate) async fn collect_garbage(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+        let unused = self.core.with_endpoints(move |all| {
+            let valid: SortedSet<&AttachmentKey> = request.valid.iter().collect();
+            // If the CNI configuration has a name, search all networks for its attachments, because
+            // the configuration may have used another network earlier. Otherwise, search only the
+            // requested network.
+            let named = !request.configuration.is_empty();
+            let own = all.of_containers().filter(|(endpoint, container)| {
+                container.configuration == request.configuration
+                    && (named || endpoint.network_name == request.network)
+                    && !valid.contains(&container.key)
+            });
+            let own = own.map(|(endpoint, container)| (endpoint.id, container.key.clone()));
+            own.collect::<Vec<(EndpointId, AttachmentKey)>>()
+        });
+        let mut gone = AttachmentsGone::default();
+        for (id, key) in unused.await? {
+            // The endpoint may be deleted while this task waits for the lock. That is harmless,
+            // because endpoint ids are never reused.
+            let _lock = self.lock(&key).await;
+            match self.delete_endpoint(id).await {
+                Ok(()) => gone.removed.push(key),
+                Err(error) => gone.failed.push(format!(
+                    "container `{}`, interface `{}`: {error}",
+                    key.container_id, key.ifname
+                )),
+            }
+        }
+        Ok(gone)
+    }
+}
+
+fn attachment_of(endpoint: &Endpoint) -> Option<AttachmentResource> {
+    let key = endpoint.container.as_ref()?.key.clone();
+    Some(AttachmentResource { key, endpoint: endpoint.resource(), faults: Vec::new() })
+}
+
+/// Returns the reference by which a DEL will identify this attachment.
+fn reference_for(request: &AttachmentAdd) -> AttachmentRef {
+    AttachmentRef {
+        network: request.network.name.clone(),
+        configuration: request.configuration.clone(),
+        key: request.key.clone(),
+    }
+}
+
+/// Returns the explicitly requested addresses, or none if an IPAM plugin manages them.
+fn explicit_addresses(definition: &Definition, asked: &[IpAddr]) -> Vec<IpAddr> {
+    let is_ours = definition.ipam == crate::drivers::ipam_driver::NAME;
+    if is_ours { asked.to_vec() } else { Vec::new() }
+}
+
+/// Converts bandwidth limits into driver options.
+fn limits(bandwidth: Bandwidth) -> BTreeMap<String, String> {
+    let Bandwidth { ingress_rate, ingress_burst, egress_rate, egress_burst } = bandwidth;
+    let all = [
+        (INGRESS_RATE, ingress_rate),
+        (INGRESS_BURST, ingress_burst),
+        (EGRESS_RATE, egress_rate),
+        (EGRESS_BURST, egress_burst),
+    ];
+    let given = all.into_iter().filter(|(_, bits)| *bits > 0);
+    given.map(|(label, bits)| (label.to_owned(), bits.to_string())).collect()
+}
+
+/// Returns whether the attachment's interface exists in this namespace. The MAC address is ignored,
+/// because a chained plugin may have changed it.
+async fn is_present_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<bool> {
+    let Some(sandbox) = &endpoint.sandbox else { return Ok(false) };
+    let same = find(&sandbox.key)?.is_ok_and(|own| own.inode() == namespace.inode());
+    Ok(same && interfaces(namespace).await?.contains(&sandbox.ifname))
+}
+
+/// Changes the kind of a `NotFound` error to `InvalidParameter`. Used when a request refers to an
+/// object that does not exist, such as a namespace.
+fn as_invalid_request(error: ControlError) -> ControlError {
+    if error.kind == ErrorKind::NotFound {
+        return ControlError { kind: ErrorKind::InvalidParameter, ..error };
+    }
+    error
+}
+
+/// Validates the container id. The interface name is validated by the join.
+fn check_key(key: &AttachmentKey) -> Answer<()> {
+    let id = &key.container_id;
+    let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    let begins = id.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if begins && id.len() <= CONTAINER_BYTES_MAX && id.chars().all(fits) {
+        return Ok(());
+    }
+    Err(ControlError::invalid(format!("`{id}` is not a valid container id")).with_hint(format!(
+        "use 1 to {CONTAINER_BYTES_MAX} letters, digits, `_`, `.` and `-`, and begin with a letter \
+         or digit"
+    )))
+}
+
+/// Checks that a request matches the existing network. Omitted settings match any value.
+///
+/// # Errors
+/// The name of the first setting that differs.
+fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'static str> {
+    let left_out = NetworkCreate::named(request.name.clone());
+    let holds = |holds: bool, what| if holds { Ok(()) } else { Err(what) };
+    let same = |asked: &str, default: &str, is: &str| asked == default || asked == is;
+    let encryption = network_options::encryption_of(&request.options).ok().flatten();
+    holds(encryption != Some(false) || !known.is_encrypted(), "driver")?;
+    holds(same(&request.driver, &left_out.driver, &known.driver), "driver")?;
+    holds(same(&request.ipam, &left_out.ipam, &known.ipam), "IPAM driver")?;
+    holds(!request.internal || known.internal, "`internal` setting")?;
+    holds(request.mtu.is_none() || request.mtu == known.mtu, "MTU")?;
+    let has_v6 = known.subnets.iter().any(|subnet| subnet.pool.is_ipv6());
+    holds(!request.ipv6 || has_v6, "address family")?;
+    for asked in &request.subnets {
+        let subnet = known.subnets.iter().find(|subnet| subnet.pool == asked.pool);
+        let subnet = subnet.ok_or("subnet")?;
+        holds(asked.gateway.is_none() || asked.gateway == subnet.gateway, "gateway")?;
+        holds(asked.range.is_none() || asked.range == subnet.range, "range")?;
+        let aside = |(name, address)| subnet.auxiliary.get(name) == Some(address);
+        holds(asked.auxiliary.iter().all(aside), "auxiliary address")?;
+    }
+    let has = |(key, value): (&String, &String)| {
+        known.options.get(key) == Some(value)
+            || network_options::encryption(key, value) == EncryptionRequest::Unwanted
+    };
+    holds(request.options.iter().all(has), "option")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,193 @@
+//! The HTTP requests behind each of the follower's requests.
+
+use std::io;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+use tokio::time::timeout;
+use weft_agent_client::client::{Lines, segment};
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_docker::engine::{
+    Container, EVENT_FILTER, Event, Failure, FailureKind, Inspection, Network, Part, Request,
+    Response,
+};
+use weft_agent_docker::swarm::SwarmListing;
+use weft_collections::SortedMap;
+
+use super::EngineApi;
+use crate::runtime::locks::locked;
+
+/// An engine waits this long for a plugin, or for its Swarm's leader.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The age of the oldest event that a new stream replays. Signals appear in no other response.
+const REPLAY_PERIOD: Duration = Duration::from_secs(60);
+const CACHED_NETWORKS_MAX: usize = 1024;
+
+/// The engine's event stream.
+pub(super) struct Events {
+    pub(super) client: Engine,
+    lines: Lines,
+    /// The time of the request, in nanoseconds since 1970.
+    opened_ns: u128,
+}
+
+impl Events {
+    async fn open(pool: &Engine) -> Result<Self, EngineError> {
+        let client = pool.negotiate().await?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let since = now.saturating_sub(REPLAY_PERIOD).as_secs();
+        let path = format!("/events?since={since}&filters={}", segment(EVENT_FILTER));
+        let lines = Lines::new(client.get(&path).await?.into_body());
+        Ok(Self { client, lines, opened_ns: now.as_nanos() })
+    }
+
+    /// Waits for the next event of an open stream, and returns whether it is replayed. Cancel safe.
+    pub(super) async fn next(stream: &mut Option<Self>) -> Result<(Event, bool), String> {
+        let Some(stream) = stream else { return std::future::pending().await };
+        let line = stream.lines.next().await?.ok_or("the engine has closed it")?;
+        let event: Event = serde_json::from_slice(&line).map_err(|error| error.to_string())?;
+        let is_replayed = event.time_ns.is_some_and(|at| u128::from(at) < stream.opened_ns);
+        // Replayed events come first. The clock may be set back later.
+        if !is_replayed {
+            stream.opened_ns = 0;
+        }
+        Ok((event, is_replayed))
+    }
+}
+
+/// Sends the follower's requests.
+#[derive(Default)]
+pub(super) struct Reader {
+    /// The networks of inspected containers, by id. Their settings never change.
+    networks: Mutex<SortedMap<String, Network>>,
+}
+
+impl Reader {
+    pub(super) async fn send(
+        &self,
+        api: &EngineApi,
+        request: &Request,
+    ) -> Result<(Response, Option<Events>), Failure> {
+        // A starting engine accepts connections long before it responds, so this has no timeout.
+        if *request == Request::Events {
+            return Ok((Response::Events, Some(Events::open(&api.pool).await.map_err(describe)?)));
+        }
+        let read = async { self.read(&api.client().await?, request).await };
+        let reason = "Docker does not respond".to_owned();
+        let late = Failure { kind: FailureKind::Response, reason };
+        Ok((timeout(REQUEST_TIMEOUT, read).await.or(Err(late))?.map_err(describe)?, None))
+    }
+
+    async fn read(&self, engine: &Engine, request: &Request) -> Result<Response, EngineError> {
+        Ok(match request {
+            Request::Events => Response::Events,
+            Request::Containers => Response::Containers(engine.read("/containers/json").await?),
+            Request::Container(id) => Response::Container(self.inspect(engine, id).await?),
+            Request::Service(id) => {
+                Response::Service(engine.find(&format!("/services/{}", segment(id))).await?)
+            }
+            Request::Part(Part::Membership) => Response::Membership(engine.host().await?.swarm),
+            Request::Part(Part::Networks) => Response::Networks(engine.read("/networks").await?),
+            Request::Part(Part::Plugins) => {
+                Response::Plugins(engine.read::<Option<_>>("/plugins").await?.unwrap_or_default())
+            }
+            Request::Part(Part::Nodes) => Response::Nodes(engine.swarm_nodes().await?),
+            Request::Part(Part::Services) => Response::Services(engine.read("/services").await?),
+            Request::Part(Part::SwarmListing) => {
+                Response::SwarmListing(swarm_listing(engine).await?)
+            }
+            Request::Part(Part::HasUnallocated) => {
+                Response::HasUnallocated(has_unallocated(engine).await?)
+            }
+        })
+    }
+
+    async fn inspect(
+        &self,
+        engine: &Engine,
+        id: &str,
+    ) -> Result<Option<Box<Container>>, EngineError> {
+        let path = format!("/containers/{}/json", segment(id));
+        let Some(container) = engine.find::<Inspection>(&path).await? else { return Ok(None) };
+        let mut networks = Vec::new();
+        for id in container.network_ids() {
+            let cached = locked(&self.networks).get(&id).cloned();
+            if let Some(network) = cached {
+                networks.push(network);
+                continue;
+            }
+            match engine.read::<Network>(&format!("/networks/{}", segment(&id))).await {
+                Ok(network) => {
+                    let mut cache = locked(&self.networks);
+                    if cache.len() >= CACHED_NETWORKS_MAX {
+                        cache.clear();
+                    }
+                    cache.insert(id, network.clone());
+                    networks.push(network);
+                }
+                Err(error @ EngineError::Socket { .. }) => return Err(error),
+                // A socket proxy may allow only containers and events, and DNS must still work.
+                Err(error) => tracing::debug!(network = id, %error, "cannot inspect the network"),
+            }
+        }
+        Ok(Some(Box::new(container.into_container(&networks))))
+    }
+}
+
+/// Reads the id of a manager's Swarm.
+pub(crate) async fn swarm_id(engine: &Engine) -> Result<String, EngineError> {
+    #[derive(Deserialize)]
+    struct Swarm {
+        #[serde(rename = "ID")]
+        id: String,
+    }
+    Ok(engine.read::<Swarm>("/swarm").await?.id)
+}
+
+/// Fails on a worker, and while the Swarm has no leader.
+pub(crate) async fn swarm_listing(engine: &Engine) -> Result<SwarmListing, EngineError> {
+    let path = format!("/networks?filters={}", segment(r#"{"scope":["swarm"]}"#));
+    let (swarm, mut lists) = (swarm_id(engine).await?, Vec::new());
+    // If the engine cannot reach the leader, it omits the Swarm's networks without an error. So
+    // merge two lists, each read between two requests that do report that error.
+    for _ in 0..2 {
+        lists.push(engine.read(&path).await?);
+        if swarm_id(engine).await? != swarm {
+            return Err(engine.bad_response("the engine has joined another Swarm"));
+        }
+    }
+    Ok(SwarmListing::new(swarm, &lists))
+}
+
+/// Returns whether a network or task of a manager's Swarm waits for its allocation.
+pub(crate) async fn has_unallocated(engine: &Engine) -> Result<bool, EngineError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Task {
+        status: TaskStatus,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct TaskStatus {
+        state: Option<String>,
+    }
+    if engine.swarm_networks().await?.iter().any(|network| network.driver.is_empty()) {
+        return Ok(true);
+    }
+    let tasks: Vec<Task> = engine.read("/tasks").await?;
+    Ok(tasks.iter().any(|task| task.status.state.as_deref() == Some("new")))
+}
+
+pub(crate) fn describe(error: EngineError) -> Failure {
+    let (kind, reason) = match error {
+        EngineError::Socket { path, source } => {
+            let is_refused = source.kind() == io::ErrorKind::NotConnected;
+            let kind = if is_refused { FailureKind::Stopped } else { FailureKind::Socket };
+            (kind, format!("Docker is not running at `{}`: {source}", path.display()))
+        }
+        EngineError::Absent { .. } => (FailureKind::Response, error.to_string()),
+        EngineError::Answer { reason, .. } => (FailureKind::Response, reason),
+    };
+    Failure { kind, reason }
+}

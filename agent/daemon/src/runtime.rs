@@ -1,0 +1,13 @@
+//! What all components use: errors, locks, time, settings, the event journal and task supervision.
+
+pub(crate) mod boot;
+pub(crate) mod capacities;
+pub(crate) mod clock;
+pub(crate) mod errors;
+pub mod journal;
+pub(crate) mod locks;
+pub mod panics;
+pub(crate) mod readiness;
+pub(crate) mod settings;
+pub(crate) mod supervisor;
+pub(crate) mod type_erasure;

@@ -1,0 +1,36 @@
+//! The configuration that the daemon's components share.
+
+use std::net::SocketAddr;
+
+/// The controller's configuration.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The node's name.
+    pub name: String,
+    /// The address at which peers reach this node.
+    pub advertise: SocketAddr,
+    /// This host's own address on the underlay.
+    pub local_address: std::net::IpAddr,
+    /// The pools for a cluster that this node creates.
+    pub pools: weft_ipam::ClusterPools,
+    /// UDP port of the tunnels.
+    pub vxlan_port: u16,
+    /// UDP port of encrypted tunnels.
+    pub wireguard_port: u16,
+    /// Whether networks created on this node are encrypted by default.
+    pub encrypted: bool,
+    /// MTU at start-up of the interface that holds the advertised address, in bytes.
+    pub uplink_mtu: u32,
+    /// The directory for durable state.
+    pub data_dir: std::path::PathBuf,
+    /// The directory for runtime files.
+    pub run_dir: std::path::PathBuf,
+    /// The control socket.
+    pub socket: std::path::PathBuf,
+    /// The DNS settings for this host.
+    pub names: weft_agent_client::config::Names,
+    /// The Docker plugin's settings, if it is enabled.
+    pub docker: Option<weft_agent_client::config::Docker>,
+    /// The event journal.
+    pub journal: crate::runtime::journal::Journal,
+}

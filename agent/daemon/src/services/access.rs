@@ -1,0 +1,258 @@
+//! Exposed networks and published services: validates requests and writes the replicated records.
+//!
+//! [`AccessSync`] applies the records to this host. [`LabelPublisher`] writes the records that the
+//! labels of Docker containers request.
+
+mod labels;
+mod reply_routes;
+mod sync;
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
+use weft_agent_diagnostics::doctor::access::missing_family;
+use weft_agent_diagnostics::peer_messages::Call;
+use weft_api::access::{PortMapping, Publication};
+use weft_api::control::{ControlError, ServiceResource};
+use weft_api::{Definition, EndpointId, NetworkId};
+use weft_collections::SharedSort;
+use weft_node::access::{self, Exposure, Published};
+use weft_node::release;
+
+use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::core::definitions::Definitions;
+use crate::engine::EngineState;
+use crate::peer_calls::{NODES_LISTED_MAX, PeerCalls, Timeouts, combine};
+use crate::runtime::journal::Journal;
+use crate::runtime::settings::Settings;
+use crate::services::discovery::Services;
+
+pub(crate) use labels::LabelPublisher;
+pub(crate) use sync::AccessSync;
+
+const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
+
+/// Serves the requests for exposed networks and published services.
+#[derive(Debug)]
+pub(crate) struct HostAccess {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) journal: Journal,
+    pub(crate) access_changes: watch::Sender<()>,
+    pub(crate) engine: EngineState,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) peers: Arc<PeerCalls>,
+    pub(crate) sync: Arc<AccessSync>,
+    /// Locked from the check for port conflicts until the service's published ports are written, so
+    /// that two concurrent requests cannot publish the same port.
+    pub(crate) publishing: Mutex<()>,
+}
+
+impl HostAccess {
+    pub(crate) async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
+        let all = self.core.with_node(|node, _| {
+            let all = access::exposures(node).into_iter();
+            let active = all.map(|((id, host), one)| ((node.network_name(id), host, one), false));
+            let all = active.chain(access::waiting::list(node).into_iter().map(|one| (one, true)));
+            let all = all.map(|((network, host, exposure), waiting)| ExposureResource {
+                network,
+                node: node.member_name(host),
+                kubernetes: exposure.kubernetes,
+                waiting,
+            });
+            all.collect::<Vec<_>>()
+        });
+        let mut all = all.await?;
+        all.shared_sort_by(|one, other| {
+            (&one.network, &one.node).cmp(&(&other.network, &other.node))
+        });
+        Ok(all)
+    }
+
+    /// Reads a service's locality on a node of its network, because only those know the labels.
+    pub(crate) async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
+        let network = self.definitions.resolve(&network).await?.id;
+        let source = self.core.with_node(move |node, _| {
+            let attached =
+                node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+            let usable =
+                attached.filter(|it| it.state.is_live() && !release::is_older(it.boot.nonce));
+            usable.map(|it| it.id).min_by_key(|id| *id != node.id()).unwrap_or(node.id())
+        });
+        let call = Call::PrefersLocal(network, service);
+        Ok(Locality { prefer_local: self.peers.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
+    }
+
+    pub(crate) async fn set_locality(
+        &self,
+        network: NetworkRef,
+        service: String,
+        new: Locality,
+    ) -> Answer<Locality> {
+        self.services.set_locality(&network, &service, new).await.map(|()| new)
+    }
+
+    async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
+        let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
+        self.core
+            .with_node(set)
+            .await?
+            .map_err(|error| ControlError::invalid(error.to_string()))?;
+        if exposure.is_some() {
+            self.sync.apply_to(network).await
+        } else {
+            self.sync.apply_and_wait().await
+        }
+    }
+
+    async fn exposure(&self, network: NetworkId) -> Answer<Option<Exposure>> {
+        let own = move |node: &mut weft_node::Node, _| {
+            access::exposures(node).remove(&(network, node.id()))
+        };
+        self.core.with_node(own).await
+    }
+
+    pub(crate) async fn expose_network(
+        &self,
+        network: NetworkRef,
+        request: ExposeRequest,
+    ) -> Answer<ExposureResource> {
+        let definition = self.definitions.resolve(&network).await?;
+        check_gateway(&definition)?;
+        let before = self.exposure(definition.id).await?;
+        let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
+        let exposure = Exposure { kubernetes, local_address: self.sync.address_behind_nat() };
+        if before != Some(exposure) {
+            self.check_members(Vec::new()).await?;
+            if let Err(error) = self.set_exposure(definition.id, Some(exposure)).await {
+                drop(self.set_exposure(definition.id, before).await);
+                return Err(error);
+            }
+            self.journal.note_network(&definition.name, "is now exposed to this host");
+        }
+        let node = self.settings.name.clone();
+        let waiting = self.exposure(definition.id).await?.is_none();
+        Ok(ExposureResource { network: definition.name, node, kubernetes, waiting })
+    }
+
+    /// Removes this host's exposure of a network name, and returns whether it had one.
+    async fn unexpose_name(&self, name: &str) -> Answer<bool> {
+        let network = name.to_owned();
+        let removed =
+            self.core.with_node(move |node, now| access::waiting::unexpose(node, &network, now));
+        let is_removed =
+            removed.await?.map_err(|error| ControlError::invalid(error.to_string()))?;
+        if is_removed {
+            self.sync.apply_and_wait().await?;
+            self.journal.note_network(name, "is no longer exposed to this host");
+        }
+        Ok(is_removed)
+    }
+
+    pub(crate) async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
+        if self.unexpose_name(network.as_str()).await? {
+            return Ok(());
+        }
+        let definition = self.definitions.resolve(&network).await?;
+        // After a partition, the name may refer to another network.
+        if self.definitions.named(&definition.name).await?.is_none_or(|it| it.id == definition.id) {
+            self.unexpose_name(&definition.name).await?;
+        }
+        if self.exposure(definition.id).await?.is_some() {
+            self.set_exposure(definition.id, None).await?;
+            self.journal.note_network(&definition.name, "is no longer exposed to this host");
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
+        let ServiceSpec { service, addresses, published } = spec;
+        let services = &self.services;
+        let Some(publication) = published else {
+            return services.create_service_at(service, &addresses).await;
+        };
+        let definition = self.definitions.resolve(&NetworkRef::new(&service.network)).await?;
+        // Labels are exempt, so that their other ports open. `weft doctor` reports the closed one.
+        let closed = publication.ports.iter().find_map(|port| missing_family(&definition, port));
+        if let Some((error, hint)) = closed {
+            return Err(ControlError::invalid(error).with_hint(hint));
+        }
+        let _publishing = self.publishing.lock().await;
+        self.check_publication(&definition, &service.name, &publication).await?;
+        let created = services.create_service_at(service, &addresses).await?;
+        self.publish(&definition, &created.name, publication, None).await?;
+        Ok(created)
+    }
+
+    /// Checks that no other service has the ports, and that every live node can open them.
+    async fn check_publication(
+        &self,
+        network: &Definition,
+        name: &str,
+        publication: &Publication,
+    ) -> Answer<()> {
+        publication.check()?;
+        check_gateway(network)?;
+        let (own, ports) = ((network.id, name.to_ascii_lowercase()), publication.ports.clone());
+        let conflict = self.core.with_node(move |node, _| {
+            let mut others = access::published(node).into_iter().filter(|(key, _)| *key != own);
+            others.find_map(|((network, name), other)| {
+                let mut taken = other.publication.ports.into_iter();
+                let port = taken.find(|taken| ports.iter().any(|port| port.overlaps(taken)))?;
+                Some((port, name, node.network_name(network)))
+            })
+        });
+        if let Some((port, name, network)) = conflict.await? {
+            let error = format!("service `{name}` in `{network}` already publishes `{port}`");
+            let hint =
+                format!("use another port, or run `weft service rm {name} --network {network}`");
+            return Err(ControlError::conflict(error).with_hint(hint));
+        }
+        self.check_members(publication.ports.clone()).await
+    }
+
+    /// Checks that every live node can load the eBPF programs that route replies, and can open
+    /// these ports.
+    async fn check_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
+        let errors = self.peers.call_all::<()>(Call::CheckAccess(ports)).await?.errors;
+        combine(&errors).map_err(|mut error| {
+            let more = errors.len().saturating_sub(NODES_LISTED_MAX);
+            error.error.extend((more > 0).then(|| format!("; and {more} more nodes")));
+            error
+        })
+    }
+
+    async fn publish(
+        &self,
+        network: &Definition,
+        name: &str,
+        publication: Publication,
+        labels_of: Option<EndpointId>,
+    ) -> Answer<()> {
+        let ports: Vec<String> = publication.ports.iter().map(ToString::to_string).collect();
+        let published = Published { publication, labels_of };
+        if self.services.set_published(network.id, name, Some(published)).await? {
+            let text = format!("publishes service `{name}` on {}", ports.join(", "));
+            self.journal.note_network(&network.name, &text);
+        }
+        self.sync.apply_to(network.id).await
+    }
+}
+
+/// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not
+/// be internal.
+fn check_gateway(network: &Definition) -> Answer<()> {
+    let name = &network.name;
+    if !Definition::is_built_in(&network.driver) {
+        return Err(ControlError::invalid(format!("network `{name}` uses a third-party driver"))
+            .with_hint("hosts can reach only networks with Weft's built-in drivers"));
+    }
+    if network.internal || network.subnets.iter().all(|subnet| subnet.gateway.is_none()) {
+        let error = format!("network `{name}` is internal, so hosts cannot reach it");
+        return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
+    }
+    Ok(())
+}

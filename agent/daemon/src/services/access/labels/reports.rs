@@ -1,0 +1,127 @@
+//! Reports labels without effect: in `weft doctor` while they exist, and once as an event.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_agent_client::views::{Severity, Topic};
+use weft_api::control::{Check, ControlError, ErrorKind};
+use weft_collections::SortedMap;
+
+use super::syntax::Labels;
+use crate::runtime::journal::Journal;
+
+/// A problem that returns within this time, as that of a restarting container, gets no new event.
+const MEMORY: Duration = Duration::from_secs(120);
+const LABEL_CHARS_MAX: usize = 120;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Syntax,
+    /// The container has no suitable network.
+    Placement,
+    /// Another service, a program or a command prevents the setting.
+    Conflict,
+    /// Another container's label has precedence, or a node does not respond.
+    Pending,
+    /// A one-off container has its service's labels. This is no mistake, so it causes no warning.
+    Inherited,
+}
+
+impl Cause {
+    /// For how long the problem can occur in a correct deployment, and is therefore not reported.
+    const fn delay(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Syntax | Self::Inherited => 0,
+            Self::Placement => 5,
+            Self::Conflict => 10,
+            Self::Pending => 30,
+        })
+    }
+}
+
+/// The reason why a label has no effect.
+#[derive(Debug, Clone)]
+pub(super) struct Problem {
+    pub(super) key: String,
+    pub(super) cause: Cause,
+    reason: String,
+    hint: Option<String>,
+}
+
+impl Problem {
+    pub(super) fn new(key: &str, cause: Cause, reason: impl Into<String>) -> Self {
+        Self { key: key.to_owned(), cause, reason: reason.into(), hint: None }
+    }
+
+    pub(super) fn of_error(key: &str, cause: Cause, error: ControlError) -> Self {
+        let is_temporary = matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unavailable);
+        let cause = if is_temporary { Cause::Pending } else { cause };
+        Self { hint: error.hint, ..Self::new(key, cause, error.error) }
+    }
+}
+
+/// A container, Swarm service or network that has labels.
+#[derive(Debug, Clone)]
+pub(super) struct Subject {
+    pub(super) noun: &'static str,
+    pub(super) name: String,
+    /// The network under which `weft events` lists the problems.
+    pub(super) network: Option<String>,
+    pub(super) labels: Labels,
+    pub(super) problems: Vec<Problem>,
+}
+
+/// A subject's name, and `KEY=VALUE`.
+type Key = (String, String);
+
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    /// When each current problem began.
+    since: SortedMap<Key, Instant>,
+    /// When each problem that has an event was last reported.
+    recorded: SortedMap<Key, Instant>,
+}
+
+impl Reports {
+    /// Replaces the current problems, records the new events, and returns the doctor's checks.
+    pub(super) fn update(&mut self, subjects: &[Subject], journal: &Journal) -> Vec<Check> {
+        let (before, now) = (std::mem::take(&mut self.since), Instant::now());
+        self.recorded.retain(|_, at| now < *at + MEMORY);
+        let mut checks = SortedMap::new();
+        for Subject { noun, name, network, labels, problems } in subjects {
+            for Problem { key, cause, reason, hint } in problems {
+                let Some(value) = labels.get(key) else { continue };
+                let label = shorten(&format!("{key}={value}"), LABEL_CHARS_MAX);
+                let reason = shorten(reason, 4 * LABEL_CHARS_MAX);
+                let text = format!("has an unusable label `{label}`: {reason}");
+                let key = (name.clone(), label);
+                let since = before.get(&key).copied().unwrap_or(now);
+                self.since.insert(key.clone(), since);
+                if now < since + cause.delay() {
+                    continue;
+                }
+                let is_new = self.recorded.insert(key.clone(), now).is_none();
+                if *cause == Cause::Inherited {
+                    if is_new {
+                        let text = format!("has an ignored label `{}`: {reason}", key.1);
+                        journal.record((Severity::Info, Topic::Service), None, name, &text);
+                    }
+                    continue;
+                }
+                if is_new {
+                    tracing::warn!("{noun} `{name}` {text}");
+                    let class = (Severity::Warning, Topic::Service);
+                    journal.record(class, network.as_deref(), name, &text);
+                }
+                let hint = hint.as_deref().unwrap_or("correct or remove the label, and redeploy");
+                checks.insert(key, Check::warn("label", format!("{noun} `{name}` {text}"), hint));
+            }
+        }
+        checks.into_values().collect()
+    }
+}
+
+/// Returns the start of a text, without control characters.
+fn shorten(text: &str, chars_max: usize) -> String {
+    text.chars().take(chars_max).map(|one| if one.is_control() { ' ' } else { one }).collect()
+}

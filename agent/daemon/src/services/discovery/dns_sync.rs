@@ -1,0 +1,321 @@
+//! Sends DNS records, services and the list of sandboxes to the resolver process.
+
+mod views;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use weft_agent_client::backoff::Backoff;
+use weft_agent_client::config;
+use weft_agent_client::views::{Severity, Topic};
+use weft_agent_dns::{Report, STUCK_PREDECESSOR};
+use weft_api::NetworkId;
+use weft_api::driver::Scope;
+use weft_collections::SortedMap;
+use weft_names::{EgressFilter, Host, InNetwork, ServiceRecord, SwarmRecord, Update};
+use weft_node::Node;
+use weft_node::access::swarm_services;
+use weft_node::catalog::Catalog;
+use weft_node::services::Service;
+
+use self::views::{Joined, Views};
+use super::balancing::Progress;
+use super::endpoint_changes::{Change, EndpointChanges};
+use super::resolver_process::Resolver;
+use crate::control::Answer;
+use crate::core::CoreHandle;
+use crate::core::catalog::CatalogHandle;
+use crate::endpoints::dns_state::DnsState;
+use crate::engine::EngineState;
+use crate::policies::enforcer::Enforcer;
+use crate::runtime::settings::Settings;
+
+/// The resolver's socket in the run directory. A new resolver process connects to the socket to
+/// take over from the running one.
+const SOCKET: &str = "dns.sock";
+/// The domain suffix of network names for programs on the host. The host's resolver can forward
+/// this domain to Weft.
+const DOMAIN: &str = "weft";
+/// The delays before the resolver is restarted.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), RESTART_DELAY_MAX);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
+/// How long to wait for the last reports and the exit status of a resolver that has failed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new records wait for the load balancer, so that a name does not resolve to a virtual
+/// IP that does not work yet.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Starts the DNS server process, and keeps its records current.
+#[derive(Debug)]
+pub(crate) struct DnsSync {
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) engine: EngineState,
+    pub(crate) catalog: CatalogHandle,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) balancer: watch::Receiver<Progress>,
+}
+
+impl DnsSync {
+    /// Keeps a resolver process running until `stop`. The process outlives the agent.
+    pub(crate) async fn run(&self, stop: CancellationToken) {
+        let keep = async {
+            let socket = self.settings.run_dir.join(SOCKET);
+            let (mut backoff, mut last_event) = (RESTART_BACKOFF, String::new());
+            loop {
+                self.needs_resolver(&socket).await;
+                let started = Instant::now();
+                let error = self.run_resolver(&socket).await;
+                if started.elapsed() > RESTART_DELAY_MAX {
+                    backoff.reset();
+                }
+                let again_ms = backoff.delay().as_millis();
+                tracing::warn!(%error, again_ms, "restarting the resolver");
+                // A resolver that keeps failing in the same way causes one event.
+                let event = format!("is being restarted: {error}");
+                if backoff == RESTART_BACKOFF || event != last_event {
+                    let class = (Severity::Warning, Topic::Agent);
+                    self.settings.journal.record(class, None, "the DNS resolver", &event);
+                    last_event = event;
+                }
+                self.dns.resolver_failed(&error);
+                backoff.wait().await;
+            }
+        };
+        stop.run_until_cancelled(keep).await;
+    }
+
+    /// Starts a resolver and sends it updates until it exits. Returns the exit reason.
+    async fn run_resolver(&self, socket: &Path) -> io::Error {
+        let mut resolver = match Resolver::start(socket) {
+            Ok(resolver) => resolver,
+            Err(error) => return error,
+        };
+        self.dns.resolver_started();
+        let Err(lost) = self.sync_all(&mut resolver).await;
+        // Read the resolver's last reports, which may explain the exit.
+        let last_reports = async {
+            loop {
+                match resolver.report().await {
+                    Ok(report) => self.note(report),
+                    Err(ended) => return ended,
+                }
+            }
+        };
+        let exit = timeout(EXIT_TIMEOUT, last_reports).await.ok();
+        exit.filter(|_| lost.kind() != io::ErrorKind::TimedOut).unwrap_or(lost)
+    }
+
+    fn note(&self, report: Report) {
+        if let Some((flow, count)) = report.queries {
+            self.enforcer.resolver.count(flow, count);
+        } else if report == STUCK_PREDECESSOR {
+            let event = "was replaced: the previous process did not respond";
+            let class = (Severity::Warning, Topic::Agent);
+            self.settings.journal.record(class, None, "the DNS resolver", event);
+            self.dns.note_stuck();
+        } else {
+            self.dns.note(report);
+        }
+    }
+
+    /// Waits until a resolver process is needed. That is the case once a sandbox exists, or at once
+    /// if the previous run's resolver is still running and needs updates about its sandboxes.
+    async fn needs_resolver(&self, socket: &Path) {
+        // Start the resolver in advance for a Docker Engine, whose first container sends DNS
+        // queries as soon as it starts, and if the resolver listens on the host.
+        let settings = &self.settings;
+        let is_asked = settings.docker.as_ref().is_some_and(|docker| docker.scope == Scope::Local)
+            || settings.names.listen.is_some();
+        if is_asked || UnixStream::connect(socket).await.is_ok() {
+            return;
+        }
+        // No earlier resolver is running. Remove the files that one may have left, as after a
+        // reboot.
+        weft_agent_dns::sweep(socket);
+        let mut endpoints = EndpointChanges::default();
+        while self.endpoint_changes(&mut endpoints).await.iter().all(|(_, joined)| joined.is_none())
+        {
+            self.dns.changed.notified().await;
+        }
+    }
+
+    /// Sends the resolver the full state, and then each change.
+    ///
+    /// # Errors
+    /// The resolver exited, or stopped responding.
+    async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<Infallible> {
+        let (mut catalog, mut balancer) = (self.catalog.clone(), self.balancer.clone());
+        let (mut served, mut is_synced) = (Served::default(), false);
+        let mut tables = self.enforcer.resolver.subscribe();
+        resolver.send(&[Update::SyncStart]).await?;
+        let mut local = self.local_changes(&mut served).await;
+        loop {
+            let snapshot = catalog.borrow_and_update().clone();
+            let is_balanced = |progress: &Progress| progress.revision >= snapshot.revision;
+            drop(timeout(BALANCER_TIMEOUT, balancer.wait_for(is_balanced)).await);
+            let progress = *balancer.borrow_and_update();
+            let is_complete = progress.is_complete && snapshot.catalog.is_complete();
+            // The records precede the sandboxes. Once the resolver has a sandbox's DNS view, it
+            // answers the waiting queries, which may ask for the container's own name.
+            let mut updates = served.update_records(snapshot.catalog, progress);
+            // A new sandbox's filter must precede its first query too.
+            let revision = *tables.borrow_and_update();
+            let filters = self.enforcer.egress_filters(self.settings.advertise.ip());
+            let filters = unless_stopping(filters).await;
+            if served.filters.as_ref() != Some(&filters) {
+                updates.push(Update::EgressFilters(served.filters.insert(filters).clone()));
+            }
+            updates.append(&mut local);
+            if is_complete && !std::mem::replace(&mut is_synced, true) {
+                updates.push(Update::SyncEnd);
+            }
+            resolver.send(&updates).await?;
+            self.enforcer.resolver.note_sent(revision);
+            loop {
+                tokio::select! {
+                    biased;
+                    report = resolver.report() => self.note(report?),
+                    () = self.dns.changed.notified() => {
+                        local = self.local_changes(&mut served).await;
+                        break;
+                    }
+                    Ok(()) = catalog.changed() => break,
+                    Ok(()) = tables.changed() => break,
+                    Ok(()) = balancer.changed() => break,
+                }
+            }
+        }
+    }
+
+    /// Returns the changes to sandboxes, Swarm services and host settings since the last update.
+    async fn local_changes(&self, served: &mut Served) -> Vec<Update> {
+        let joined = self.endpoint_changes(&mut served.endpoints).await;
+        let (host, mut changes) = (self.host_names().await, Vec::new());
+        if served.host.as_ref() != Some(&host) {
+            changes.push(Update::Host(served.host.insert(host).clone()));
+        }
+        let read = self.core.with_core(|core, _| core.node().map(swarm_records));
+        let swarm = unless_stopping(read).await.unwrap_or_default();
+        if served.swarm.as_ref() != Some(&swarm) {
+            changes.push(Update::SwarmServices(served.swarm.insert(swarm).clone()));
+        }
+        let containers = self.engine.containers();
+        let (views, removed) = served.sandboxes.update(joined, &containers);
+        let sets = served.sandboxes.engine_sets().into_iter();
+        let others: SortedMap<_, _> =
+            sets.map(|set| (set.clone(), containers.names(set))).collect();
+        for (set, names) in &others {
+            if served.others.get(set) != Some(names) {
+                changes.push(Update::EngineNames { set: set.clone(), names: names.clone() });
+            }
+        }
+        served.others = others;
+        changes.extend(views);
+        for path in removed {
+            self.dns.forget(&path);
+            changes.push(Update::SandboxRemoved(path));
+        }
+        changes
+    }
+
+    /// Returns the DNS settings for programs on this host.
+    async fn host_names(&self) -> Host {
+        let config::Names { listen, servers } = self.settings.names.clone();
+        let networks = self.core.with_core(|core, _| {
+            let Some(node) = core.node() else { return Vec::new() };
+            let attached = node.db().own_attachments().into_iter();
+            let of = |network| {
+                let name = &node.db().definition(network)?.name;
+                // Reverse lookups return the first name.
+                let names = [format!("{name}.{DOMAIN}"), name.clone()];
+                Some(names.map(|name| InNetwork { network, name }))
+            };
+            attached.filter_map(of).flatten().collect::<Vec<InNetwork>>()
+        });
+        let networks = if listen.is_some() { unless_stopping(networks).await } else { Vec::new() };
+        Host { listen, networks, servers }
+    }
+
+    /// Returns the endpoints that have changed, each with its sandbox if it has one.
+    async fn endpoint_changes(&self, endpoints: &mut EndpointChanges) -> Vec<Change<Joined>> {
+        let mut known = std::mem::take(endpoints);
+        let read = self.core.with_core(move |core, _| (known.read(core.node(), Joined::of), known));
+        let changes;
+        (changes, *endpoints) = unless_stopping(read).await;
+        changes
+    }
+}
+
+/// Lists the Swarm services of the networks that this node is attached to.
+fn swarm_records(node: &Node) -> Vec<SwarmRecord> {
+    let all = swarm_services::all(node).into_iter();
+    let attached = all.filter(|((network, _), _)| node.db().is_attached(*network));
+    let records = attached.map(|((network, name), service)| SwarmRecord {
+        network,
+        name,
+        aliases: service.aliases,
+        addresses: (!service.is_dnsrr).then_some(service.addresses),
+    });
+    records.collect()
+}
+
+/// Waits for the core's response, and forever if the agent is stopping. An empty result would clear
+/// the resolver's records, which it must keep serving.
+async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
+    match answer.await {
+        Ok(answer) => answer,
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// The state last sent to the resolver.
+#[derive(Debug, Default)]
+struct Served {
+    /// The DNS settings for programs on the host. `None` means that they were not sent yet. Even
+    /// empty settings must be sent once, because the resolver may have inherited older ones.
+    host: Option<Host>,
+    catalog: Catalog,
+    services: Option<Vec<Service>>,
+    swarm: Option<Vec<SwarmRecord>>,
+    filters: Option<Vec<EgressFilter>>,
+    balanced_at_port: Option<BTreeSet<NetworkId>>,
+    endpoints: EndpointChanges,
+    sandboxes: Views,
+    others: SortedMap<String, BTreeSet<String>>,
+}
+
+impl Served {
+    /// Returns the changes to containers, services and load balancing since the last update.
+    fn update_records(&mut self, catalog: Catalog, balancer: Progress) -> Vec<Update> {
+        let mut updates = Vec::new();
+        let mut at_port = self.sandboxes.built_in_networks();
+        if balancer.is_unavailable {
+            at_port.clear();
+        }
+        if self.balanced_at_port.as_ref() != Some(&at_port) {
+            updates.push(Update::BalancedAtPort(self.balanced_at_port.insert(at_port).clone()));
+        }
+        updates.extend(catalog.dns_updates(&self.catalog));
+        if self.services.as_ref().is_none_or(|sent| catalog.services().ne(sent)) {
+            let record = |Service { network, name, addresses }| ServiceRecord {
+                network,
+                name: name.name,
+                addresses,
+            };
+            updates.push(Update::Services(catalog.services().cloned().map(record).collect()));
+            self.services = Some(catalog.services().cloned().collect());
+        }
+        self.catalog = catalog;
+        updates
+    }
+}

@@ -1,0 +1,323 @@
+//! Health checks of this host's service backends. A backend is a container that has the service's
+//! name and accepts connections on its port. The results are replicated to all nodes.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tokio_util::sync::CancellationToken;
+use weft_agent_dns::open_namespace;
+use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
+use weft_datapath::kernel::namespace::run_in;
+use weft_node::SERVES_MAX;
+use weft_node::access::declarations::health_check_ports;
+use weft_node::access::stopping;
+use weft_node::endpoints::Endpoint;
+use weft_node::services::Service;
+
+use super::endpoint_changes::{Change, EndpointChanges};
+use crate::control::Answer;
+use crate::core::{CoreHandle, Revision};
+use crate::endpoints::Endpoints;
+use crate::engine::EngineState;
+use crate::runtime::errors::is_shortage;
+
+/// Interval between health checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a health check's connection, which is opened inside the container.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum number of concurrent health checks.
+const CONCURRENT_CHECKS: usize = 16;
+
+/// For each container whose labels set its health check: the service and the port.
+type LabelledPorts = SortedMap<EndpointId, (String, Option<u16>)>;
+
+/// The results of the previous round of checks.
+#[derive(Debug, Default)]
+struct LastRound {
+    /// The core's revision at which `services` and `candidates` were read.
+    revision: Option<Revision>,
+    services: Vec<Service>,
+    ports: LabelledPorts,
+    /// The backends that this agent has marked as stopping.
+    stopping: Option<BTreeSet<EndpointId>>,
+    endpoints: EndpointChanges,
+    candidates: SortedMap<EndpointId, Arc<Candidate>>,
+    /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
+    /// busy.
+    inconclusive: BTreeSet<EndpointId>,
+}
+
+/// The result of one health check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Healthy,
+    Unhealthy,
+    /// The backend neither accepted nor refused the connection.
+    Inconclusive,
+    /// The agent could not run the check, so the backend keeps its state.
+    Unchecked,
+}
+
+/// A container that may be a service's backend.
+#[derive(Debug, Clone)]
+struct Candidate {
+    endpoint: EndpointId,
+    engine_endpoint: Option<String>,
+    network: NetworkId,
+    /// The container's DNS names, in lower case.
+    names: BTreeSet<String>,
+    /// The path of the container's namespace.
+    sandbox: String,
+    addresses: Vec<IpAddr>,
+    /// Each service's virtual addresses and health check port.
+    services: Vec<(Vec<IpAddr>, Option<u16>)>,
+    /// The virtual addresses for which the container is currently published as a backend.
+    published: Vec<IpAddr>,
+    /// Some service has a health check port, or `published` differs from the services' addresses.
+    needs_check: bool,
+}
+
+/// Checks this host's service backends, and publishes the healthy ones.
+#[derive(Debug)]
+pub(crate) struct HealthChecker {
+    core: CoreHandle,
+    engine: EngineState,
+    endpoints: Arc<Endpoints>,
+}
+
+impl HealthChecker {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        engine: EngineState,
+        endpoints: Arc<Endpoints>,
+    ) -> Self {
+        Self { core, engine, endpoints }
+    }
+
+    /// Checks the backends and publishes the healthy ones, until `stop`.
+    pub(crate) async fn run(&self, stop: CancellationToken) {
+        let mut known = LastRound::default();
+        loop {
+            let containers = self.engine.containers();
+            if let Err(error) = self.check_backends(&mut known).await {
+                tracing::trace!(%error, "health checks skipped");
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = self.engine.stop_signal(&containers) => {}
+            }
+        }
+    }
+
+    async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
+        self.read_changes(known).await?;
+        let draining = self.draining(known).await?;
+        let ids: BTreeSet<_> = draining.keys().copied().collect();
+        if !known.candidates.is_empty() && known.stopping.as_ref() != Some(&ids) {
+            known.stopping = Some(ids.clone());
+            self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
+        }
+        let ours = {
+            let containers = self.engine.containers();
+            let to_check = known.candidates.values().filter_map(|one| {
+                match &one.engine_endpoint {
+                    // Skip containers that the engine has not reported yet. Also skip Swarm tasks,
+                    // because the Swarm tracks their health.
+                    Some(id) if !containers.is_own(id) => None,
+                    // Exclude containers that the engine reports as paused or unhealthy. The port
+                    // check would miss a paused one, because the kernel accepts its connections.
+                    Some(id) if containers.is_unhealthy(id) => {
+                        Some(Arc::new(Candidate { services: Vec::new(), ..Candidate::clone(one) }))
+                    }
+                    _ if draining.contains_key(&one.endpoint) => Some(one.clone()),
+                    _ => one.needs_check.then(|| one.clone()),
+                }
+            });
+            to_check.collect::<Vec<_>>()
+        };
+        let inconclusive = &known.inconclusive;
+        let checked = futures_util::stream::iter(ours)
+            .map(async |candidate| (candidate.served(inconclusive).await, candidate))
+            .buffer_unordered(CONCURRENT_CHECKS)
+            .collect::<Vec<_>>();
+        let mut inconclusive = BTreeSet::new();
+        for ((mut serves, is_inconclusive), candidate) in checked.await {
+            if let Some(kept) = draining.get(&candidate.endpoint) {
+                serves.retain(|address| kept.contains(address));
+            }
+            inconclusive.extend(is_inconclusive.then_some(candidate.endpoint));
+            if serves != candidate.published {
+                self.endpoints.set_served(candidate.endpoint, serves).await?;
+            }
+        }
+        known.inconclusive = inconclusive;
+        Ok(())
+    }
+
+    /// Returns the containers that are stopping, each with the virtual IPs that it keeps serving
+    /// because they have no other backend.
+    async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
+        let stopping: SortedMap<_, _> = {
+            let containers = self.engine.containers();
+            let stopping = known.candidates.values().filter(|one| {
+                !one.services.is_empty()
+                    && one.engine_endpoint.as_ref().is_some_and(|id| containers.is_stopping(id))
+            });
+            stopping.map(|one| (one.endpoint, one.clone())).collect()
+        };
+        if stopping.is_empty() {
+            return Ok(SortedMap::new());
+        }
+        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
+        let kept = stopping.values().map(|candidate| {
+            let (network, mut kept) =
+                (catalog.network(candidate.network), candidate.published.clone());
+            for (id, other) in network.containers() {
+                if other.is_reachable && !stopping.contains_key(&id) {
+                    kept.retain(|address| !other.serves.contains(address));
+                }
+            }
+            (candidate.endpoint, kept)
+        });
+        Ok(kept.collect())
+    }
+
+    /// Reads the services and the changed candidates, if the core's state has changed since the
+    /// last round. Outside a cluster there are none.
+    async fn read_changes(&self, known: &mut LastRound) -> Answer<()> {
+        let (before, mut endpoints) = (known.revision, std::mem::take(&mut known.endpoints));
+        let read = self.core.with_core(move |core, _| {
+            let (node, revision) = (core.node(), core.revision());
+            let changes = (revision != before).then(|| {
+                let services = node.into_iter().flat_map(|node| node.catalog().services());
+                let services = services.cloned().collect();
+                let ports = node.map(health_check_ports).unwrap_or_default();
+                (services, ports, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
+            });
+            (revision, endpoints, changes)
+        });
+        let changes;
+        (known.revision, known.endpoints, changes) = read.await?;
+        if let Some((services, ports, candidates)) = changes {
+            known.update(services, ports, candidates);
+        }
+        Ok(())
+    }
+}
+
+/// The services of each network and name in lower case. Several differ in their health check port.
+type ServicesByName<'a> = SortedMap<(NetworkId, String), Vec<&'a Service>>;
+
+impl LastRound {
+    /// Stores the services and the changed candidates.
+    fn update(
+        &mut self,
+        services: Vec<Service>,
+        ports: LabelledPorts,
+        candidates: Vec<Change<Candidate>>,
+    ) {
+        let mut by_name = ServicesByName::new();
+        for service in &services {
+            let key = (service.network, service.name.name.to_ascii_lowercase());
+            by_name.entry(key).or_default().push(service);
+        }
+        if self.services != services || self.ports != ports {
+            self.candidates
+                .values_mut()
+                .for_each(|one| Arc::make_mut(one).select(&by_name, &ports));
+        }
+        for (id, candidate) in candidates {
+            self.candidates.remove(&id);
+            if let Some(mut candidate) = candidate {
+                candidate.select(&by_name, &ports);
+                self.candidates.insert(id, Arc::new(candidate));
+            }
+        }
+        (self.services, self.ports) = (services, ports);
+    }
+}
+
+impl Candidate {
+    fn of(endpoint: &Endpoint) -> Option<Self> {
+        let sandbox = endpoint.sandbox.as_ref()?;
+        Some(Self {
+            endpoint: endpoint.id,
+            engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
+            network: endpoint.network,
+            names: endpoint.hostnames().iter().map(|name| name.to_ascii_lowercase()).collect(),
+            sandbox: sandbox.key.clone(),
+            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+            services: Vec::new(),
+            published: sandbox.serves.clone(),
+            needs_check: true,
+        })
+    }
+
+    /// Selects the services that have one of the container's names.
+    fn select(&mut self, by_name: &ServicesByName<'_>, ports: &LabelledPorts) {
+        let named = self.names.iter().filter_map(|name| by_name.get(&(self.network, name.clone())));
+        let port = |service: &Service| {
+            let own = ports.get(&self.endpoint).filter(|(name, _)| *name == service.name.name);
+            own.map_or(service.name.port, |(_, port)| *port)
+        };
+        self.services = named.flatten().map(|one| (one.addresses.clone(), port(one))).collect();
+        let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
+        self.needs_check =
+            self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);
+    }
+
+    /// Checks this container, and returns the virtual addresses of the services for which it is a
+    /// healthy backend. Also returns whether any check was inconclusive.
+    async fn served(&self, inconclusive: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {
+        let (mut serves, mut is_inconclusive) = (Vec::new(), false);
+        for (addresses, port) in &self.services {
+            // A server may listen on only one IP version.
+            for address in addresses {
+                let health = match port {
+                    Some(port) => self.check(*port, address.is_ipv4()).await,
+                    None => Health::Healthy,
+                };
+                is_inconclusive |= health == Health::Inconclusive;
+                let was_healthy = self.published.contains(address);
+                let is_healthy = match health {
+                    Health::Healthy => true,
+                    Health::Unhealthy => false,
+                    Health::Inconclusive => was_healthy && !inconclusive.contains(&self.endpoint),
+                    Health::Unchecked => was_healthy,
+                };
+                serves.extend(is_healthy.then_some(*address));
+            }
+        }
+        serves.truncate(SERVES_MAX);
+        (serves, is_inconclusive)
+    }
+
+    /// Checks whether the port accepts connections over one IP version.
+    async fn check(&self, port: u16, by_ipv4: bool) -> Health {
+        let Some(address) = self.addresses.iter().copied().find(|ip| ip.is_ipv4() == by_ipv4)
+        else {
+            return Health::Unhealthy;
+        };
+        let sandbox = self.sandbox.clone();
+        let connect = move || {
+            let connect =
+                || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
+            open_namespace(&sandbox)?.map(|namespace| run_in(&namespace, connect)).transpose()
+        };
+        let Ok(Ok(connected)) = tokio::task::spawn_blocking(connect).await else {
+            return Health::Unchecked;
+        };
+        match connected {
+            Some(Ok(_)) => Health::Healthy,
+            Some(Err(it)) if it.kind() == io::ErrorKind::ConnectionRefused => Health::Unhealthy,
+            Some(Err(it)) if is_shortage(it.raw_os_error()) => Health::Unchecked,
+            Some(Err(_)) | None => Health::Inconclusive,
+        }
+    }
+}

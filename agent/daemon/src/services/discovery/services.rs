@@ -1,0 +1,317 @@
+//! Services: virtual addresses that load-balance over all containers with one name, on all hosts.
+
+mod labels;
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use weft_agent_client::access::Locality;
+use weft_agent_client::views::ServiceView;
+use weft_agent_diagnostics::health;
+use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::{Definition, NetworkId, Subnet};
+use weft_collections::SharedSort;
+use weft_ipam::Want;
+use weft_node::access::declarations::{self, Settings};
+use weft_node::access::{self, Published, locality, stopping};
+use weft_node::services::{Service, ServiceName, of_network, reservations};
+use weft_node::swarm::check_allocator;
+use weft_node::{IPAM, Node};
+
+use crate::control::{Answer, ErrorKind, NetworkRef};
+use crate::core::CoreHandle;
+use crate::core::containers::container_views;
+use crate::core::definitions::Definitions;
+use crate::networks::addresses::Addresses;
+use crate::runtime::journal::Journal;
+
+/// Creates, lists and deletes services.
+#[derive(Debug)]
+pub(crate) struct Services {
+    core: CoreHandle,
+    journal: Journal,
+    definitions: Arc<Definitions>,
+    addresses: Arc<Addresses>,
+    /// The warnings about labels without effect.
+    label_checks: Mutex<Vec<Check>>,
+}
+
+impl Services {
+    pub(crate) const fn new(
+        core: CoreHandle,
+        journal: Journal,
+        definitions: Arc<Definitions>,
+        addresses: Arc<Addresses>,
+    ) -> Self {
+        Self { core, journal, definitions, addresses, label_checks: Mutex::new(Vec::new()) }
+    }
+
+    pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        self.create_service_at(request, &[]).await
+    }
+
+    /// Creates a service by allocating one virtual address per address family. A family without
+    /// an address in `fixed` gets the first free one. Labels no longer change the service.
+    pub(crate) async fn create_service_at(
+        &self,
+        request: ServiceCreate,
+        fixed: &[IpAddr],
+    ) -> Answer<ServiceResource> {
+        let definition = self.definitions.resolve(&NetworkRef::new(request.network)).await?;
+        let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
+        if !name.is_valid() {
+            return Err(ControlError::invalid(format!(
+                "`{}` is not a valid DNS name",
+                request.name
+            ))
+            .with_hint("name the service after its containers: letters, digits, `-` and `_`"));
+        }
+        if request.port == Some(0) {
+            return Err(ControlError::invalid("the health check port must not be 0"));
+        }
+        check_service_support(&definition)?;
+        let existing = self.services_named(&definition, &name.name).await?;
+        if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
+            let (name, network) = (&name.name, &definition.name);
+            let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
+            let text = format!("service `{name}` already exists in `{network}`, with {port}");
+            let hint = format!("run `weft service rm {name} --network {network}` first");
+            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+        }
+        let has = |address: &&IpAddr| existing.iter().any(|one| one.addresses.contains(address));
+        if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
+            let (name, network) = (&name.name, &definition.name);
+            let text = format!(
+                "service `{name}` already exists in `{network}`, with an address other than \
+                 {address}"
+            );
+            let hint = format!("run `weft service rm {name} --network {network}` first");
+            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+        }
+        let is_new = existing.is_empty();
+        let take_over = move |old: Option<Settings>| {
+            old.filter(|_| !is_new).map(|old| Settings { follows_labels: false, ..old })
+        };
+        self.edit_settings(definition.id, &name.name, take_over).await?;
+        self.allocate(&definition, &name, fixed, &existing).await?;
+        let made: Vec<ServiceResource> = if existing.is_empty() {
+            // A new service has no healthy backend yet, so the network's containers are not read.
+            let own = self.services_named(&definition, &name.name).await?;
+            let views = health::services::of_network(&definition, own, None);
+            views.into_iter().map(|view| view.service).collect()
+        } else {
+            self.list_services(ServiceQuery { network: Some(definition.id.to_string()) }).await?
+        };
+        made.into_iter().find(|service| service.name == name.name).ok_or_else(|| {
+            ControlError::unavailable(format!("service `{}` was removed concurrently", name.name))
+        })
+    }
+
+    /// Allocates a virtual IP in each address family that the `existing` services lack.
+    async fn allocate(
+        &self,
+        network: &Definition,
+        name: &ServiceName,
+        fixed: &[IpAddr],
+        existing: &[Service],
+    ) -> Answer<()> {
+        for (subnet, want) in requests(network, fixed)? {
+            let mut held = existing.iter().flat_map(|service| &service.addresses);
+            if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
+                continue;
+            }
+            let within = subnet.range.filter(|_| want == Want::First);
+            let allocated =
+                self.addresses.allocate_held(network.id, subnet.pool, want, within, name.purpose());
+            if let Err(error) = allocated.await {
+                if existing.is_empty() {
+                    self.release(network, &name.name, |_| true).await?;
+                }
+                return Err(error);
+            }
+        }
+        if existing.is_empty() {
+            self.journal.note_network(&network.name, &format!("has a new service `{}`", name.name));
+        }
+        Ok(())
+    }
+
+    /// Deletes a service and releases its addresses.
+    pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
+        let definition = self.definitions.resolve(network).await?;
+        self.edit_settings(definition.id, name, |_| None).await?;
+        self.write_locality(definition.id, name, None).await?;
+        let was_published = self.set_published(definition.id, name, None).await?;
+        if self.release(&definition, &name.to_ascii_lowercase(), |_| true).await? || was_published {
+            self.journal
+                .note_network(&definition.name, &format!("no longer has the service `{name}`"));
+            return Ok(());
+        }
+        Err(no_service(&definition, name))
+    }
+
+    /// Sets whether an existing service's virtual IP prefers local backends.
+    pub(crate) async fn set_locality(
+        &self,
+        network: &NetworkRef,
+        name: &str,
+        locality: Locality,
+    ) -> Answer<()> {
+        let definition = self.definitions.resolve(network).await?;
+        if self.services_named(&definition, &name.to_ascii_lowercase()).await?.is_empty() {
+            return Err(no_service(&definition, name));
+        }
+        self.write_locality(definition.id, name, Some(locality.prefer_local)).await
+    }
+
+    async fn write_locality(&self, id: NetworkId, name: &str, value: Option<bool>) -> Answer<()> {
+        let name = name.to_owned();
+        let write = move |node: &mut Node, now| locality::set(node, (id, &name), value, now);
+        self.core.with_node(write).await?.map_err(|error| ControlError::invalid(error.to_string()))
+    }
+
+    /// Writes the record of a service's published ports. Returns whether they have changed.
+    pub(crate) async fn set_published(
+        &self,
+        network: NetworkId,
+        name: &str,
+        published: Option<Published>,
+    ) -> Answer<bool> {
+        let key = (network, name.to_ascii_lowercase());
+        let written = self.core.with_node(move |node, now| {
+            let before = access::published(node).remove(&key);
+            let ports = |record: &Option<Published>| record.clone().map(|one| one.publication);
+            let has_changed = ports(&before) != ports(&published);
+            if before == published {
+                return Ok(false);
+            }
+            access::set_published(node, (network, &key.1), published, now).map(|()| has_changed)
+        });
+        written.await?.map_err(|error| ControlError::invalid(error.to_string()))
+    }
+
+    /// Releases the selected virtual IPs of a service. Returns whether the service existed.
+    async fn release(
+        &self,
+        definition: &Definition,
+        name: &str,
+        selects: impl Fn(IpAddr) -> bool,
+    ) -> Answer<bool> {
+        let network = definition.clone();
+        let mut existing = self.core.with_node(move |node, _| reservations(node, &network)).await?;
+        existing.retain(|service| service.name.name == name);
+        for service in &existing {
+            for address in &service.addresses {
+                if !selects(*address) {
+                    continue;
+                }
+                let mut subnets = definition.subnets.iter();
+                let of = subnets.find(|subnet| subnet.pool.contains(*address));
+                let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
+                self.addresses
+                    .release_held(definition.id, pool, *address, service.name.purpose())
+                    .await?;
+            }
+        }
+        Ok(!existing.is_empty())
+    }
+
+    async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
+        let definition = definition.clone();
+        let mut services =
+            self.core.with_node(move |node, _| of_network(node, &definition)).await?;
+        services.retain(|service| service.name.name == name);
+        Ok(services)
+    }
+
+    /// Lists the services of one network, or of all.
+    pub(crate) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+        let only = match query.network {
+            Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
+            None => None,
+        };
+        self.core
+            .with_node(move |node, _| {
+                let networks =
+                    node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
+                let mut all: Vec<_> =
+                    networks.flat_map(|network| services(node, network)).collect();
+                all.shared_sort_by(|one, other| {
+                    (&one.network, &one.name).cmp(&(&other.network, &other.name))
+                });
+                all
+            })
+            .await
+    }
+}
+
+fn no_service(network: &Definition, name: &str) -> ControlError {
+    ControlError::not_found(format!("`{}` has no service `{name}`", network.name))
+        .with_hint("`weft service ls` lists the services")
+}
+
+/// Returns the part of a service whose problems are reported. It omits the backends that are
+/// stopping, and is `None` if labels created the service and it has no other container.
+pub(crate) fn monitored(node: &Node, view: &ServiceView) -> Option<ServiceView> {
+    let (mut view, network) = (view.clone(), view.service.network_id);
+    let unhealthy = view.unhealthy.as_mut()?;
+    unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
+    let is_idle = unhealthy.is_empty() && view.service.containers.is_empty();
+    let settings = declarations::settings(node, network, &view.service.name);
+    (!is_idle || settings.is_none_or(|settings| !settings.follows_labels)).then_some(view)
+}
+
+/// Omits the Swarm tasks that are starting or stopping, if their service has a healthy backend.
+/// Every rolling update has such tasks, and the Swarm itself replaces those that fail.
+pub(crate) fn without_pending_tasks(node: &Node, mut view: ServiceView) -> ServiceView {
+    if let Some(unhealthy) = view.unhealthy.as_mut().filter(|_| !view.service.containers.is_empty())
+    {
+        unhealthy.retain(|one| {
+            let task = node.catalog().container(view.service.network_id, one.container.endpoint);
+            !one.reachable || task.is_none_or(|task| task.is_ready != Some(false))
+        });
+    }
+    view
+}
+
+/// Checks that Weft can allocate and balance virtual IPs in a network.
+pub(crate) fn check_service_support(network: &Definition) -> Answer<()> {
+    if !Definition::is_built_in(&network.driver) || network.ipam != IPAM {
+        return Err(ControlError::invalid(format!("`{}` uses a third-party plugin", network.name))
+            .with_hint("services require a network with Weft's built-in drivers"));
+    }
+    check_allocator(network)
+}
+
+/// Selects the subnet and the address for each address family of a new service.
+fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Subnet, Want)>> {
+    let mut requests = Vec::new();
+    for is_ipv6 in [false, true] {
+        let mut subnets = network.subnets.iter().filter(|one| one.pool.is_ipv6() == is_ipv6);
+        match fixed.iter().filter(|ip| ip.is_ipv6() == is_ipv6).collect::<Vec<_>>()[..] {
+            [] => requests.extend(subnets.next().map(|subnet| (subnet, Want::First))),
+            [address] => {
+                let subnet = subnets.find(|subnet| subnet.pool.contains(*address));
+                let subnet = subnet.ok_or_else(|| {
+                    let name = &network.name;
+                    ControlError::invalid(format!("{address} is not in a subnet of `{name}`"))
+                        .with_hint(format!("`weft network inspect {name}` shows the subnets"))
+                })?;
+                requests.push((subnet, Want::Exact(*address)));
+            }
+            _ => {
+                return Err(ControlError::invalid(
+                    "a service can have only one address of each family",
+                ));
+            }
+        }
+    }
+    Ok(requests)
+}
+
+/// Returns a network's services, including Swarm services, as far as this node's tables show them.
+fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
+    let containers = container_views(node, network);
+    let all = health::services::of_network(network, of_network(node, network), Some(&containers));
+    all.into_iter().map(|view| view.service).collect()
+}
