@@ -30,7 +30,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use weft_collections::SortedMap;
 
-use super::expression::{Expressions, Is, Side, TCP, UDP};
+use super::expression::{Expressions, Is, Meta, Side, TCP, UDP};
 use super::message::{Change, Family};
 use super::reconcile::{recreate, removal};
 use super::rule::{self, ChainId};
@@ -214,7 +214,8 @@ impl DnsRedirect {
                     to_server.own_address(Side::Destination, Is::Equal, server).among(ALIVE)
                 }
             };
-            let query = query.unmarked(MARK).port(Side::Destination, protocol, DNS);
+            let unmarked = query.load_meta(Meta::Mark).compare(Is::Other, &MARK.to_ne_bytes());
+            let query = unmarked.port(Side::Destination, protocol, DNS);
             let answer = Expressions::default().port(Side::Source, protocol, port);
             let rules = match redirect {
                 Redirect::Rewrite => vec![

@@ -314,16 +314,6 @@ impl Expressions {
         self.set_field(Field::port(side), &port.to_be_bytes(), &checksum(Some(offset)))
     }
 
-    /// The packet does not have this mark: `meta mark != MARK`.
-    pub(crate) fn unmarked(self, mark: u32) -> Self {
-        self.load_meta(Meta::Mark).compare(Is::Other, &mark.to_ne_bytes())
-    }
-
-    /// Exempts the packet from conntrack: `notrack`.
-    pub(crate) fn untracked(self) -> Self {
-        self.push("notrack", Attributes::default())
-    }
-
     /// Looks up the last loaded value in a verdict map: `vmap @MAP`.
     pub(super) fn vmap(self, map: &str) -> Self {
         let lookup = Attributes::default().text(1, map).number(2, REGISTER);

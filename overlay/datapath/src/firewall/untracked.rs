@@ -15,7 +15,7 @@
 use std::fs;
 
 use super::expression::{Expressions, UDP};
-use super::message::Family;
+use super::message::{Attributes, Family};
 use super::reconcile::reconcile;
 use super::rule::{Chain, ChainId, Rule};
 use super::table::{Hook, Table};
@@ -46,7 +46,8 @@ fn table(port: u16) -> Table {
         [("incoming", PREROUTING_HOOK, all().local_destination()), ("outgoing", OUTPUT_HOOK, all())]
     {
         table.base_chain(chain, Hook::filter(number, RAW));
-        table.rule(chain, &format!("weft tunnel port {port}"), own.untracked());
+        let notrack = own.push("notrack", Attributes::default());
+        table.rule(chain, &format!("weft tunnel port {port}"), notrack);
     }
     table
 }
