@@ -4,6 +4,7 @@ pub(crate) mod engine;
 mod engine_29;
 mod faults;
 mod options;
+mod socket_proxy;
 mod standalone;
 mod swarm;
 mod waiting;

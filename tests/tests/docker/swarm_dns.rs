@@ -178,6 +178,43 @@ async fn works_beside_0_3_0(docker: &mut Docker, client: &Sandbox) {
     calls.all_succeeded();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_engines_faults_are_repaired_or_reported() {
+    let mut docker = swarm().await;
+    let _forwarded = [1, 2].map(|host| upstream(&docker.testbed.hosts[host]));
+    manage(&docker, "network create --driver=weft:latest blue");
+    create(&docker, 1, "client", "--network=blue");
+    create(&docker, 1, "web", "--network=name=blue,alias=one --update-order=start-first");
+    let health = "--health-cmd=true</ready --health-interval=1s --health-start-period=1h";
+    create(&docker, 2, "slow", &format!("--network=blue {health}"));
+    let client = &task(&docker, 1, "client").await.sandbox();
+    let slow = task(&docker, 2, "slow").await;
+    reaches(client, "one").await;
+
+    // The engine never registers a task that was starting while its manager restarted.
+    docker.engines[0].stop();
+    docker.engines[0].start(&[]);
+    docker.engines[0].answers().await;
+    eventually_within(SCHEDULING, "the Swarm reports the starting task as running", async || {
+        let listed = docker.engines[0].docker(&["service", "ps", "slow"]).stdout;
+        (listed.matches("Running").count() == 2).then_some(())
+    })
+    .await;
+    assert_eq!(ask(client, WEFT, "tasks.slow"), Answer::new());
+    slow.exec(&["touch", "/ready"]);
+    reaches(client, "slow").await;
+    assert_eq!(ask(&slow.sandbox(), ENGINE, "tasks.slow"), Answer::new());
+
+    // The engine keeps an alias that an update has removed.
+    let update = "service update --detach --no-resolve-image --network-rm=blue";
+    manage(&docker, &format!("{update} --network-add=name=blue,alias=two web"));
+    reaches(client, "two").await;
+    resolves(client, WEFT, "one", 0).await;
+
+    docker.engines[2].docker(&["network", "disconnect", "--force", "blue", &slow.id]).done();
+    docker.testbed.hosts[2].finds("swarm task", "without its network `blue`").await;
+}
+
 mod tier_long {
     use super::*;
 

@@ -65,7 +65,7 @@ fn no_component_has_more_than_sixty_methods() {
         let code = files.join("\n");
         let mut counts = count_methods(&code);
         assert!(counts.contains_key(expected), "`{expected}` is not in {directory}");
-        counts.retain(|name, count| *count > METHODS_MAX);
+        counts.retain(|_, count| *count > METHODS_MAX);
         assert!(counts.is_empty(), "split these types in {directory}: {counts:?}");
     }
 }
