@@ -91,10 +91,17 @@ pub(crate) async fn reconcile(
 ) -> Result<Vec<(usize, Result<(), NetlinkError>)>, NetlinkError> {
     let slots: Vec<_> = wanted.iter().map(|one| (one.link, one.slot)).collect();
     let observed = tc::programs_in(connection, &slots).await?;
-    let (mut outcomes, mut incomplete) = (Vec::new(), Vec::new());
+    let (mut outcomes, mut incomplete, mut failed_links) = (Vec::new(), Vec::new(), Vec::new());
     for step in steps(wanted, observed) {
         let is_port = step.hook.role == LinkRole::Port;
         if is_port && !step.is_required && incomplete.contains(&step.program) {
+            continue;
+        }
+        // A veth of Docker's keeps its old filter until it has the new one.
+        if step.hook.role == LinkRole::Engine
+            && step.filter.is_none()
+            && failed_links.contains(&step.link)
+        {
             continue;
         }
         let done = execute(connection, &step, port_qdisc).await;
@@ -103,6 +110,7 @@ pub(crate) async fn reconcile(
             Err(error) if error.lost_responses() => return Err(error),
             done => {
                 incomplete.extend((done.is_err() && !is_port).then_some(step.program));
+                failed_links.extend(done.is_err().then_some(step.link));
                 outcomes.push((step.program, done));
             }
         }

@@ -189,9 +189,8 @@ impl Filters {
         let mut peers = SortedMap::new();
         for port in changed.iter().filter(|it| it.carrier && numbers.contains_key(&it.index)) {
             match link::peer_of(connection, port).await {
-                Err(error) if error.lost_responses() || error.is(Errno::ENOMEM) => {
-                    return Err(error);
-                }
+                Err(error) if error.lost_responses() => return Err(error),
+                Err(error) if error.is(Errno::ENOMEM) => opened = Err(error),
                 peer => peers.extend(peer.ok().and_then(|it| it.mac).map(|mac| (port.index, mac))),
             }
         }
