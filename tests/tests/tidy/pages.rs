@@ -186,7 +186,7 @@ fn checks() -> BTreeSet<String> {
             "agent/diagnostics/src/doctor",
             "agent/src/commands/doctor",
             "agent/daemon/src/diagnostics/doctor",
-            "agent/daemon/src/services/access/labels/reports",
+            "agent/docker/src/labels/reports",
         ];
         if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
             continue;

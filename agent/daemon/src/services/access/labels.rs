@@ -4,10 +4,15 @@
 //! nodes' declarations with the services (`plan`), applies the differences for which this node is
 //! responsible, and reports the labels that have no effect (`reports`).
 
+#[path = "../../../../docker/src/labels/placement.rs"]
 mod placement;
+#[path = "../../../../docker/src/labels/plan.rs"]
 mod plan;
+#[path = "../../../../docker/src/labels/reader.rs"]
 mod reader;
+#[path = "../../../../docker/src/labels/reports.rs"]
 mod reports;
+#[path = "../../../../docker/src/labels/syntax.rs"]
 mod syntax;
 
 use std::sync::Arc;
