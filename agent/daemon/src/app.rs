@@ -57,7 +57,7 @@ use crate::runtime::capacities;
 use crate::runtime::journal::{Journal, JournalWriter};
 use crate::runtime::readiness::Readiness;
 use crate::runtime::supervisor::{Supervisor, TaskGroup};
-use crate::services::access::{HostAccess, LabelPublisher};
+use crate::services::access::{HostAccess, follow_labels};
 use crate::services::discovery::{Balancing, DnsSync, HealthChecker};
 
 /// Maximum number of incoming streams queued for the core.
@@ -368,7 +368,7 @@ async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &
         &parts,
         |(this, catalog), _| async move { this.run(catalog).await },
     );
-    tasks.supervise("labels", access, |access, _| LabelPublisher::new(access).run());
+    tasks.supervise("labels", access, |access, _| follow_labels(access));
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {

@@ -8,6 +8,7 @@
 
 pub mod coordinator;
 pub mod engine;
+pub mod labels;
 pub mod names;
 pub mod orphans;
 pub mod plan;

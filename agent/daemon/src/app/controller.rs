@@ -388,7 +388,6 @@ impl Controller {
             core: self.core.clone(),
             settings: self.settings.clone(),
             journal: self.journal.clone(),
-            access_changes: self.access_changes.clone(),
             engine: self.engine.clone(),
             definitions: self.definitions.clone(),
             services: self.services.clone(),

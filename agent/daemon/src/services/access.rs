@@ -1,6 +1,6 @@
 //! Exposed networks and published services: validates requests and writes the replicated records.
 //!
-//! [`AccessSync`] applies the records to this host. [`LabelPublisher`] writes the records that the
+//! [`AccessSync`] applies the records to this host. [`follow_labels`] writes the records that the
 //! labels of Docker containers request.
 
 mod labels;
@@ -9,10 +9,11 @@ mod sync;
 
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_agent_diagnostics::peer_messages::Call;
+use weft_agent_docker::labels::check_gateway;
 use weft_api::access::{PortMapping, Publication};
 use weft_api::control::{ControlError, ServiceResource};
 use weft_api::{Definition, EndpointId, NetworkId};
@@ -29,7 +30,7 @@ use crate::runtime::journal::Journal;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::Services;
 
-pub(crate) use labels::LabelPublisher;
+pub(crate) use labels::follow_labels;
 pub(crate) use sync::AccessSync;
 
 const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
@@ -40,7 +41,6 @@ pub(crate) struct HostAccess {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
     pub(crate) journal: Journal,
-    pub(crate) access_changes: watch::Sender<()>,
     pub(crate) engine: EngineState,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) services: Arc<Services>,
@@ -240,19 +240,4 @@ impl HostAccess {
         }
         self.sync.apply_to(network.id).await
     }
-}
-
-/// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not
-/// be internal.
-fn check_gateway(network: &Definition) -> Answer<()> {
-    let name = &network.name;
-    if !Definition::is_built_in(&network.driver) {
-        return Err(ControlError::invalid(format!("network `{name}` uses a third-party driver"))
-            .with_hint("hosts can reach only networks with Weft's built-in drivers"));
-    }
-    if network.internal || network.subnets.iter().all(|subnet| subnet.gateway.is_none()) {
-        let error = format!("network `{name}` is internal, so hosts cannot reach it");
-        return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
-    }
-    Ok(())
 }

@@ -13,4 +13,4 @@ mod services;
 pub(crate) use balancing::Balancing;
 pub(crate) use dns_sync::DnsSync;
 pub(crate) use health_checks::HealthChecker;
-pub(crate) use services::{Services, check_service_support, monitored, without_pending_tasks};
+pub(crate) use services::{Services, monitored, without_pending_tasks};

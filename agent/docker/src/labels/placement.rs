@@ -6,13 +6,13 @@ use weft_collections::SortedMap;
 use weft_node::access::declarations::Declaration;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
+use weft_node::swarm::check_allocator;
 
 use super::reports::{Cause, Problem};
 use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE};
-use crate::control::Answer;
-use crate::services::access::check_gateway;
-use crate::services::discovery::check_service_support;
-use weft_agent_docker::engine::Details;
+use crate::engine::Details;
+
+type Answer<T> = Result<T, ControlError>;
 
 /// A container's endpoint in a Weft network.
 pub(super) type Place<'n> = (&'n Endpoint, &'n Definition);
@@ -102,4 +102,28 @@ fn declaration(
     addresses.retain(|ip| network.subnets.iter().any(|subnet| subnet.pool.contains(*ip)));
     let is_implied = request.service.is_none();
     Ok(Declaration { service: name, is_implied, port, addresses, ..common })
+}
+
+/// Checks that Weft can allocate and balance virtual IPs in a network.
+pub fn check_service_support(network: &Definition) -> Answer<()> {
+    if !Definition::is_built_in(&network.driver) || network.ipam != weft_node::IPAM {
+        return Err(ControlError::invalid(format!("`{}` uses a third-party plugin", network.name))
+            .with_hint("services require a network with Weft's built-in drivers"));
+    }
+    check_allocator(network)
+}
+
+/// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not
+/// be internal.
+pub fn check_gateway(network: &Definition) -> Answer<()> {
+    let name = &network.name;
+    if !Definition::is_built_in(&network.driver) {
+        return Err(ControlError::invalid(format!("network `{name}` uses a third-party driver"))
+            .with_hint("hosts can reach only networks with Weft's built-in drivers"));
+    }
+    if network.internal || network.subnets.iter().all(|subnet| subnet.gateway.is_none()) {
+        let error = format!("network `{name}` is internal, so hosts cannot reach it");
+        return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
+    }
+    Ok(())
 }

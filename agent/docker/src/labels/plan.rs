@@ -20,23 +20,35 @@ use super::syntax::{ADDRESS, PUBLISH, SERVICE};
 
 pub(super) type ServiceKey = (NetworkId, String);
 
+/// The desired state of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Setting {
-    Service { port: Option<u16>, addresses: Vec<IpAddr> },
+pub enum Setting {
+    /// The service exists, with this health check port and these fixed virtual IPs.
+    Service(Option<u16>, Vec<IpAddr>),
+    /// The service has these published ports.
     Ports(Publication),
 }
 
 /// A setting that this node applies, because its container's declaration has precedence.
-#[derive(Debug)]
-pub(super) struct Goal {
-    pub(super) service: ServiceKey,
-    pub(super) endpoint: EndpointId,
+#[derive(Debug, Clone)]
+pub struct Goal {
+    /// The service's network and name.
+    pub service: ServiceKey,
+    /// The container's endpoint.
+    pub endpoint: EndpointId,
     /// The label for which a failure is reported.
     pub(super) label: &'static str,
-    pub(super) setting: Setting,
+    /// What to apply.
+    pub setting: Setting,
     pub(super) is_met: bool,
     /// The network from which a Swarm service's ports move, after an update of its networks.
-    pub(super) moves_from: Option<NetworkId>,
+    pub moves_from: Option<NetworkId>,
+}
+
+impl Goal {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.endpoint == other.endpoint && self.setting == other.setting
+    }
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +63,8 @@ pub(super) struct Plan {
     /// The services whose ports an unknown container on a failed node may request, and no other
     /// service needs.
     pub(super) uncertain: SortedSet<ServiceKey>,
+    /// The times at which a round is needed even if nothing changes.
+    pub(super) deadlines: Vec<Instant>,
     /// The services that have a declaration, each with whether it is a Swarm's.
     declared: SortedMap<ServiceKey, bool>,
 }
@@ -154,9 +168,10 @@ impl Plan {
                 if !checked.remove(&service) {
                     continue;
                 }
-                let is_met = self.declared.contains_key(&service)
-                    || !declarations::are_current(node, service.0, now);
-                let setting = Setting::Service { port: None, addresses: Vec::new() };
+                let is_current = declarations::are_current(node, service.0, now);
+                self.deadlines.extend((!is_current).then_some(now));
+                let is_met = self.declared.contains_key(&service) || !is_current;
+                let setting = Setting::Service(None, Vec::new());
                 self.goals.push(Goal {
                     service,
                     endpoint: endpoint.id,
@@ -225,7 +240,7 @@ impl Group<'_> {
                 label: if addresses.is_empty() { label } else { ADDRESS },
                 is_met: has_port(port) && has_all(&addresses),
                 moves_from: None,
-                setting: Setting::Service { port, addresses },
+                setting: Setting::Service(port, addresses),
             });
         }
         exists

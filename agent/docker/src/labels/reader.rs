@@ -15,7 +15,7 @@ use weft_node::{Node, access, release};
 use super::placement::{Place, place};
 use super::reports::{Cause, Problem, Subject};
 use super::syntax::{self, Kind};
-use weft_agent_docker::engine::Details;
+use crate::engine::Details;
 
 /// A container that exits leaves its networks one by one. Its labels therefore move to another
 /// network only after this time.
@@ -100,6 +100,11 @@ impl Reader {
                 Reading { subject, endpoints, swarm_service, leaving_since: None },
             );
         }
+    }
+
+    /// Lists the times from which the labels of leaving containers may move.
+    pub(super) fn settled_at(&self) -> impl Iterator<Item = Instant> {
+        self.readings.values().filter_map(|one| Some(one.leaving_since? + SETTLE_DELAY))
     }
 
     /// Release 0.3.0 did not record who created a service. If a container from before the upgrade

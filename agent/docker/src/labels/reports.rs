@@ -1,14 +1,12 @@
 //! Reports labels without effect: in `weft doctor` while they exist, and once as an event.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::Instant;
-use weft_agent_client::views::{Severity, Topic};
+use weft_agent_client::views::Severity;
 use weft_api::control::{Check, ControlError, ErrorKind};
 use weft_collections::SortedMap;
 
 use super::syntax::Labels;
-use crate::runtime::journal::Journal;
 
 /// A problem that returns within this time, as that of a restarting container, gets no new event.
 const MEMORY: Duration = Duration::from_secs(120);
@@ -78,16 +76,32 @@ type Key = (String, String);
 pub(super) struct Reports {
     /// When each current problem began.
     since: SortedMap<Key, Instant>,
-    /// When each problem that has an event was last reported.
-    recorded: SortedMap<Key, Instant>,
+    /// The problems that have an event, each with the time from which it may have ended.
+    recorded: SortedMap<Key, Option<Instant>>,
+}
+
+/// The result of a round.
+#[derive(Debug)]
+pub struct Report {
+    /// The checks for `weft doctor`, which replace the earlier ones.
+    pub checks: Vec<Check>,
+    /// The new events: severity, network, subject and text.
+    pub events: Vec<(Severity, Option<String>, String, String)>,
+    /// When to run the next round if nothing changes.
+    pub deadline: Option<Instant>,
 }
 
 impl Reports {
-    /// Replaces the current problems, records the new events, and returns the doctor's checks.
-    pub(super) fn update(&mut self, subjects: &[Subject], journal: &Journal) -> Vec<Check> {
-        let (before, now) = (std::mem::take(&mut self.since), Instant::now());
-        self.recorded.retain(|_, at| now < *at + MEMORY);
-        let mut checks = SortedMap::new();
+    /// Replaces the current problems.
+    pub(super) fn update(
+        &mut self,
+        subjects: &[Subject],
+        mut due: Vec<Instant>,
+        now: Instant,
+    ) -> Report {
+        let before = std::mem::take(&mut self.since);
+        self.recorded.retain(|_, at| now < *at.get_or_insert(now) + MEMORY);
+        let (mut checks, mut events) = (SortedMap::new(), Vec::new());
         for Subject { noun, name, network, labels, problems } in subjects {
             for Problem { key, cause, reason, hint } in problems {
                 let Some(value) = labels.get(key) else { continue };
@@ -98,26 +112,26 @@ impl Reports {
                 let since = before.get(&key).copied().unwrap_or(now);
                 self.since.insert(key.clone(), since);
                 if now < since + cause.delay() {
+                    due.push(since + cause.delay());
                     continue;
                 }
-                let is_new = self.recorded.insert(key.clone(), now).is_none();
+                let is_new = self.recorded.insert(key.clone(), None).is_none();
                 if *cause == Cause::Inherited {
                     if is_new {
                         let text = format!("has an ignored label `{}`: {reason}", key.1);
-                        journal.record((Severity::Info, Topic::Service), None, name, &text);
+                        events.push((Severity::Info, None, name.clone(), text));
                     }
                     continue;
                 }
                 if is_new {
                     tracing::warn!("{noun} `{name}` {text}");
-                    let class = (Severity::Warning, Topic::Service);
-                    journal.record(class, network.as_deref(), name, &text);
+                    events.push((Severity::Warning, network.clone(), name.clone(), text.clone()));
                 }
                 let hint = hint.as_deref().unwrap_or("correct or remove the label, and redeploy");
                 checks.insert(key, Check::warn("label", format!("{noun} `{name}` {text}"), hint));
             }
         }
-        checks.into_values().collect()
+        Report { checks: checks.into_values().collect(), events, deadline: due.into_iter().min() }
     }
 }
 

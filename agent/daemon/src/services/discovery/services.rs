@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex};
 use weft_agent_client::access::Locality;
 use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::health;
+use weft_agent_docker::labels::check_service_support;
 use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
+use weft_node::Node;
 use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
 use weft_node::services::{Service, ServiceName, of_network, reservations};
-use weft_node::swarm::check_allocator;
-use weft_node::{IPAM, Node};
 
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
@@ -272,15 +272,6 @@ pub(crate) fn without_pending_tasks(node: &Node, mut view: ServiceView) -> Servi
         });
     }
     view
-}
-
-/// Checks that Weft can allocate and balance virtual IPs in a network.
-pub(crate) fn check_service_support(network: &Definition) -> Answer<()> {
-    if !Definition::is_built_in(&network.driver) || network.ipam != IPAM {
-        return Err(ControlError::invalid(format!("`{}` uses a third-party plugin", network.name))
-            .with_hint("services require a network with Weft's built-in drivers"));
-    }
-    check_allocator(network)
 }
 
 /// Selects the subnet and the address for each address family of a new service.

@@ -1,0 +1,215 @@
+//! Makes services and published ports follow the `weft.*` labels of Docker containers (ADR 51).
+//!
+//! Each round replicates the local containers' labels as declarations (`reader`), compares all
+//! nodes' declarations with the services (`plan`), applies the differences for which this node is
+//! responsible, and reports the labels that have no effect (`reports`).
+
+mod placement;
+mod plan;
+mod reader;
+mod reports;
+mod syntax;
+
+use std::time::{Duration, Instant};
+
+use weft_api::EndpointId;
+use weft_api::control::ControlError;
+use weft_collections::SortedMap;
+use weft_node::Node;
+
+pub use self::placement::{check_gateway, check_service_support};
+pub use self::plan::{Goal, Setting};
+use self::plan::{Plan, ServiceKey};
+use self::reader::Reader;
+pub use self::reports::Report;
+use self::reports::{Cause, Problem, Reports, Subject};
+use crate::engine::Snapshot;
+use crate::swarm::unattached_labels;
+
+/// The minimum interval between rounds.
+pub const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The delay before a setting that another node has changed is restored. That node's declaration
+/// can arrive meanwhile.
+const RESTORE_DELAY: Duration = Duration::from_millis(1500);
+/// How long ports stay open after the last container that requested them.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Replaces `GRACE_PERIOD` if this node has never seen the container that published the ports.
+const UNCERTAIN_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The progress towards a [`Goal`].
+#[derive(Debug)]
+struct Attempt {
+    goal: Goal,
+    /// `None` while the goal is met.
+    due: Option<Instant>,
+    error: Option<ControlError>,
+}
+
+/// Tracks the containers that request a service's published ports.
+#[derive(Debug, Default)]
+struct Demand {
+    was_requested: bool,
+    /// The container that the record names, and since when no container has requested the ports.
+    missing: Option<(EndpointId, Instant)>,
+}
+
+/// The work of a round, in order.
+#[derive(Debug)]
+pub struct Steps {
+    /// The services whose published ports must be withdrawn.
+    pub withdrawals: Vec<ServiceKey>,
+    /// The settings to apply. Pass each result to [`Labels::handle_result`].
+    pub goals: Vec<Goal>,
+}
+
+/// The memory of the rounds. Run a round after each change of the `Node` or the engine, and at the
+/// report's deadline: call [`Self::decide`], execute the steps, and call [`Self::report`].
+#[derive(Debug, Default)]
+pub struct Labels {
+    reader: Reader,
+    attempts: SortedMap<ServiceKey, Vec<Attempt>>,
+    demands: SortedMap<ServiceKey, Demand>,
+    /// The current round's plan, and its subjects that are no container's reading.
+    round: (Plan, Vec<Subject>),
+    /// The problems of the last complete plan.
+    conflicts: Vec<(EndpointId, Problem)>,
+    reports: Reports,
+}
+
+impl Labels {
+    /// `started_s` is the agent's start time, in seconds since 1970.
+    pub fn new(started_s: u64) -> Self {
+        Self { reader: Reader { started_s, ..Reader::default() }, ..Self::default() }
+    }
+
+    /// Writes the local containers' declarations, and returns the remaining work.
+    pub fn decide(&mut self, node: &mut Node, engine: &Snapshot, now: Instant) -> Steps {
+        let mut containers = engine.containers.labelled();
+        let mut subjects = network_labels(&containers);
+        subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
+        self.reader.read(node, containers, now);
+        let read = self.reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
+        let mut plan = Plan::new(node, &read, now);
+        let unlabelled = engine.containers.endpoints_without([syntax::SERVICE, syntax::PUBLISH]);
+        plan.remove_health_checks(node, &unlabelled, now);
+        subjects.extend(reader::unread_services(node));
+        subjects.extend(unattached_labels(node, engine).into_iter().filter_map(unattached));
+        // No event announces that a network's declarations are complete.
+        plan.deadlines.extend((!plan.syncing.is_empty()).then_some(now));
+        plan.deadlines.extend(self.reader.settled_at().filter(|at| *at > now));
+        let withdrawals = self.unrequested(&mut plan, now);
+        let goals = self.due_goals(&mut plan, now);
+        self.round = (plan, subjects);
+        Steps { withdrawals, goals }
+    }
+
+    /// Handles the result of applying a goal.
+    pub fn handle_result(&mut self, goal: &Goal, result: Result<(), ControlError>, now: Instant) {
+        let mut all = self.attempts.get_mut(&goal.service).into_iter().flatten();
+        if let Some(attempt) = all.find(|one| one.goal.is_same(goal)) {
+            (attempt.error, attempt.due) = (result.err(), Some(now + RETRY_DELAY));
+        }
+    }
+
+    /// Ends the round.
+    pub fn report(&mut self, now: Instant) -> Report {
+        let (plan, mut subjects) = std::mem::take(&mut self.round);
+        if plan.syncing.is_empty() {
+            self.conflicts = plan.problems;
+            for Attempt { goal, error, .. } in self.attempts.values().flatten() {
+                let problem = |error| Problem::of_error(goal.label, Cause::Conflict, error);
+                self.conflicts.extend(error.clone().map(|error| (goal.endpoint, problem(error))));
+            }
+        }
+        for reading in self.reader.readings.values().filter(|one| !one.subject.labels.is_empty()) {
+            let mut subject = reading.subject.clone();
+            if reading.leaving_since.is_none() {
+                let own = self.conflicts.iter().filter(|(id, _)| reading.endpoints.contains(id));
+                subject.problems.extend(own.map(|(_, problem)| problem.clone()));
+            }
+            subjects.push(subject);
+        }
+        self.reports.update(&subjects, plan.deadlines, now)
+    }
+
+    fn due_goals(&mut self, plan: &mut Plan, now: Instant) -> Vec<Goal> {
+        let mut before: SortedMap<_, _> =
+            self.attempts.extract_if(.., |key, _| !plan.syncing.contains(&key.0)).collect();
+        let mut goals = Vec::new();
+        for goal in std::mem::take(&mut plan.goals) {
+            let all = before.get_mut(&goal.service);
+            let known = all.and_then(|all| all.extract_if(.., |it| it.goal.is_same(&goal)).next());
+            let known = known.map(|it| (it.due.unwrap_or(now + RESTORE_DELAY), it.error));
+            let (due, error) = known.unwrap_or((now, None));
+            let due = (!goal.is_met).then_some(if goal.moves_from.is_some() { now } else { due });
+            goals.extend(due.filter(|due| *due <= now).map(|_| goal.clone()));
+            plan.deadlines.extend(due);
+            let attempt = Attempt { error: error.filter(|_| !goal.is_met), due, goal };
+            self.attempts.entry(attempt.goal.service.clone()).or_default().push(attempt);
+        }
+        goals
+    }
+
+    fn unrequested(&mut self, plan: &mut Plan, now: Instant) -> Vec<ServiceKey> {
+        self.demands
+            .retain(|key, _| plan.requested.contains_key(key) || plan.syncing.contains(&key.0));
+        let mut keys = Vec::new();
+        for (key, &(holder, is_requested)) in &plan.requested {
+            let Demand { was_requested, missing } = self.demands.entry(key.clone()).or_default();
+            *was_requested |= is_requested || self.attempts.contains_key(key);
+            missing.take_if(|(earlier, _)| is_requested || *earlier != holder);
+            // After a reboot, this node does not know the containers of unreachable peers.
+            if is_requested || (!*was_requested && plan.uncertain.contains(key)) {
+                continue;
+            }
+            let grace = if *was_requested { GRACE_PERIOD } else { UNCERTAIN_GRACE_PERIOD };
+            let due = missing.get_or_insert((holder, now)).1 + grace;
+            plan.deadlines.push(due);
+            keys.extend((due <= now).then(|| key.clone()));
+        }
+        keys
+    }
+}
+
+/// Reports the `deploy.labels` of a Swarm service that has no Weft network.
+fn unattached((name, labels): (String, syntax::Labels)) -> Option<Subject> {
+    let (request, mut problems) = syntax::parse(&labels, syntax::Kind::Task);
+    if request.publication.is_some() {
+        problems.push(Problem::of_error(
+            syntax::PUBLISH,
+            Cause::Placement,
+            placement::no_network(),
+        ));
+    }
+    syntax::report_unused_options(&labels, &mut problems);
+    (!problems.is_empty()).then_some(Subject {
+        noun: "service",
+        name,
+        network: None,
+        labels,
+        problems,
+    })
+}
+
+/// Reports the labels of a container of `docker compose run`, which is no backend of its service.
+fn one_off((container, _): reader::Inspected) -> Subject {
+    let reason = "containers of `docker compose run` are not backends";
+    let (name, labels) = (container.compose_service.unwrap_or(container.name), container.labels);
+    let problems = labels.keys().map(|key| Problem::new(key, Cause::Inherited, reason)).collect();
+    // Each run has a new container name, which would cause a new event.
+    let name = format!("a one-off container of {name}");
+    Subject { noun: "container", name, network: None, labels, problems }
+}
+
+/// Reports the `weft.*` labels of the containers' networks.
+fn network_labels(containers: &[reader::Inspected]) -> Vec<Subject> {
+    let networks = containers.iter().flat_map(|(container, _)| &container.network_labels);
+    let subjects = networks.collect::<SortedMap<_, _>>().into_iter().map(|(name, labels)| {
+        let reason = "Weft reads only the labels of containers and Swarm services";
+        let problems = labels.keys().map(|key| Problem::new(key, Cause::Syntax, reason)).collect();
+        let (name, labels) = (name.clone(), labels.clone());
+        Subject { noun: "network", name, network: None, labels, problems }
+    });
+    subjects.collect()
+}
