@@ -46,8 +46,9 @@ impl Gate {
         self.has_seen_engine |= listener == Listener::Engine;
         match listener {
             Listener::Engine => true,
-            _ if self.is_active => true,
+            // A stopping engine may keep its connections, so `is_active` can be outdated.
             _ if self.has_seen_engine => false,
+            _ if self.is_active => true,
             Listener::Systemd => false,
             Listener::Hidden => self.lost_at.is_none_or(|at| now >= at + STOP_TIMEOUT),
             Listener::Other => true,
