@@ -15,6 +15,7 @@ mod data_path;
 mod diagram;
 mod disk;
 mod driver;
+mod embedding;
 mod fault;
 mod frames;
 mod host;

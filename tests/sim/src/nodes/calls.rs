@@ -39,6 +39,8 @@ pub(super) enum PendingCall {
     End,
     /// The restore of state after a restart.
     Resume,
+    /// A call of a simulator that embeds this one.
+    Embedded,
 }
 
 /// A client's request for an endpoint.
@@ -332,7 +334,8 @@ impl Nodes {
                 | PendingCall::Delete(_)
                 | PendingCall::Attach(_)
                 | PendingCall::ReservationRequest(_)
-                | PendingCall::Make(_),
+                | PendingCall::Make(_)
+                | PendingCall::Embedded,
                 _,
             ) => {}
         }

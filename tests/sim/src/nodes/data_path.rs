@@ -66,6 +66,10 @@ impl Nodes {
     /// Checks that a replicated table entry does not reappear after the node that wrote it has
     /// deleted it.
     fn check_entry_stays_deleted(&mut self, host: usize, event: &TableEvent) {
+        // A running container's declaration may be removed and written again.
+        if *event.table == *weft_node::access::declarations::TABLE {
+            return;
+        }
         let id = (event.network, event.key.to_string());
         match (event.change, event.cause) {
             (Change::Delete, Cause::Written) if !self.ledger.restored.contains(&id.1) => {

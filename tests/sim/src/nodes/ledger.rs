@@ -22,6 +22,10 @@ fn winning_edit(record: &[u8]) -> weft_api::Stamp {
     serde_json::from_value(edits.pop().expect("an edit")["stamp"].take()).expect("a stamp")
 }
 
+fn access_version(record: &[u8]) -> Option<u64> {
+    serde_json::from_slice::<serde_json::Value>(record).expect("JSON")["version"].as_u64()
+}
+
 /// Records which faults have occurred in a run that make some invariants impossible to keep. The
 /// checks of those invariants are then relaxed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -291,6 +295,7 @@ impl Ledger {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
+                FactKind::ACCESS => (access_version(new), new) < (access_version(old), old),
                 FactKind::POLICY => winning_edit(new) < winning_edit(old),
                 // A network's definition may change only after `weft forget` has removed a node.
                 // Another node may then have finished creating the removed node's network, and have
@@ -425,6 +430,7 @@ fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
     match kind {
         FactKind::DEFINITION => subject.try_into().ok().map(NetworkId::from_bytes),
         FactKind::RANGES | FactKind::ALLOCATION => Addresses::network_of(subject),
+        FactKind::ACCESS => subject.first_chunk().copied().map(NetworkId::from_bytes),
         _ => None,
     }
 }

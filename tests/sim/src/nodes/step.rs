@@ -305,6 +305,7 @@ impl Nodes {
                 self.claim_is_known(host, &outcome);
                 self.claim_ended(host, id, outcome);
             }
+            Effect::Granted { ticket: super::embedding::RESERVATION, .. } => {}
             Effect::Granted { ticket, .. } => {
                 let what = format!("host {host} answers {ticket:?}, which was never requested");
                 self.fail(Invariant::NoFault, what);
