@@ -6,7 +6,7 @@ SHELL := /bin/bash
 
 CARGO ?= cargo
 
-.PHONY: help setup demo check test bench ci lint image plugin dist compose sim ipam soak engines
+.PHONY: help setup demo check test bench ci lint image plugin dist compose sim sim-engine ipam soak engines
 
 help: ## list the targets
 	@grep -E '^[a-z]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):.*## /  make \1\t/' | expand -t 16
@@ -47,6 +47,9 @@ lint: ## check formatting, clippy, docs, the public API, shell scripts and eBPF 
 SEEDS ?= 0..10000
 sim: ## run the cluster simulator over a range of seeds: SEEDS=0..10000, ARGS=--json (docs/contributing/testing.md)
 	@$(CARGO) run --profile simulator --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
+
+sim-engine: ## run the Docker Engine simulator over a range of seeds: SEEDS=0..10000 (docs/contributing/testing.md)
+	@WEFT_SEEDS=$(SEEDS) $(CARGO) test --profile simulator --locked -p weft-agent-docker --test engine_simulation
 
 SCHEDULES ?= 100000
 ipam: ## simulate address allocation with random schedules: SCHEDULES=100000 (docs/contributing/testing.md)
