@@ -234,8 +234,14 @@ impl Plugin {
             deletions,
             recovery
         }));
-        let names =
-            cloned!(NamePublisher { core, engine_endpoints, engine_state, dns, access_changes });
+        let names = cloned!(NamePublisher {
+            core,
+            tasks,
+            engine_endpoints,
+            engine_state,
+            dns,
+            access_changes
+        });
         let background = Arc::new(cloned!(DockerTasks {
             core, state, engine, addresses, pools, deletions, provisioner;
             names: names, reconciler: reconciler

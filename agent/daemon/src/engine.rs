@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
 use weft_agent_client::engine::{ConnectionGate, Engine, EngineError};
 use weft_agent_docker::engine::{
-    Containers, Failure, Follower, Gate, Listener, Part, Response, Snapshot, Status,
+    Containers, Failure, Follower, Gate, Listener, Part, Request, Response, Snapshot, Status,
 };
 
 use crate::runtime::clock::sleep_until;
@@ -112,10 +113,14 @@ impl EngineApi {
 
     /// Records something that only a running engine does, such as starting a container.
     pub(crate) fn note_activity(&self) {
+        self.open_gate();
+        self.update(Follower::handle_activity);
+    }
+
+    fn open_gate(&self) {
         // Connections that were closed earlier must not count as a later loss.
         self.pool.drop_closed_connections();
         locked(&self.gate.gate).handle_activity();
-        self.update(Follower::handle_activity);
     }
 
     /// Passes an input to the follower, which keeps it even if [`Self::follow`] starts later.
@@ -140,7 +145,10 @@ impl EngineApi {
     }
 
     /// Sends the follower's requests, and passes it the responses and events. Never returns.
-    pub(crate) async fn follow(&self) {
+    ///
+    /// `serves_dns` looks for the engine's DNS server in its containers. That shows that an idle
+    /// engine runs if the agent cannot see its PID file.
+    pub(crate) async fn follow<'a>(&self, serves_dns: &(dyn Fn() -> BoxFuture<'a, bool> + Sync)) {
         let (reader, mut requests) = (Reader::default(), FuturesUnordered::new());
         let mut events: Option<Events> = None;
         loop {
@@ -149,8 +157,16 @@ impl EngineApi {
                 follower.handle_timeout(now);
                 while let Some(ticket) = follower.poll_request(now) {
                     let reader = &reader;
-                    requests
-                        .push(async move { (reader.send(self, &ticket.request).await, ticket) });
+                    requests.push(async move {
+                        if ticket.request == Request::Events
+                            && !self.socket().with_extension("pid").exists()
+                            && !self.gate.may_connect()
+                            && serves_dns().await
+                        {
+                            self.open_gate();
+                        }
+                        (reader.send(self, &ticket.request).await, ticket)
+                    });
                 }
                 self.publish(follower.snapshot().clone());
                 follower.poll_timeout()

@@ -7,7 +7,7 @@ use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
-use weft_node::access::swarm_services;
+use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::swarm::swarm_network_id;
 
 use crate::engine::Status;
@@ -38,6 +38,7 @@ pub struct Coordinator {
     session: u64,
     /// The cluster's networks at the last release of deleted ones, and its time.
     released: Option<(Vec<NetworkId>, Instant)>,
+    records: SwarmServices,
     lookups: Lookups,
     readiness: Readiness,
     aliases: Aliases,
@@ -65,10 +66,12 @@ impl Coordinator {
             self.session = engine.session;
             plan.steps.push(Step::RecoverEngine);
         }
-        let mut records = swarm_services::all(node);
-        self.services.decide(node, engine, &mut records, &mut plan, now);
-        self.readiness.decide(node, engine, &records, &mut self.lookups, &mut plan, now);
-        self.aliases.decide(node, inputs, &records, &mut self.lookups, &mut plan, now);
+        if inputs.is_node_changed {
+            self.records = swarm_services::all(node);
+        }
+        self.services.decide(node, inputs, &mut self.records, &mut plan, now);
+        self.readiness.decide(node, engine, &self.records, &mut self.lookups, &mut plan, now);
+        self.aliases.decide(node, inputs, &self.records, &mut self.lookups, &mut plan, now);
         plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));
         self.members.decide(node, engine, &mut plan, now);
         self.networks.decide(node, engine, &mut plan, now);

@@ -5,6 +5,7 @@ mod containers;
 mod details;
 mod follower;
 mod gate;
+mod listing;
 mod objects;
 mod snapshot;
 
@@ -14,5 +15,6 @@ pub use details::Details;
 pub(crate) use details::weft_labels;
 pub use follower::{Follower, Request, Response, Ticket};
 pub use gate::{Gate, Listener};
+pub use listing::SwarmListing;
 pub use objects::{ContainerSummary, EVENT_FILTER, Event, Network, Plugin, Service};
 pub use snapshot::{Failure, FailureKind, Part, Reading, Snapshot, Status};

@@ -12,6 +12,8 @@ use crate::engine::{Part, Snapshot};
 pub struct Inputs<'a> {
     /// The engine's state.
     pub engine: &'a Snapshot,
+    /// False only if the `Node` has not changed since the last round.
+    pub is_node_changed: bool,
     /// Returns the names in the `service:` selectors of a network's policies.
     pub selected_names: &'a dyn Fn(NetworkId) -> BTreeSet<String>,
     /// Whether a Swarm can call this agent.

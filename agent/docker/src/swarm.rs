@@ -1,7 +1,6 @@
 //! The decisions that concern a Swarm.
 
 mod aliases;
-mod listing;
 mod lookups;
 mod membership;
 mod readiness;
@@ -10,7 +9,6 @@ mod services;
 mod vips;
 
 pub(crate) use aliases::Aliases;
-pub use listing::SwarmListing;
 pub(crate) use lookups::Lookups;
 pub(crate) use membership::MemberRemovals;
 pub use membership::SwarmIdentity;

@@ -13,14 +13,16 @@ use crate::core::CoreHandle;
 use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::EngineEndpoints;
 use crate::engine::EngineState;
+use crate::runtime::supervisor::RequestTasks;
 
 const CONCURRENT_MAX: usize = 16;
-/// How long an endpoint that is busy with a driver operation can delay a snapshot.
+/// How long endpoints that are busy with driver operations can delay a snapshot.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct NamePublisher {
     pub(super) core: CoreHandle,
+    pub(super) tasks: RequestTasks,
     pub(super) engine_endpoints: Arc<EngineEndpoints>,
     pub(super) engine_state: EngineState,
     pub(super) dns: Arc<DnsState>,
@@ -52,12 +54,18 @@ impl NamePublisher {
         let Ok(all) = self.core.with_node(move |node, _| renames(node, &new, &old)).await else {
             return;
         };
-        let apply = |Rename { endpoint, names, labels }| async move {
-            let renamed = self.engine_endpoints.rename(&endpoint, names, labels);
-            if let Ok(Err(error)) = timeout(RENAME_TIMEOUT, renamed).await {
-                tracing::warn!(endpoint, %error, "cannot apply container names");
+        let apply = |Rename { endpoint, names, labels }| {
+            let endpoints = self.engine_endpoints.clone();
+            async move {
+                if let Err(error) = endpoints.rename(&endpoint, names, labels).await {
+                    tracing::warn!(endpoint, %error, "cannot apply container names");
+                }
             }
         };
-        stream::iter(all).for_each_concurrent(CONCURRENT_MAX, apply).await;
+        let renames: Vec<_> = all.into_iter().map(apply).collect();
+        // The task continues after the timeout.
+        let all =
+            self.tasks.run(stream::iter(renames).for_each_concurrent(CONCURRENT_MAX, |it| it));
+        drop(timeout(RENAME_TIMEOUT, all).await);
     }
 }

@@ -57,7 +57,7 @@ impl Reconciler {
         let (mut coordinator, mut snapshots) =
             (Coordinator::default(), self.engine_state.0.subscribe());
         let mut steps = JoinSet::new();
-        let mut finished = None;
+        let (mut finished, mut revision) = (None, None);
         loop {
             let finished_steps = finished.take().into_iter();
             let answers = finished_steps.chain(std::iter::from_fn(|| steps.try_join_next()));
@@ -66,6 +66,7 @@ impl Reconciler {
             }
             let (engine, this) = (snapshots.borrow_and_update().clone(), self.clone());
             let round = self.core.with_core(move |core, now| {
+                let current = core.revision();
                 let Some(node) = core.node_mut() else {
                     // The engine announces only the nodes that join the Swarm after the plugin.
                     let managers = engine.membership.get().map(|own| own.other_managers());
@@ -74,14 +75,15 @@ impl Reconciler {
                 };
                 let inputs = Inputs {
                     engine: &engine,
+                    is_node_changed: current != revision,
                     selected_names: &|network| this.selected_names(network),
                     serves_swarm: this.state.serves_swarm(),
                     has_refusal: this.state.refusals.take_retriable(),
                 };
                 let plan = coordinator.decide(node, &inputs, &mut this.state.orphans(), now);
-                (coordinator, plan, core.revision())
+                (coordinator, plan, current)
             });
-            let (plan, revision);
+            let plan;
             (coordinator, plan, revision) = round.await?;
             let earliest = Instant::now() + ROUND_INTERVAL_MIN;
             for step in plan.steps {

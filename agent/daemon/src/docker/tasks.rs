@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use weft_agent_docker::coordinator::needs_engine;
 use weft_agent_docker::engine::Follower;
 
@@ -18,7 +18,7 @@ use crate::engine::EngineApi;
 use crate::networks::addresses::Addresses;
 use crate::runtime::clock::sleep_until;
 
-/// The number of containers in which a starting agent looks for the engine's DNS server.
+/// The number of containers in which the agent looks for the engine's DNS server.
 const PROBES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -43,12 +43,6 @@ impl DockerTasks {
             if !sandboxes.is_empty() {
                 self.engine.update(Follower::handle_activity);
             }
-            // This shows that an engine runs if its PID file is in an unusual place.
-            let probes = sandboxes.into_iter().take(PROBES_MAX).map(weft_agent_dns::engine_listens);
-            let has_pid_file = self.engine.socket().with_extension("pid").exists();
-            if !has_pid_file && self.engine.is_stopped() && join_all(probes).await.contains(&true) {
-                self.engine.note_activity();
-            }
             let mut seen = None;
             let is_needed = move |core: &Core| {
                 seen.replace(core.revision()) != seen
@@ -58,7 +52,18 @@ impl DockerTasks {
                 self.engine.update(Follower::start);
             }
         };
-        tokio::join!(start, self.engine.follow(), self.names.run(self.engine.subscribe()));
+        let serves_dns = || {
+            Box::pin(async {
+                let sandboxes = self.names.engine_endpoints.sandboxes().await.into_iter();
+                let probes = sandboxes.take(PROBES_MAX).map(weft_agent_dns::engine_listens);
+                join_all(probes).await.contains(&true)
+            }) as BoxFuture<'_, bool>
+        };
+        tokio::join!(
+            start,
+            self.engine.follow(&serves_dns),
+            self.names.run(self.engine.subscribe())
+        );
     }
 
     /// Releases unused addresses and pools, and deletes unused networks. An unresponsive member

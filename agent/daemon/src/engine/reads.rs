@@ -8,11 +8,11 @@ use serde::Deserialize;
 use tokio::time::timeout;
 use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_docker::engine::SwarmListing;
 use weft_agent_docker::engine::{
     Container, EVENT_FILTER, Event, Failure, FailureKind, Inspection, Network, Part, Request,
     Response,
 };
-use weft_agent_docker::swarm::SwarmListing;
 use weft_collections::SortedMap;
 
 use super::EngineApi;

@@ -75,6 +75,9 @@ pub struct Containers {
     by_endpoint: SortedMap<Arc<str>, Arc<str>>,
     /// When each container last received each signal. A signal can precede the inspection.
     signals: SortedMap<(String, i32), Instant>,
+    /// The containers that started or became healthy just before the agent connected, and have had
+    /// no signal since.
+    pub(super) recently_ready: SortedSet<String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub is_loading: bool,
     /// The engine runs, but its API cannot be read.
@@ -187,6 +190,10 @@ impl Containers {
     /// Returns the published ports of an endpoint's container, once it has been inspected.
     pub fn ports(&self, endpoint: &str) -> Option<&[Binding]> {
         Some(&self.of_endpoint(endpoint)?.details.as_ref()?.ports)
+    }
+
+    pub(crate) fn is_recently_ready(&self, endpoint: &str) -> bool {
+        self.by_endpoint.get(endpoint).is_some_and(|id| self.recently_ready.contains(&**id))
     }
 
     /// Whether an endpoint's container has received its stop signal.

@@ -13,9 +13,8 @@ use weft_collections::{SortedMap, SortedSet};
 
 use super::{
     Container, ContainerSummary, Containers, Event, Failure, FailureKind, Network, Part, Plugin,
-    Service, Snapshot, Status,
+    Service, Snapshot, Status, SwarmListing,
 };
-use crate::swarm::SwarmListing;
 
 /// The interval between lists.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -158,7 +157,13 @@ impl Follower {
             ("container", "start" | "die") => self.containers().forget_signals(&id),
             _ => {}
         }
+        if matches!(event.action.as_str(), "kill" | "die") {
+            self.containers().recently_ready.remove(&id);
+        }
         if is_replayed {
+            if matches!(event.action.as_str(), "start" | "health_status: healthy") {
+                self.containers().recently_ready.insert(id);
+            }
             return;
         }
         match (event.kind.as_str(), event.action.as_str()) {
@@ -181,6 +186,11 @@ impl Follower {
             }
             ("network", _) => self.list_soon(Request::Part(Part::Networks), now),
             ("plugin", _) => self.list_soon(Request::Part(Part::Plugins), now),
+            // The engine logs an error for a request for a removed service.
+            ("service", "remove") if self.is_known_and_idle(&id) => {
+                self.schedule.remove(&Request::Service(id.clone()));
+                self.store(&Request::Service(id), Response::Service(None), now, now);
+            }
             ("service", _) if self.snapshot.services.get().is_some() => {
                 self.read(Request::Service(id), now);
             }
@@ -205,6 +215,7 @@ impl Follower {
     pub fn handle_disconnect(&mut self, now: Instant) {
         (self.is_subscribed, self.is_expected, self.loading) = (false, false, None);
         self.containers().forget_details();
+        self.containers().recently_ready.clear();
         let reason = "Docker has closed its event stream".to_owned();
         self.schedule.clear();
         self.fail_session(Failure { kind: FailureKind::Stopped, reason }, now);
@@ -346,7 +357,7 @@ impl Follower {
     }
 
     fn fail(&mut self, request: &Request, failure: Failure, at: Instant, now: Instant) {
-        tracing::debug!(?request, %failure, "cannot read from the engine");
+        tracing::debug!(%failure, "cannot read from the engine");
         let mut retried = request.clone();
         match request {
             Request::Events => return self.fail_session(failure, now),
@@ -414,6 +425,13 @@ impl Follower {
             self.set_flags(false, true);
             self.loading = Some((differing, now + LOADING_MAX));
         }
+    }
+
+    /// Returns whether the services are known, and no response in flight can contain this one.
+    fn is_known_and_idle(&self, service: &str) -> bool {
+        let requests = [Request::Part(Part::Services), Request::Service(service.to_owned())];
+        self.snapshot.services.get().is_some()
+            && !requests.iter().any(|it| self.schedule.get(it).is_some_and(|it| it.is_in_flight))
     }
 
     /// Replaces an inspection in flight, whose response may be older than an event.

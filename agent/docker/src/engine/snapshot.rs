@@ -7,8 +7,7 @@ use std::time::Instant;
 use weft_agent_client::engine::swarm::{Membership, SwarmNode};
 use weft_collections::SortedMap;
 
-use super::{Containers, Network, Plugin, Service};
-use crate::swarm::SwarmListing;
+use super::{Containers, Network, Plugin, Service, SwarmListing};
 
 /// Why a request to the engine failed.
 #[derive(Debug, Clone, PartialEq, Eq)]

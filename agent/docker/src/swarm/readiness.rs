@@ -51,9 +51,7 @@ struct Task<'a> {
 /// after each change of tasks, and then at growing intervals.
 #[derive(Debug)]
 struct ServiceState {
-    /// From when each local task is ready without being listed. `None` once the engine has listed
-    /// or signalled the task, because the task's absence then means that it stops.
-    local: SortedMap<EndpointId, Option<Instant>>,
+    local: BTreeSet<EndpointId>,
     /// The addresses of the healthy tasks on all hosts, as last listed.
     listed: BTreeSet<IpAddr>,
     changed_at: Instant,
@@ -69,10 +67,25 @@ struct ServiceState {
     reading_since: Option<Instant>,
 }
 
+/// What the agent knows about a local endpoint's task, apart from the engine's current listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum History {
+    /// The task was no backend when the agent started. It may have been withdrawn to stop.
+    Unknown,
+    /// The task is ready from this time on, even if the engine does not list it.
+    Unlisted(Instant),
+    /// The engine has listed or signalled the task, so its absence means that it stops.
+    Listed,
+}
+
+type Histories = SortedMap<EndpointId, History>;
+
 /// Tracks the services that have local tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness {
     services: SortedMap<Service, ServiceState>,
+    /// `None` before the first round.
+    histories: Option<Histories>,
     /// The times of the last poll and of the last fast poll. All services share them.
     polled_at: [Option<Instant>; 2],
 }
@@ -87,6 +100,20 @@ impl Readiness {
         plan: &mut Plan,
         now: Instant,
     ) {
+        let histories = self.histories.get_or_insert_with(|| {
+            let all = node.endpoints().all();
+            let idle = all.filter(|it| it.sandbox.as_ref().is_some_and(|it| it.serves.is_empty()));
+            idle.map(|endpoint| (endpoint.id, History::Unknown)).collect()
+        });
+        histories.retain(|id, history| {
+            let Some(endpoint) = node.endpoints().get(*id) else { return false };
+            let is_new = endpoint.engine.as_ref().is_some_and(|it| {
+                let places = engine.containers.report(&it.engine_endpoint).unwrap_or_default();
+                engine.containers.is_recently_ready(&it.engine_endpoint)
+                    || places.iter().any(|place| place.is_starting)
+            });
+            *history != History::Unknown || !is_new
+        });
         let tasks = local_tasks(node, engine);
         self.services.retain(|service, _| tasks.contains_key(service));
         let intervals = [POLL_INTERVAL, FAST_POLL_INTERVAL];
@@ -100,7 +127,7 @@ impl Readiness {
             if is_due[0] || (is_due[1] && state.polls_fast(now)) {
                 state.polled_at = now;
             }
-            let backends = state.backends(&service, &tasks, lookups, now);
+            let backends = state.backends(&service, &tasks, histories, lookups, now);
             let ids: BTreeSet<_> = backends.iter().map(|task| task.id).collect();
             // Withdraw stopping tasks first, without waiting for further queries.
             for task in tasks.iter().filter(|task| !ids.contains(&task.id)) {
@@ -123,7 +150,7 @@ impl Readiness {
 impl ServiceState {
     fn new(now: Instant) -> Self {
         Self {
-            local: SortedMap::new(),
+            local: BTreeSet::new(),
             listed: BTreeSet::new(),
             changed_at: now,
             polled_at: now,
@@ -144,11 +171,12 @@ impl ServiceState {
         &mut self,
         service: &Service,
         tasks: &'t [Task<'t>],
+        histories: &mut Histories,
         lookups: &mut Lookups,
         now: Instant,
     ) -> Vec<&'t Task<'t>> {
-        let mut known = std::mem::take(&mut self.local);
-        let mut is_changed = known.len() != tasks.len();
+        let local = tasks.iter().map(|task| task.id).collect();
+        let mut is_changed = std::mem::replace(&mut self.local, local) != self.local;
         // The engine logs an error for an unknown name, so do not ask if all tasks are stopping.
         let answer = tasks.iter().find(|task| !task.is_stopping).and_then(|task| {
             let name = format!("{TASKS}{}", service.name);
@@ -161,17 +189,22 @@ impl ServiceState {
         }
         let mut backends = Vec::new();
         for task in tasks {
-            is_changed |= !known.contains_key(&task.id);
-            let mut ready_at = known.remove(&task.id).unwrap_or(Some(now + UNLISTED_MAX));
+            let history = histories.entry(task.id).or_insert(History::Unlisted(now + UNLISTED_MAX));
             let is_backend = !task.serves.is_empty();
-            let is_ready = answer.as_ref().map_or(is_backend, |(asked_at, listed)| {
-                let is_listed = task.addresses.iter().any(|address| listed.contains(address));
-                ready_at.take_if(|_| is_listed);
+            let is_listed = answer
+                .as_ref()
+                .map(|(_, listed)| task.addresses.iter().any(|it| listed.contains(it)));
+            if is_listed == Some(true) || task.is_stopping {
+                *history = History::Listed;
+            }
+            let is_ready = match (*history, &answer) {
+                (_, None) => is_backend,
                 // The previous agent may have made the task a backend without a listing.
-                let is_overdue = ready_at.is_some_and(|at| is_backend || at <= *asked_at);
-                is_listed || (is_overdue && !task.place.is_unhealthy)
-            });
-            self.local.insert(task.id, ready_at.filter(|_| !task.is_stopping));
+                (History::Unlisted(at), Some((asked_at, _))) => {
+                    (is_backend || at <= *asked_at) && !task.place.is_unhealthy
+                }
+                (History::Unknown | History::Listed, Some(_)) => is_listed == Some(true),
+            };
             backends.extend((is_ready && !task.is_stopping).then_some(task));
         }
         if is_changed {

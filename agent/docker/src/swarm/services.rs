@@ -1,6 +1,7 @@
 //! Publishes the Swarm's services while this host's engine is a manager (ADR 52).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
@@ -12,16 +13,20 @@ use weft_node::swarm::swarm_network_id;
 use weft_policy::{Binding, Publisher};
 
 use super::vips;
-use crate::engine::{Part, Service, Snapshot, weft_labels};
-use crate::plan::{Plan, Step};
+use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
+use crate::plan::{Inputs, Plan, Step};
 
 /// The cluster's Swarm networks by the Swarm's id.
 type Networks<'a> = SortedMap<&'a str, NetworkId>;
+
+/// The engine's services and networks at the last comparison.
+type Compared = (Arc<SortedMap<String, Arc<Service>>>, Option<Arc<Vec<Network>>>);
 
 /// Keeps the records of the services equal to the engine's services.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceRecords {
     has_withdrawn_legacy: bool,
+    compared: Option<Compared>,
     /// The records after the last round.
     known: SwarmServices,
     /// When another manager changed the records, until they match this engine's services.
@@ -35,7 +40,7 @@ impl ServiceRecords {
     pub(crate) fn decide(
         &mut self,
         node: &mut Node,
-        engine: &Snapshot,
+        Inputs { engine, is_node_changed, .. }: &Inputs<'_>,
         stored: &mut SwarmServices,
         plan: &mut Plan,
         now: Instant,
@@ -44,6 +49,14 @@ impl ServiceRecords {
             vips::withdraw_legacy(node, now);
         }
         let Some(services) = engine.services.get() else { return };
+        let compared = Some((services.clone(), engine.networks.get().cloned()));
+        let addresses = |it: &Option<Compared>| {
+            it.as_ref().map(|(one, other)| (Arc::as_ptr(one), other.as_ref().map(Arc::as_ptr)))
+        };
+        if !is_node_changed && addresses(&compared) == addresses(&self.compared) {
+            return;
+        }
+        self.compared = compared;
         if self.known != *stored {
             (self.known, self.changed_at) = (stored.clone(), Some(now));
         }

@@ -61,6 +61,7 @@ pub(crate) struct Agent {
     has_started_follower: bool,
     joins_through_swarm: bool,
     has_found_manager: bool,
+    is_node_changed: bool,
     /// The `Node`'s last seen counters, catalog and networks.
     seen: Option<([u64; 3], Catalog, Vec<NetworkId>)>,
     /// The provisioning round that waits for the engine's networks, and its start.
@@ -132,6 +133,7 @@ impl World {
             has_started_follower: false,
             joins_through_swarm: self.planted != Some(Mutation::WaitsForCall),
             has_found_manager: false,
+            is_node_changed: true,
             seen: None,
             round: None,
         };
@@ -188,6 +190,7 @@ impl World {
         if agent.seen.as_ref().is_none_or(|(.., known)| *known != networks) {
             agent.wake(Task::Provision, now + Duration::from_millis(100));
         }
+        agent.is_node_changed = true;
         agent.seen = Some((counters, node.catalog().clone(), networks));
         if !agent.has_started_follower {
             agent.wake(Task::Follow, now);
@@ -265,6 +268,7 @@ impl World {
         }
         let inputs = Inputs {
             engine: &agent.snapshot,
+            is_node_changed: std::mem::take(&mut agent.is_node_changed),
             selected_names: &|_| BTreeSet::new(),
             serves_swarm: self.swarm.is_some(),
             has_refusal: false,

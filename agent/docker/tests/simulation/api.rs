@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_docker::engine::SwarmListing;
 use weft_agent_docker::engine::{
     Failure, FailureKind, Inspection, Listener, Part, Request, Response, Ticket,
 };
-use weft_agent_docker::swarm::SwarmListing;
 
 use crate::agent::Task;
 use crate::engine::{Event, Network, Phase, State};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
-use weft_agent_docker::engine::{FailureKind, Status};
+use weft_agent_docker::engine::{FailureKind, Part, Status};
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;
@@ -34,22 +34,29 @@ impl Doctor {
         // every host.
         let api = self.docker.as_ref().map(|plugin| &plugin.engine);
         if let Some(api) = api.filter(|api| api.socket().exists() || !networks.is_empty()) {
-            let ping = async { api.client().await?.ping().await };
-            checks.push(
-                match (timeout(ENGINE_TIMEOUT, ping).await, self.engine.snapshot().status) {
-                    (Ok(Ok(_)), Status::Unreadable(failure))
-                        if failure.kind == FailureKind::Response =>
-                    {
-                        engine::names(api.socket(), Err(failure.reason))
+            let read = async {
+                let ping = async { api.client().await?.ping().await };
+                ping.await.map_err(|error| error.to_string())?;
+                if matches!(self.engine.snapshot().status, Status::Unknown | Status::Running) {
+                    return Ok(());
+                }
+                // The engine responds, so the agent should now be able to follow it.
+                let fresh = api.refresh(&[Part::Plugins]).await;
+                match (fresh.status, fresh.plugins.require()) {
+                    (Status::Unreadable(failure), _) if failure.kind == FailureKind::Response => {
+                        Err(failure.reason)
                     }
-                    (Ok(Ok(_)), _) => engine::names(api.socket(), Ok(())),
-                    _ if api.is_stopped() => engine::stopped(),
-                    (Ok(Err(error)), _) => engine::names(api.socket(), Err(error.to_string())),
-                    (Err(_), _) => {
-                        engine::names(api.socket(), Err("the request timed out".to_owned()))
+                    (_, Err(failure)) if failure.kind != FailureKind::Response => {
+                        Err(failure.reason)
                     }
-                },
-            );
+                    _ => Ok(()),
+                }
+            };
+            let result = timeout(ENGINE_TIMEOUT, read).await;
+            checks.push(match result.unwrap_or_else(|_| Err("the request timed out".to_owned())) {
+                Err(_) if api.is_stopped() => engine::stopped(),
+                result => engine::names(api.socket(), result),
+            });
         }
         checks.extend(engine::networks(&networks));
         checks.extend(self.docker.iter().flat_map(|plugin| plugin.provisioner.checks()));

@@ -5,7 +5,7 @@ use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::swarm::swarm_network_id;
 
-use crate::engine::Network;
+use super::Network;
 
 /// A Swarm's networks.
 #[derive(Debug, Clone)]
