@@ -54,6 +54,7 @@ use crate::host::bridge_guard;
 use crate::host::startup::{self, Membership};
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
 use crate::runtime::capacities;
+use crate::runtime::cloned::cloned;
 use crate::runtime::journal::{Journal, JournalWriter};
 use crate::runtime::readiness::Readiness;
 use crate::runtime::supervisor::{Supervisor, TaskGroup};
@@ -404,20 +405,11 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
 
 fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
     let balancing = Balancing::new(controller.overlay.clone());
-    let dns = DnsSync {
-        core: controller.core.clone(),
-        settings: controller.settings.clone(),
-        dns: controller.dns.clone(),
-        engine: controller.engine.clone(),
-        catalog: catalog.clone(),
-        enforcer: controller.enforcer.clone(),
-        balancer: balancing.progress(),
-    };
-    let health = HealthChecker::new(
-        controller.core.clone(),
-        controller.engine.clone(),
-        controller.endpoints.clone(),
-    );
+    let dns = cloned!(controller => DnsSync {
+        core, settings, dns, engine, enforcer;
+        catalog: catalog.clone(), balancer: balancing.progress()
+    });
+    let health = cloned!(controller => HealthChecker { core, engine, endpoints });
     tasks.essential("load balancer", |_| balancing.run(catalog));
     tasks.supervise("DNS", &Arc::new(dns), |this, stop| async move { this.run(stop).await });
     tasks.supervise("health checks", &Arc::new(health), |this, stop| async move {

@@ -58,6 +58,7 @@ use crate::engine::{EngineApi, EngineState};
 use crate::host::HostRouting;
 use crate::networks::Networks;
 use crate::networks::addresses::Addresses;
+use crate::runtime::cloned::cloned;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::locked;
 use crate::runtime::supervisor::RequestTasks;
@@ -173,13 +174,6 @@ impl State {
     fn discover(&self, address: IpAddr) {
         self.discovered.send_if_modified(|known| known.insert(address));
     }
-}
-
-/// Builds a struct from clones of the variables that are named like its fields.
-macro_rules! cloned {
-    ($type:ident { $($field:ident),* $(; $($other:ident: $value:expr),*)? }) => {
-        $type { $($field: $field.clone(),)* $($($other: $value),*)? }
-    };
 }
 
 impl Plugin {

@@ -56,26 +56,15 @@ impl EndpointSpec {
 /// Creates and deletes this node's endpoints, and joins them to sandboxes.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
-    core: CoreHandle,
-    locks: ResourceLocks,
-    dns: Arc<DnsState>,
-    enforcer: Arc<Enforcer>,
-    third_party: Arc<ThirdParty>,
-    definitions: Arc<Definitions>,
+    pub(crate) core: CoreHandle,
+    pub(crate) locks: ResourceLocks,
+    pub(crate) dns: Arc<DnsState>,
+    pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) third_party: Arc<ThirdParty>,
+    pub(crate) definitions: Arc<Definitions>,
 }
 
 impl Endpoints {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        locks: ResourceLocks,
-        dns: Arc<DnsState>,
-        enforcer: Arc<Enforcer>,
-        third_party: Arc<ThirdParty>,
-        definitions: Arc<Definitions>,
-    ) -> Self {
-        Self { core, locks, dns, enforcer, third_party, definitions }
-    }
-
     pub(crate) async fn list(
         &self,
         network: Option<NetworkRef>,

@@ -46,28 +46,16 @@ const CONFLICT_RETRIES: usize = 1;
 /// Creates, inspects and deletes the cluster's networks.
 #[derive(Debug)]
 pub(crate) struct Networks {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    third_party: Arc<ThirdParty>,
-    definitions: Arc<Definitions>,
-    uplink: Arc<Uplink>,
-    routing: Arc<HostRouting>,
-    wireguard: Arc<WireGuard>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) third_party: Arc<ThirdParty>,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) routing: Arc<HostRouting>,
+    pub(crate) wireguard: Arc<WireGuard>,
 }
 
 impl Networks {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        third_party: Arc<ThirdParty>,
-        definitions: Arc<Definitions>,
-        uplink: Arc<Uplink>,
-        routing: Arc<HostRouting>,
-        wireguard: Arc<WireGuard>,
-    ) -> Self {
-        Self { core, settings, third_party, definitions, uplink, routing, wireguard }
-    }
-
     pub(crate) async fn list(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
         let listed = self.core.with_node(move |node, _| {
             let definitions = node.db().definitions();

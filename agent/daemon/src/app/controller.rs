@@ -40,6 +40,7 @@ use crate::networks::tables::Tables;
 use crate::peer_calls::PeerCalls;
 use crate::policies::enforcer::Enforcer;
 use crate::policies::{Policies, Surveys};
+use crate::runtime::cloned::cloned;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::ResourceLocks;
 use crate::runtime::supervisor::{RequestTasks, TaskFailures};
@@ -122,89 +123,73 @@ impl Controller {
             definitions.clone(),
             now,
         ));
-        let networks = Arc::new(Networks::new(
-            core.clone(),
-            settings.clone(),
-            third_party.clone(),
-            definitions.clone(),
-            uplink.clone(),
-            routing.clone(),
-            wireguard.clone(),
-        ));
-        let endpoints = Arc::new(Endpoints::new(
-            core.clone(),
-            locks.clone(),
-            dns.clone(),
-            enforcer.clone(),
-            third_party.clone(),
-            definitions.clone(),
-        ));
-        let attachments = Arc::new(Attachments::new(
-            core.clone(),
-            settings.clone(),
-            locks.clone(),
-            definitions.clone(),
-            wireguard.clone(),
-            networks.clone(),
-            endpoints.clone(),
-        ));
-        let engine_endpoints = Arc::new(EngineEndpoints::new(
-            core.clone(),
-            journal.clone(),
-            engine.clone(),
-            enforcer.clone(),
-        ));
-        let holds =
-            Arc::new(Holds::new(core.clone(), definitions.clone(), engine_endpoints.clone()));
-        let tables = Arc::new(Tables::new(
-            core.clone(),
-            registry.clone(),
-            tasks.clone(),
-            definitions.clone(),
-            subscriptions.clone(),
-        ));
+        let networks = Arc::new(cloned!(Networks {
+            core,
+            settings,
+            third_party,
+            definitions,
+            uplink,
+            routing,
+            wireguard
+        }));
+        let endpoints =
+            Arc::new(cloned!(Endpoints { core, locks, dns, enforcer, third_party, definitions }));
+        let attachments = Arc::new(cloned!(Attachments {
+            core,
+            settings,
+            locks,
+            definitions,
+            wireguard,
+            networks,
+            endpoints
+        }));
+        let engine_endpoints =
+            Arc::new(cloned!(EngineEndpoints { core, journal, engine, enforcer }));
+        let holds = Arc::new(cloned!(Holds { core, definitions, engine_endpoints }));
+        let tables =
+            Arc::new(cloned!(Tables { core, registry, tasks, definitions, subscriptions }));
         let services = Arc::new(Services::new(
             core.clone(),
             journal.clone(),
             definitions.clone(),
             addresses.clone(),
         ));
-        let restorer = Arc::new(Restorer {
-            core: core.clone(),
-            settings: settings.clone(),
-            overlay: overlay.clone(),
-            tasks: tasks.clone(),
-            third_party: third_party.clone(),
-            routing: routing.clone(),
-            wireguard: wireguard.clone(),
-            attachments: attachments.clone(),
-        });
-        let operations = Arc::new(Operations {
-            core: core.clone(),
-            overlay: overlay.clone(),
-            journal: journal.clone(),
-            access_changes: access_changes.clone(),
-            dns: dns.clone(),
-            engine: engine.clone(),
-            enforcer: enforcer.clone(),
-            third_party: third_party.clone(),
-            subscriptions: subscriptions.clone(),
-            uplink: uplink.clone(),
-        });
-        let events = Arc::new(EventRouter {
-            core: core.clone(),
-            registry: registry.clone(),
-            journal: journal.clone(),
-            tasks: tasks.clone(),
-            access_changes: access_changes.clone(),
-            dns: dns.clone(),
-            third_party: third_party.clone(),
-            definitions: definitions.clone(),
-            addresses: addresses.clone(),
-            subscriptions: subscriptions.clone(),
-            wireguard: wireguard.clone(),
-            restorer: restorer.clone(),
-        });
+        let restorer = Arc::new(cloned!(Restorer {
+            core,
+            settings,
+            overlay,
+            tasks,
+            third_party,
+            routing,
+            wireguard,
+            attachments
+        }));
+        let operations = Arc::new(cloned!(Operations {
+            core,
+            overlay,
+            journal,
+            access_changes,
+            dns,
+            engine,
+            enforcer,
+            third_party,
+            subscriptions,
+            uplink
+        }));
+        let events = Arc::new(cloned!(EventRouter {
+            core,
+            registry,
+            journal,
+            tasks,
+            access_changes,
+            dns,
+            third_party,
+            definitions,
+            addresses,
+            subscriptions,
+            wireguard,
+            restorer
+        }));
         Self {
             core,
             settings,
@@ -252,21 +237,11 @@ impl Controller {
     }
 
     pub(crate) fn new_plugin(&self, config: &config::Docker) -> Arc<Plugin> {
-        let handles = Handles {
-            core: self.core.clone(),
-            journal: self.journal.clone(),
-            tasks: self.tasks.clone(),
-            calls: self.calls.clone(),
-            access_changes: self.access_changes.clone(),
-            dns: self.dns.clone(),
-            definitions: self.definitions.clone(),
-            addresses: self.addresses.clone(),
-            routing: self.routing.clone(),
-            networks: self.networks.clone(),
-            engine_endpoints: self.engine_endpoints.clone(),
-            holds: self.holds.clone(),
-            engine_state: self.engine.clone(),
-        };
+        let handles = cloned!(self => Handles {
+            core, journal, tasks, calls, access_changes, dns, definitions, addresses, routing,
+            networks, engine_endpoints, holds;
+            engine_state: self.engine.clone()
+        });
         Plugin::with_handles(handles, config)
     }
 
@@ -279,166 +254,71 @@ impl Controller {
     }
 
     fn handlers_with(&self, peers: Arc<PeerCalls>, docker: Option<Arc<Plugin>>) -> Handlers {
-        let surveys = Arc::new(Surveys {
-            core: self.core.clone(),
-            overlay: self.overlay.clone(),
-            enforcer: self.enforcer.clone(),
-            peers: peers.clone(),
-        });
-        let listings = Arc::new(Listings {
-            core: self.core.clone(),
-            definitions: self.definitions.clone(),
-            enforcer: self.enforcer.clone(),
-            peers: peers.clone(),
-            surveys: surveys.clone(),
-        });
-        let events = Arc::new(Events {
-            core: self.core.clone(),
-            journal: self.journal.clone(),
-            tasks: self.tasks.clone(),
-            peers: peers.clone(),
-            subscribers: Default::default(),
-        });
-        let traffic = Arc::new(TrafficMeter {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            overlay: self.overlay.clone(),
-            wireguard: self.wireguard.clone(),
-            tasks: self.tasks.clone(),
-            peers: peers.clone(),
-            waiters: Default::default(),
-        });
-        let prober = Arc::new(Prober {
-            core: self.core.clone(),
-            uplink: self.uplink.clone(),
-            cluster: self.cluster.clone(),
-            networks: self.networks.clone(),
+        let surveys = Arc::new(cloned!(self => Surveys {
+            core, overlay, enforcer;
+            peers: peers.clone()
+        }));
+        let listings = Arc::new(cloned!(self => Listings {
+            core, definitions, enforcer;
+            peers: peers.clone(), surveys: surveys.clone()
+        }));
+        let events = Arc::new(cloned!(self => Events {
+            core, journal, tasks;
+            peers: peers.clone(), subscribers: Default::default()
+        }));
+        let traffic = Arc::new(cloned!(self => TrafficMeter {
+            core, settings, overlay, wireguard, tasks;
+            peers: peers.clone(), waiters: Default::default()
+        }));
+        let prober = Arc::new(cloned!(self => Prober {
+            core, uplink, cluster, networks;
             peers: peers.clone(),
             tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port),
-            started_at: UNIX_EPOCH.elapsed().unwrap_or_default(),
-        });
-        let monitor = Arc::new(Monitor {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            overlay: self.overlay.clone(),
-            wireguard: self.wireguard.clone(),
-            prober: prober.clone(),
-            results: Default::default(),
-        });
+            started_at: UNIX_EPOCH.elapsed().unwrap_or_default()
+        }));
+        let monitor = Arc::new(cloned!(self => Monitor {
+            core, settings, overlay, wireguard;
+            prober: prober.clone(), results: Default::default()
+        }));
         let engine = docker.as_ref().map(|plugin| plugin.engine.clone());
-        let doctor = Arc::new(Doctor {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            overlay: self.overlay.clone(),
-            dns: self.dns.clone(),
-            engine: self.engine.clone(),
-            definitions: self.definitions.clone(),
-            uplink: self.uplink.clone(),
-            wireguard: self.wireguard.clone(),
-            cluster: self.cluster.clone(),
-            networks: self.networks.clone(),
-            services: self.services.clone(),
-            docker: docker.clone(),
-            peers: peers.clone(),
-            prober: prober.clone(),
-            monitor: monitor.clone(),
-            surveys: surveys.clone(),
-            failures: self.failures.clone(),
-            host_paths: Arc::new(HostPaths::new(engine.clone())),
-            stalls: Default::default(),
+        let doctor = Arc::new(cloned!(self => Doctor {
+            core, settings, overlay, dns, engine, definitions, uplink, wireguard, cluster, networks,
+            services, failures;
+            docker: docker.clone(), peers: peers.clone(), prober: prober.clone(),
+            monitor: monitor.clone(), surveys: surveys.clone(),
+            host_paths: Arc::new(HostPaths::new(engine.clone())), stalls: Default::default()
+        }));
+        let tracer = Arc::new(cloned!(self => Tracer {
+            core, settings, overlay, dns, enforcer, uplink, wireguard, cluster, endpoints;
+            peers: peers.clone(), prober: prober.clone(), listings: listings.clone(),
+            surveys: surveys.clone(), host_paths: doctor.host_paths.clone(),
+            watches: Default::default(), engine
+        }));
+        let metrics = Arc::new(cloned!(self => Metrics {
+            core, overlay, failures, calls, cluster, wireguard;
+            prober: prober.clone(), traffic: traffic.clone(), monitor
+        }));
+        let sync = Arc::new(cloned!(self => AccessSync {
+            core, settings, overlay, engine, access_changes;
+            state: Default::default()
+        }));
+        let access = Arc::new(cloned!(self => HostAccess {
+            core, settings, journal, engine, definitions, services;
+            peers: peers.clone(), sync, publishing: Default::default()
+        }));
+        let policies = Arc::new(cloned!(self => Policies {
+            core, settings, access_changes, enforcer, definitions;
+            surveys, editing: Default::default()
+        }));
+        let engines = cloned!(self => EngineWaiter {
+            core, settings;
+            docker: docker.clone(), peers: peers.clone()
         });
-        let tracer = Arc::new(Tracer {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            overlay: self.overlay.clone(),
-            dns: self.dns.clone(),
-            enforcer: self.enforcer.clone(),
-            uplink: self.uplink.clone(),
-            wireguard: self.wireguard.clone(),
-            cluster: self.cluster.clone(),
-            endpoints: self.endpoints.clone(),
-            peers: peers.clone(),
-            prober: prober.clone(),
-            listings: listings.clone(),
-            surveys: surveys.clone(),
-            host_paths: doctor.host_paths.clone(),
-            watches: Default::default(),
-            engine,
-        });
-        let metrics = Arc::new(Metrics {
-            core: self.core.clone(),
-            overlay: self.overlay.clone(),
-            failures: self.failures.clone(),
-            calls: self.calls.clone(),
-            cluster: self.cluster.clone(),
-            wireguard: self.wireguard.clone(),
-            prober: prober.clone(),
-            traffic: traffic.clone(),
-            monitor,
-        });
-        let sync = Arc::new(AccessSync {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            overlay: self.overlay.clone(),
-            engine: self.engine.clone(),
-            access_changes: self.access_changes.clone(),
-            state: Default::default(),
-        });
-        let access = Arc::new(HostAccess {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            journal: self.journal.clone(),
-            engine: self.engine.clone(),
-            definitions: self.definitions.clone(),
-            services: self.services.clone(),
-            peers: peers.clone(),
-            sync,
-            publishing: Default::default(),
-        });
-        let policies = Arc::new(Policies {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            access_changes: self.access_changes.clone(),
-            enforcer: self.enforcer.clone(),
-            definitions: self.definitions.clone(),
-            surveys,
-            editing: Default::default(),
-        });
-        let engines = EngineWaiter {
-            core: self.core.clone(),
-            settings: self.settings.clone(),
-            docker: docker.clone(),
-            peers: peers.clone(),
-        };
-        Handlers {
-            core: self.core.clone(),
-            tasks: self.tasks.clone(),
-            failures: self.failures.clone(),
-            calls: self.calls.clone(),
-            definitions: self.definitions.clone(),
-            routing: self.routing.clone(),
-            wireguard: self.wireguard.clone(),
-            cluster: self.cluster.clone(),
-            networks: self.networks.clone(),
-            endpoints: self.endpoints.clone(),
-            attachments: self.attachments.clone(),
-            holds: self.holds.clone(),
-            tables: self.tables.clone(),
-            services: self.services.clone(),
-            overlay: self.overlay.clone(),
-            enforcer: self.enforcer.clone(),
-            peers,
-            access,
-            policies,
-            listings,
-            events,
-            traffic,
-            prober,
-            doctor,
-            tracer,
-            metrics,
-            engines,
-            docker,
-        }
+        cloned!(self => Handlers {
+            core, tasks, failures, calls, definitions, routing, wireguard, cluster, networks,
+            endpoints, attachments, holds, tables, services, overlay, enforcer;
+            peers, access, policies, listings, events, traffic, prober, doctor, tracer, metrics,
+            engines, docker
+        })
     }
 }

@@ -47,28 +47,16 @@ const CONTAINER_BYTES_MAX: usize = 256;
 /// Serves the calls of CNI runtimes.
 #[derive(Debug)]
 pub(crate) struct Attachments {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    locks: ResourceLocks,
-    definitions: Arc<Definitions>,
-    wireguard: Arc<WireGuard>,
-    networks: Arc<Networks>,
-    endpoints: Arc<Endpoints>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) locks: ResourceLocks,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) endpoints: Arc<Endpoints>,
 }
 
 impl Attachments {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        locks: ResourceLocks,
-        definitions: Arc<Definitions>,
-        wireguard: Arc<WireGuard>,
-        networks: Arc<Networks>,
-        endpoints: Arc<Endpoints>,
-    ) -> Self {
-        Self { core, settings, locks, definitions, wireguard, networks, endpoints }
-    }
-
     /// Locks all attachments with this key, in any network.
     pub(super) async fn lock(&self, key: &AttachmentKey) -> LockGuard<LockKey> {
         self.locks.lock(LockKey::Attachment(key.clone())).await

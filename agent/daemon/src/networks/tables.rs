@@ -31,24 +31,14 @@ const LINES_QUEUED_MAX: usize = 256;
 /// Reads, writes and watches the networks' replicated tables.
 #[derive(Debug)]
 pub(crate) struct Tables {
-    core: CoreHandle,
-    registry: Arc<Registry>,
-    tasks: RequestTasks,
-    definitions: Arc<Definitions>,
-    subscriptions: Arc<Subscriptions>,
+    pub(crate) core: CoreHandle,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) tasks: RequestTasks,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
 }
 
 impl Tables {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        registry: Arc<Registry>,
-        tasks: RequestTasks,
-        definitions: Arc<Definitions>,
-        subscriptions: Arc<Subscriptions>,
-    ) -> Self {
-        Self { core, registry, tasks, definitions, subscriptions }
-    }
-
     pub(crate) async fn list(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
         let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;

@@ -57,22 +57,13 @@ pub(crate) struct EngineInterface {
 /// The endpoints of this host's Docker Engine.
 #[derive(Debug)]
 pub(crate) struct EngineEndpoints {
-    core: CoreHandle,
-    journal: Journal,
-    engine: EngineState,
-    enforcer: Arc<Enforcer>,
+    pub(crate) core: CoreHandle,
+    pub(crate) journal: Journal,
+    pub(crate) engine: EngineState,
+    pub(crate) enforcer: Arc<Enforcer>,
 }
 
 impl EngineEndpoints {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        journal: Journal,
-        engine: EngineState,
-        enforcer: Arc<Enforcer>,
-    ) -> Self {
-        Self { core, journal, engine, enforcer }
-    }
-
     /// Returns a network's policies, if it has any.
     pub(crate) fn policies(&self, network: NetworkId) -> Option<Arc<Enforced>> {
         self.enforcer.networks().remove(&network)

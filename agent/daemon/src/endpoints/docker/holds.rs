@@ -18,20 +18,12 @@ use crate::networks::requests;
 /// The networks that this host's Docker Engine uses.
 #[derive(Debug)]
 pub(crate) struct Holds {
-    core: CoreHandle,
-    definitions: Arc<Definitions>,
-    engine_endpoints: Arc<EngineEndpoints>,
+    pub(crate) core: CoreHandle,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) engine_endpoints: Arc<EngineEndpoints>,
 }
 
 impl Holds {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        definitions: Arc<Definitions>,
-        engine_endpoints: Arc<EngineEndpoints>,
-    ) -> Self {
-        Self { core, definitions, engine_endpoints }
-    }
-
     /// Returns the hold for an engine's network: the record that keeps this node attached to the
     /// corresponding Weft network.
     pub(crate) async fn find(&self, engine_network: &str) -> Answer<Option<Hold>> {

@@ -85,20 +85,12 @@ struct Candidate {
 /// Checks this host's service backends, and publishes the healthy ones.
 #[derive(Debug)]
 pub(crate) struct HealthChecker {
-    core: CoreHandle,
-    engine: EngineState,
-    endpoints: Arc<Endpoints>,
+    pub(crate) core: CoreHandle,
+    pub(crate) engine: EngineState,
+    pub(crate) endpoints: Arc<Endpoints>,
 }
 
 impl HealthChecker {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        engine: EngineState,
-        endpoints: Arc<Endpoints>,
-    ) -> Self {
-        Self { core, engine, endpoints }
-    }
-
     /// Checks the backends and publishes the healthy ones, until `stop`.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut known = LastRound::default();
