@@ -271,7 +271,7 @@ impl App {
         tasks.journal.essential("journal", |stop| self.journal_writer.run(stop));
         let background = &mut tasks.background;
         background.essential("events", |stop| events.clone().run(self.events, self.vanished, stop));
-        background.essential("operations", |stop| operations.clone().run(self.operations, stop));
+        background.essential("operations", |_| operations.clone().run(self.operations));
         background.essential("gossip listener", |_| {
             streams::listen_with(self.listener, self.secrets, self.incoming, Some(cluster.clone()))
         });
@@ -345,11 +345,7 @@ fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
         doctor,
         |this, stop| async move { this.stalls.run(stop).await },
     );
-    tasks.supervise(
-        "tunnel probes",
-        prober,
-        |this, stop| async move { this.answer_probes(stop).await },
-    );
+    tasks.supervise("tunnel probes", prober, |this, stop| this.answer_probes(stop));
     let monitor = &doctor.monitor;
     tasks.supervise("VXLAN monitor", monitor, |this, _| this.monitor_vxlan());
     tasks.supervise("WireGuard monitor", monitor, |this, _| this.monitor_wireguard());
@@ -376,12 +372,8 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     let Controller { core, overlay, definitions, access_changes: changes, .. } = controller;
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
-    tasks.supervise(
-        "plugins",
-        third_party,
-        |this, stop| async move { this.release_unused(stop).await },
-    );
-    tasks.supervise("routes", routing, |this, stop| async move { this.maintain(stop).await });
+    tasks.supervise("plugins", third_party, |this, _| this.release_unused());
+    tasks.supervise("routes", routing, |this, _| this.maintain());
     let parts = (core.clone(), definitions.clone(), overlay.clone(), changes.clone());
     tasks.supervise(
         "bridge guard",
@@ -391,8 +383,8 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
         },
     );
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
-    tasks.supervise("uplink", uplink, |this, stop| async move { this.monitor(stop).await });
-    tasks.supervise("WireGuard", wireguard, |this, stop| async move { this.maintain(stop).await });
+    tasks.supervise("uplink", uplink, |this, _| this.monitor());
+    tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
     let parts = (enforcer.clone(), changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await
@@ -411,10 +403,8 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
     });
     let health = cloned!(controller => HealthChecker { core, engine, endpoints });
     tasks.essential("load balancer", |_| balancing.run(catalog));
-    tasks.supervise("DNS", &Arc::new(dns), |this, stop| async move { this.run(stop).await });
-    tasks.supervise("health checks", &Arc::new(health), |this, stop| async move {
-        this.run(stop).await
-    });
+    tasks.supervise("DNS", &Arc::new(dns), |this, _| this.run());
+    tasks.supervise("health checks", &Arc::new(health), |this, _| this.run());
 }
 
 /// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.

@@ -34,7 +34,7 @@ impl HandlerSource for Api {
 impl Controller {
     /// Returns unused resources to third-party plugins, until `stop`.
     pub async fn settle_with_plugins(&self, stop: CancellationToken) {
-        self.third_party.release_unused(stop).await;
+        stop.run_until_cancelled(self.third_party.clone().release_unused()).await;
     }
 
     /// Processes existing and newly spooled CNI DELs, until `stop`.

@@ -8,7 +8,6 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
@@ -58,17 +57,12 @@ pub(crate) struct Operations {
 }
 
 impl Operations {
-    /// Runs driver operations concurrently until `stop`. When the node's cluster membership ends,
+    /// Runs driver operations concurrently. When the node's cluster membership ends,
     /// the drivers' state is cleared before any operation of a new membership starts.
-    pub(crate) async fn run(
-        self: Arc<Self>,
-        mut tasks: mpsc::UnboundedReceiver<Task>,
-        stop: CancellationToken,
-    ) {
+    pub(crate) async fn run(self: Arc<Self>, mut tasks: mpsc::UnboundedReceiver<Task>) {
         let mut running = JoinSet::new();
         loop {
             let task = tokio::select! {
-                () = stop.cancelled() => return,
                 Some(_) = running.join_next() => continue,
                 task = tasks.recv() => task,
             };

@@ -58,7 +58,7 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Responds to peers' probes until `stop`.
-    pub(crate) async fn answer_probes(&self, stop: CancellationToken) {
+    pub(crate) async fn answer_probes(self: Arc<Self>, stop: CancellationToken) {
         self.tunnels.run(|| self.member_addresses(), stop).await;
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
-use tokio_util::sync::CancellationToken;
 use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_dns::name_servers;
@@ -115,9 +114,9 @@ impl HostRouting {
         Ok(Exceptions { exempt, encrypted })
     }
 
-    /// Watches the host's routes until `stop`, publishes them to the cluster, and maintains the
+    /// Watches the host's routes, publishes them to the cluster, and maintains the
     /// routing exceptions.
-    pub(crate) async fn maintain(&self, stop: CancellationToken) {
+    pub(crate) async fn maintain(self: Arc<Self>) {
         let mut changes = None;
         // The first pass also removes the routing exceptions that were installed before the agent
         // restarted.
@@ -145,16 +144,12 @@ impl HostRouting {
             }
             if changed || self.is_outdated.load(Ordering::Relaxed) {
                 bypass_blocking_routes().await;
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    () = tokio::time::sleep(DEBOUNCE) => {}
-                }
+                tokio::time::sleep(DEBOUNCE).await;
                 if self.core.is_member().await {
                     self.publish().await;
                 }
             }
             changed = tokio::select! {
-                () = stop.cancelled() => return,
                 Some(()) = OptionFuture::from(changes.as_mut().map(Changes::next)) => true,
                 () = defined => false,
                 () = tokio::time::sleep(POLL_INTERVAL) => false,

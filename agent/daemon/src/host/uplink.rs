@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
 use weft_api::Definition;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -46,8 +45,8 @@ impl Uplink {
         uplink::find(&mut connection, self.settings.local_address).await.ok()?
     }
 
-    /// Polls the host's settings until `stop`.
-    pub(crate) async fn monitor(&self, stop: CancellationToken) {
+    /// Polls the host's settings.
+    pub(crate) async fn monitor(self: Arc<Self>) {
         let mut refused = false;
         loop {
             match tokio::task::spawn_blocking(raise).await {
@@ -62,10 +61,7 @@ impl Uplink {
                 }
                 Ok(Err(_)) | Err(_) => {}
             }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
+            tokio::time::sleep(POLL_INTERVAL).await;
             self.refresh().await;
         }
     }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption as rules;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
@@ -93,13 +92,12 @@ impl WireGuard {
         }
     }
 
-    /// Keeps the data path's WireGuard peers and their sessions current, until `stop`.
-    pub(crate) async fn maintain(&self, stop: CancellationToken) {
+    /// Keeps the data path's WireGuard peers and their sessions current.
+    pub(crate) async fn maintain(self: Arc<Self>) {
         let mut probes = tokio::time::interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                () = stop.cancelled() => return,
                 _ = probes.tick() => self.probe_encrypted_peers().await,
                 () = self.peers_changed.notified() => {
                     if let Err(error) = self.update_peers().await {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config;
 use weft_agent_client::views::{Severity, Topic};
@@ -66,32 +65,29 @@ pub(crate) struct DnsSync {
 }
 
 impl DnsSync {
-    /// Keeps a resolver process running until `stop`. The process outlives the agent.
-    pub(crate) async fn run(&self, stop: CancellationToken) {
-        let keep = async {
-            let socket = self.settings.run_dir.join(SOCKET);
-            let (mut backoff, mut last_event) = (RESTART_BACKOFF, String::new());
-            loop {
-                self.needs_resolver(&socket).await;
-                let started = Instant::now();
-                let error = self.run_resolver(&socket).await;
-                if started.elapsed() > RESTART_DELAY_MAX {
-                    backoff.reset();
-                }
-                let again_ms = backoff.delay().as_millis();
-                tracing::warn!(%error, again_ms, "restarting the resolver");
-                // A resolver that keeps failing in the same way causes one event.
-                let event = format!("is being restarted: {error}");
-                if backoff == RESTART_BACKOFF || event != last_event {
-                    let class = (Severity::Warning, Topic::Agent);
-                    self.settings.journal.record(class, None, "the DNS resolver", &event);
-                    last_event = event;
-                }
-                self.dns.resolver_failed(&error);
-                backoff.wait().await;
+    /// Keeps a resolver process running. The process outlives the agent.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let socket = self.settings.run_dir.join(SOCKET);
+        let (mut backoff, mut last_event) = (RESTART_BACKOFF, String::new());
+        loop {
+            self.needs_resolver(&socket).await;
+            let started = Instant::now();
+            let error = self.run_resolver(&socket).await;
+            if started.elapsed() > RESTART_DELAY_MAX {
+                backoff.reset();
             }
-        };
-        stop.run_until_cancelled(keep).await;
+            let again_ms = backoff.delay().as_millis();
+            tracing::warn!(%error, again_ms, "restarting the resolver");
+            // A resolver that keeps failing in the same way causes one event.
+            let event = format!("is being restarted: {error}");
+            if backoff == RESTART_BACKOFF || event != last_event {
+                let class = (Severity::Warning, Topic::Agent);
+                self.settings.journal.record(class, None, "the DNS resolver", &event);
+                last_event = event;
+            }
+            self.dns.resolver_failed(&error);
+            backoff.wait().await;
+        }
     }
 
     /// Starts a resolver and sends it updates until it exits. Returns the exit reason.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio_util::sync::CancellationToken;
 use weft_agent_dns::open_namespace;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
@@ -91,8 +90,8 @@ pub(crate) struct HealthChecker {
 }
 
 impl HealthChecker {
-    /// Checks the backends and publishes the healthy ones, until `stop`.
-    pub(crate) async fn run(&self, stop: CancellationToken) {
+    /// Checks the backends and publishes the healthy ones.
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut known = LastRound::default();
         loop {
             let containers = self.engine.containers();
@@ -100,7 +99,6 @@ impl HealthChecker {
                 tracing::trace!(%error, "health checks skipped");
             }
             tokio::select! {
-                () = stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.engine.stop_signal(&containers) => {}
             }
