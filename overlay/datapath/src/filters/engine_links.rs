@@ -69,6 +69,11 @@ impl super::FiltersView<'_> {
     pub fn follows_engine_links(&self) -> bool {
         self.0.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
     }
+
+    /// Whether the last update of the filters on Docker's veths failed.
+    pub fn engine_links_failed(&self) -> bool {
+        self.0.engine_links.error.is_some()
+    }
 }
 
 impl Filters {

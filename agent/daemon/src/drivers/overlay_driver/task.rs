@@ -265,6 +265,9 @@ impl OverlayTask {
                 }
                 () = tokio::time::sleep_until(maintain_at.into()), if restored => {
                     self.executor.maintain(&self.planner, Instant::now()).await;
+                    if self.executor.filters().engine_links_failed() {
+                        self.filter_engine_links(Trigger::Request).await;
+                    }
                     maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
                     if subscribed.is_err() {
                         subscribed = self.executor.subscribe();
