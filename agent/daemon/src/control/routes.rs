@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
+use axum::routing::any;
 use axum::{Extension, Router};
 use serde::Deserialize;
 use weft_api::control::{
@@ -16,10 +17,19 @@ use weft_api::control::{
 use self::methods::routes;
 use super::extract::{Body, BodyBytes, NoParams, PathParams as Path, QueryParams as Query};
 use super::starting::{Started, gate};
-use super::{Context, ControlApi, Detail, HeldByEngine, NetworkRef, Refusal};
+use super::{Context, ControlApi, Detail, ErrorKind, HeldByEngine, NetworkRef, Refusal};
 
 /// Body size limit of a CNI GC request. It equals the CNI plugin's limit for its own input.
 const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
+
+/// The paths of [`ControlApi::routes`], which other implementations of the API lack.
+const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invitations/{id} \
+    /cluster/containers /cluster/services /cluster/inventory /cluster/doctor /cluster/failed \
+    /cluster/docker-networks /cluster/trace /cluster/events /cluster/events/follow /status/ebpf \
+    /exposures /services/configured /policies /flows /networks/{network}/exposure \
+    /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
+    /networks/{network}/policy-check /networks/{network}/policy-audit \
+    /networks/{network}/policy-learn";
 
 /// The query parameters of `/attachments` and `/attachments/status`.
 #[derive(Debug, Deserialize)]
@@ -75,7 +85,7 @@ pub(crate) fn open(api: Arc<dyn ControlApi>, context: Context, started: Started)
         .merge(cluster(&api))
         .merge(networks(&api))
         .merge(attachments(&api))
-        .fallback(unknown_path)
+        .fallback_service(unimplemented().fallback(unknown_path))
         .method_not_allowed_fallback(unknown_method)
         .layer(from_fn_with_state(started, gate))
         .with_state(context)
@@ -193,6 +203,14 @@ pub(crate) fn closed() -> Router {
                 .with_hint("run as root, or as a member of the socket's group"),
         )
     })
+}
+
+fn unimplemented() -> Router {
+    let refuse = any(async |request: Request| {
+        let text = format!("this agent does not implement `{}`", request.uri().path());
+        Refusal::from(ControlError::new(ErrorKind::NotImplemented, text))
+    });
+    INTERNAL_PATHS.split(' ').fold(Router::new(), |all, path| all.route(path, refuse.clone()))
 }
 
 async fn unknown_path(request: Request) -> Refusal {
