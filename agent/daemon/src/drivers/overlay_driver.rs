@@ -8,9 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
@@ -93,6 +94,8 @@ pub struct OverlayDriver {
     requests: mpsc::Sender<Request>,
     /// The driver's name, as returned through libnetwork's `Driver` interface.
     network_type: &'static str,
+    /// Signals that a change of a peer table is queued. Later requests see its effect.
+    pub(crate) peer_changes: Arc<Notify>,
 }
 
 impl OverlayDriver {
@@ -105,7 +108,7 @@ impl OverlayDriver {
     ) -> (Self, OverlayTask) {
         let (requests, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
         (
-            Self { requests, network_type: NETWORK_TYPE },
+            Self { requests, network_type: NETWORK_TYPE, peer_changes: Arc::default() },
             OverlayTask::new(planner, executor, receiver, reconcile_every, vanished),
         )
     }

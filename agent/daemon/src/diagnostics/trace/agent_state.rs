@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::doctor::membership::lost_address;
@@ -32,9 +32,8 @@ use crate::core::containers::containers;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the WireGuard handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Time allowed for an endpoint's table entry to reach the kernel. A trace cannot wait for the
-/// entry itself, whose absence may be the fault.
-pub(super) const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
+/// How long a trace waits for an endpoint's table entry, whose absence may be the fault.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// This node's information about the source and the destination of a trace.
 struct Plan {
@@ -122,13 +121,31 @@ impl RemoteEndpoint {
 }
 
 impl Tracer {
+    /// Repeats an inspection after each change of a peer table, while its result lacks an entry.
+    pub(super) async fn await_entries<T, F: Future<Output = Answer<T>>>(
+        &self,
+        inspect: impl Fn() -> F,
+        is_pending: impl Fn(&T) -> bool,
+    ) -> Answer<T> {
+        let mut deadline = None;
+        loop {
+            let changed = self.overlay.peer_changes.notified();
+            let is_last = deadline.is_some_and(|at| Instant::now() >= at);
+            let found = inspect().await?;
+            if is_last || !is_pending(&found) {
+                return Ok(found);
+            }
+            let deadline = *deadline.get_or_insert(Instant::now() + PROPAGATION_TIMEOUT);
+            drop(timeout_at(deadline, changed).await);
+        }
+    }
+
     /// Inspects the path from a local endpoint, and sends probes along it.
     pub(crate) async fn side(&self, question: PathRequest) -> Answer<Side> {
-        let (mut plan, mut kernel) = self.plan(question.clone()).await?;
-        if matches!(&kernel, Ok(kernel) if is_update_pending(kernel, &plan)) {
-            tokio::time::sleep(PROPAGATION_DELAY).await;
-            (plan, kernel) = self.plan(question.clone()).await?;
-        }
+        let is_pending = |(plan, kernel): &(Plan, Result<Kernel, DriverError>)| {
+            kernel.as_ref().is_ok_and(|kernel| is_update_pending(kernel, plan))
+        };
+        let (plan, kernel) = self.await_entries(|| self.plan(question.clone()), is_pending).await?;
         if let Err(error) = &kernel {
             tracing::debug!(%error, "cannot read the kernel state for a trace");
         }

@@ -20,7 +20,7 @@ use weft_planner::names;
 
 use super::Tracer;
 use super::access::fault;
-use super::agent_state::{PROPAGATION_DELAY, RemoteEndpoint};
+use super::agent_state::RemoteEndpoint;
 use super::container::{self, InterfaceId};
 use super::walk::device;
 use crate::control::Answer;
@@ -70,14 +70,10 @@ impl Tracer {
 
     /// Inspects this host's part: that of the sender, of the container, or both.
     pub(crate) async fn host_path_part(&self, request: HostPathRequest) -> Answer<HostPath> {
-        let path = self.inspect_host_path(request).await?;
         let may_be_pending =
             |hop: &TraceHop| hop.state == HopState::Fault && ENTRIES.contains(&&*hop.hop);
-        if !path.hops.iter().any(may_be_pending) {
-            return Ok(path);
-        }
-        tokio::time::sleep(PROPAGATION_DELAY).await;
-        self.inspect_host_path(request).await
+        let is_pending = |path: &HostPath| path.hops.iter().any(may_be_pending);
+        self.await_entries(|| self.inspect_host_path(request), is_pending).await
     }
 
     async fn inspect_host_path(&self, request: HostPathRequest) -> Answer<HostPath> {

@@ -162,6 +162,7 @@ impl Driver for OverlayDriver {
         }
         let (key, value) = (key.to_owned(), value.to_vec());
         self.submit(move |task| task.on_peer_event(event, nid, &key, &value)).await;
+        self.peer_changes.notify_waiters();
     }
 
     fn decode_table_entry(
