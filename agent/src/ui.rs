@@ -73,28 +73,43 @@ struct UiState {
 
 type Shared = State<Arc<UiState>>;
 
+/// Builds a router from rows of the form `method "path" (extractors) => call of the agent;`.
+macro_rules! proxied {
+    ($client:ident; $($method:ident $path:literal ($($input:tt)*) => $call:expr;)*) => {
+        Router::new()$(.route($path, $method(async |State(page): Shared, $($input)*| {
+            let $client = &page.client;
+            json_reply($call.await)
+        })))*
+    };
+}
+
 /// Returns the web UI's routes, for the loopback interface. API requests need the token.
 pub fn routes(client: Client, token: &Secret) -> Router {
     let page = Arc::new(UiState { client, token: digest(token.reveal()) });
-    let api = Router::new()
-        .route("/status", get(async |State(page): Shared| json_reply(page.client.status().await)))
-        .route("/members", get(async |State(page): Shared| json_reply(page.client.members().await)))
-        .route("/networks", get(networks))
-        .route("/containers", get(containers))
-        .route("/traffic", get(async |State(page): Shared| json_reply(page.client.traffic().await)))
-        .route("/doctor", get(async |State(page): Shared| json_reply(page.client.doctor().await)))
-        .route("/trace", post(trace))
+    let api = proxied! { client;
+        get "/status" () => client.status();
+        get "/members" () => client.members();
+        get "/networks" () => client.networks(&ListFilter::default());
+        get "/containers" () => client.containers(&ContainerQuery::default());
+        get "/traffic" () => client.traffic();
+        get "/doctor" () => client.doctor();
+        post "/trace" (Json(request): Json<TraceRequest>) => client.trace(&request);
+        get "/flows" () => Policies(client).flows(&Default::default());
+        get "/exposures" () => Access(client).exposures();
+        get "/policies" () => Policies(client).list();
+        get "/networks/{network}/policies/{name}" (Path((network, name)): Path<(String, String)>)
+            => Policies(client).inspect(&network, &name);
+        post "/networks/{network}/policy-check"
+            (Path(network): Path<String>, Json(request): Json<CheckRequest>)
+            => Policies(client).check(&network, &request);
+        get "/cluster/inventory" () => Views(client).inventory();
+        get "/cluster/containers" () => Views(client).containers(&Default::default());
+        get "/cluster/services" () => Views(client).services(&Default::default());
+        get "/cluster/doctor" () => Views(client).doctor(&Default::default());
+        post "/cluster/trace" (Json(request): Json<TraceRequest>) => Views(client).trace(&request);
+    };
+    let api = api
         .route("/events/follow", get(events))
-        .route("/flows", get(flows))
-        .route("/exposures", get(exposures))
-        .route("/policies", get(policies))
-        .route("/networks/{network}/policies/{name}", get(policy))
-        .route("/networks/{network}/policy-check", post(policy_check))
-        .route("/cluster/inventory", get(cluster_inventory))
-        .route("/cluster/containers", get(cluster_containers))
-        .route("/cluster/services", get(cluster_services))
-        .route("/cluster/doctor", get(cluster_doctor))
-        .route("/cluster/trace", post(cluster_trace))
         .layer(from_fn_with_state(page.clone(), with_token));
     let with_file = |router: Router<_>, (path, kind, text)| {
         router.route(path, get(async move || file(kind, text)))
@@ -158,62 +173,6 @@ fn refused(error: ClientError) -> Refusal {
         }
     };
     ControlError { hint, ..error }.into()
-}
-
-async fn networks(State(page): Shared) -> Reply {
-    json_reply(page.client.networks(&ListFilter::default()).await)
-}
-
-async fn containers(State(page): Shared) -> Reply {
-    json_reply(page.client.containers(&ContainerQuery::default()).await)
-}
-
-async fn trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply {
-    json_reply(page.client.trace(&request).await)
-}
-
-async fn flows(State(page): Shared) -> Reply {
-    json_reply(Policies(&page.client).flows(&Default::default()).await)
-}
-
-async fn exposures(State(page): Shared) -> Reply {
-    json_reply(Access(&page.client).exposures().await)
-}
-
-async fn policies(State(page): Shared) -> Reply {
-    json_reply(Policies(&page.client).list().await)
-}
-
-async fn policy(State(page): Shared, Path((network, name)): Path<(String, String)>) -> Reply {
-    json_reply(Policies(&page.client).inspect(&network, &name).await)
-}
-
-async fn policy_check(
-    State(page): Shared,
-    Path(network): Path<String>,
-    Json(request): Json<CheckRequest>,
-) -> Reply {
-    json_reply(Policies(&page.client).check(&network, &request).await)
-}
-
-async fn cluster_inventory(State(page): Shared) -> Reply {
-    json_reply(Views(&page.client).inventory().await)
-}
-
-async fn cluster_containers(State(page): Shared) -> Reply {
-    json_reply(Views(&page.client).containers(&Default::default()).await)
-}
-
-async fn cluster_services(State(page): Shared) -> Reply {
-    json_reply(Views(&page.client).services(&Default::default()).await)
-}
-
-async fn cluster_doctor(State(page): Shared) -> Reply {
-    json_reply(Views(&page.client).doctor(&Default::default()).await)
-}
-
-async fn cluster_trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply {
-    json_reply(Views(&page.client).trace(&request).await)
 }
 
 /// Streams one JSON line per event, until either side disconnects.
