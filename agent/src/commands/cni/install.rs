@@ -1,16 +1,15 @@
 //! `weft cni install`.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use cni::invoke::blocking::{RawExec, get_version_info};
 use serde::Serialize;
 use serde_json::{Value, json};
 use weft_agent_client::client::DEFAULT_SOCKET;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::text;
+use weft_agent_client::{atomic_file, text};
 use weft_agent_cni_plugin::{MARK, NAME, RESOLVER};
 
 use crate::cli::CniInstallArgs;
@@ -78,9 +77,7 @@ pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Fa
         let written = match (*done, path.ends_with(NAME)) {
             (FileAction::Kept, _) => Ok(()),
             (FileAction::Written | FileAction::Replaced, true) => {
-                write_atomically(path, 0o755, |file| {
-                    io::copy(&mut File::open(THIS_PROGRAM)?, file).map(drop)
-                })
+                fs::read(THIS_PROGRAM).and_then(|bytes| write_atomically(path, 0o755, &bytes))
             }
             (FileAction::Written | FileAction::Replaced, false) => {
                 let list = configuration(args, runtime, &socket, &bin_dirs);
@@ -90,7 +87,7 @@ pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Fa
                          disabled; after upgrading it, install again with --force"
                     ));
                 }
-                write_atomically(path, 0o644, |file| writeln!(file, "{list:#}"))
+                write_atomically(path, 0o644, format!("{list:#}\n").as_bytes())
             }
         };
         written.map_err(|error| {
@@ -304,32 +301,9 @@ fn supports_newest(plugin: &Path) -> bool {
 }
 
 /// Writes a file atomically: readers see either the complete old file or the complete new one.
-fn write_atomically(
-    path: &Path,
-    mode: u32,
-    fill: impl FnOnce(&mut File) -> io::Result<()>,
-) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let partial = directory.join(format!(".{name}.{}", std::process::id()));
-    let placed = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&partial)
-        .and_then(|mut file| {
-            fill(&mut file)?;
-            file.sync_all()
-        })
-        .and_then(|()| fs::rename(&partial, path))
-        .and_then(|()| File::open(directory)?.sync_all());
-    if placed.is_err() {
-        // Best-effort cleanup; the original error is returned.
-        let _ = fs::remove_file(&partial);
-    }
-    placed
+fn write_atomically(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+    atomic_file::write_durably(path, mode, bytes)
 }
 
 #[cfg(test)]
