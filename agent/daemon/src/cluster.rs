@@ -42,37 +42,19 @@ const FIRST_KEY: u8 = 1;
 /// This node's membership, and the operations on the cluster's members and keys.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    overlay: OverlayDriver,
-    definitions: Arc<Definitions>,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) definitions: Arc<Definitions>,
     /// The agent's start time.
-    started: Instant,
+    pub(crate) started: Instant,
     /// Held while this node coordinates an eviction.
-    evicting: tokio::sync::Mutex<()>,
+    pub(crate) evicting: tokio::sync::Mutex<()>,
     /// Held while this node joins with an invitation.
-    redeeming: tokio::sync::Mutex<()>,
+    pub(crate) redeeming: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
-    pub(crate) fn new(
-        core: CoreHandle,
-        settings: Arc<Settings>,
-        overlay: OverlayDriver,
-        definitions: Arc<Definitions>,
-        started: Instant,
-    ) -> Self {
-        Self {
-            core,
-            settings,
-            overlay,
-            definitions,
-            started,
-            evicting: tokio::sync::Mutex::default(),
-            redeeming: tokio::sync::Mutex::default(),
-        }
-    }
-
     pub(crate) async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
         let pools = merge_pools(&self.settings.pools, &request)?;
         self.core

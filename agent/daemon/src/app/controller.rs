@@ -114,81 +114,43 @@ impl Controller {
         let addresses = Arc::new(Addresses::new(core.clone()));
         let subscriptions = Arc::new(Subscriptions::new(core.clone()));
         let uplink = Arc::new(Uplink::new(core.clone(), settings.clone(), overlay.clone()));
-        let routing = Arc::new(HostRouting::new(core.clone(), definitions.clone()));
-        let wireguard = Arc::new(WireGuard::new(core.clone(), settings.clone(), overlay.clone()));
-        let cluster = Arc::new(Cluster::new(
-            core.clone(),
-            settings.clone(),
-            overlay.clone(),
-            definitions.clone(),
-            now,
-        ));
+        let routing =
+            Arc::new(cloned!(HostRouting { core, definitions; is_outdated: false.into() }));
+        let wireguard = Arc::new(cloned!(WireGuard {
+            core, settings, overlay;
+            support: Default::default(), peers_changed: Default::default()
+        }));
+        let cluster = Arc::new(cloned!(Cluster {
+            core, settings, overlay, definitions;
+            started: now, evicting: Default::default(), redeeming: Default::default()
+        }));
         let networks = Arc::new(cloned!(Networks {
-            core,
-            settings,
-            third_party,
-            definitions,
-            uplink,
-            routing,
-            wireguard
+            core, settings, third_party, definitions, uplink, routing, wireguard;
         }));
         let endpoints =
             Arc::new(cloned!(Endpoints { core, locks, dns, enforcer, third_party, definitions }));
         let attachments = Arc::new(cloned!(Attachments {
-            core,
-            settings,
-            locks,
-            definitions,
-            wireguard,
-            networks,
-            endpoints
+            core, settings, locks, definitions, wireguard, networks, endpoints;
         }));
         let engine_endpoints =
             Arc::new(cloned!(EngineEndpoints { core, journal, engine, enforcer }));
         let holds = Arc::new(cloned!(Holds { core, definitions, engine_endpoints }));
         let tables =
             Arc::new(cloned!(Tables { core, registry, tasks, definitions, subscriptions }));
-        let services = Arc::new(Services::new(
-            core.clone(),
-            journal.clone(),
-            definitions.clone(),
-            addresses.clone(),
-        ));
+        let services = Arc::new(cloned!(Services {
+            core, journal, definitions, addresses;
+            label_checks: Default::default()
+        }));
         let restorer = Arc::new(cloned!(Restorer {
-            core,
-            settings,
-            overlay,
-            tasks,
-            third_party,
-            routing,
-            wireguard,
-            attachments
+            core, settings, overlay, tasks, third_party, routing, wireguard, attachments;
         }));
         let operations = Arc::new(cloned!(Operations {
-            core,
-            overlay,
-            journal,
-            access_changes,
-            dns,
-            engine,
-            enforcer,
-            third_party,
-            subscriptions,
-            uplink
+            core, overlay, journal, access_changes, dns, engine, enforcer, third_party,
+            subscriptions, uplink;
         }));
         let events = Arc::new(cloned!(EventRouter {
-            core,
-            registry,
-            journal,
-            tasks,
-            access_changes,
-            dns,
-            third_party,
-            definitions,
-            addresses,
-            subscriptions,
-            wireguard,
-            restorer
+            core, registry, journal, tasks, access_changes, dns, third_party, definitions,
+            addresses, subscriptions, wireguard, restorer;
         }));
         Self {
             core,

@@ -48,17 +48,13 @@ struct Exceptions {
 /// Publishes this host's routes, and keeps Weft's subnets from overriding them.
 #[derive(Debug)]
 pub(crate) struct HostRouting {
-    core: CoreHandle,
-    definitions: Arc<Definitions>,
+    pub(crate) core: CoreHandle,
+    pub(crate) definitions: Arc<Definitions>,
     /// The last read of the routes failed, so the published routes may be outdated.
-    is_outdated: AtomicBool,
+    pub(crate) is_outdated: AtomicBool,
 }
 
 impl HostRouting {
-    pub(crate) const fn new(core: CoreHandle, definitions: Arc<Definitions>) -> Self {
-        Self { core, definitions, is_outdated: AtomicBool::new(false) }
-    }
-
     /// Refuses a new network whose subnets overlap a member's on-link subnets. Existing networks
     /// are not checked.
     pub(crate) async fn check_subnet_overlap(&self, request: &NetworkCreate) -> Answer<()> {

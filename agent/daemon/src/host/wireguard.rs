@@ -73,25 +73,15 @@ pub(crate) fn kernel_release() -> String {
 /// This host's end of the encrypted tunnels.
 #[derive(Debug)]
 pub(crate) struct WireGuard {
-    core: CoreHandle,
-    settings: Arc<Settings>,
-    overlay: OverlayDriver,
+    pub(crate) core: CoreHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) overlay: OverlayDriver,
     /// The time of the last check for encryption support, and its error if it failed.
-    support: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
-    peers_changed: Notify,
+    pub(crate) support: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
+    pub(crate) peers_changed: Notify,
 }
 
 impl WireGuard {
-    pub(crate) fn new(core: CoreHandle, settings: Arc<Settings>, overlay: OverlayDriver) -> Self {
-        Self {
-            core,
-            settings,
-            overlay,
-            support: tokio::sync::Mutex::default(),
-            peers_changed: Notify::new(),
-        }
-    }
-
     /// Keeps the data path's WireGuard peers and their sessions current.
     pub(crate) async fn maintain(self: Arc<Self>) {
         let mut probes = tokio::time::interval(PROBE_INTERVAL);

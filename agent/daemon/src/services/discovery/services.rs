@@ -28,24 +28,15 @@ use crate::runtime::journal::Journal;
 /// Creates, lists and deletes services.
 #[derive(Debug)]
 pub(crate) struct Services {
-    core: CoreHandle,
-    journal: Journal,
-    definitions: Arc<Definitions>,
-    addresses: Arc<Addresses>,
+    pub(crate) core: CoreHandle,
+    pub(crate) journal: Journal,
+    pub(crate) definitions: Arc<Definitions>,
+    pub(crate) addresses: Arc<Addresses>,
     /// The warnings about labels without effect.
-    label_checks: Mutex<Vec<Check>>,
+    pub(crate) label_checks: Mutex<Vec<Check>>,
 }
 
 impl Services {
-    pub(crate) const fn new(
-        core: CoreHandle,
-        journal: Journal,
-        definitions: Arc<Definitions>,
-        addresses: Arc<Addresses>,
-    ) -> Self {
-        Self { core, journal, definitions, addresses, label_checks: Mutex::new(Vec::new()) }
-    }
-
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
         self.create_service_at(request, &[]).await
     }
