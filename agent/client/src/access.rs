@@ -43,7 +43,6 @@ pub struct ServiceSpec {
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
     /// Replaces the service's published ports. `None` leaves them unchanged.
-    #[serde(default)]
     pub published: Option<Publication>,
 }
 

@@ -144,9 +144,7 @@ pub struct FarEnd {
 pub struct EventFilter {
     #[serde(default)]
     since_ms: u64,
-    #[serde(default)]
     until_ms: Option<u64>,
-    #[serde(default)]
     network: Option<String>,
 }
 

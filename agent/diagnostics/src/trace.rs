@@ -25,7 +25,6 @@ pub struct Side {
     /// Pings from the container to the other end.
     pub pings: Vec<Ping>,
     /// The container's MTU, if its interface could be inspected.
-    #[serde(default)]
     pub mtu: Option<u32>,
     /// Whether the container replies to pings from its own host. `None` if this could not be
     /// tested.
@@ -35,10 +34,8 @@ pub struct Side {
     /// All tunnel probes timed out without an error.
     pub is_silent: bool,
     /// This host's WireGuard port. Set only if no WireGuard packet arrived from the other host.
-    #[serde(default)]
     pub deaf_at: Option<u16>,
     /// Partial packet loss, if any.
-    #[serde(default)]
     pub loss: Option<Loss>,
 }
 

@@ -68,10 +68,8 @@ pub struct Report {
     /// Why DNS is not served in the sandbox, if it is not.
     pub error: Option<String>,
     /// Why load balancing does not work in the sandbox, if it does not.
-    #[serde(default)]
     pub services: Option<String>,
     /// A count of forwarded queries. A report with this field names no sandbox.
-    #[serde(default)]
     pub queries: Option<(QueryFlow, u64)>,
 }
 

@@ -35,7 +35,6 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AttachmentQuery {
-    #[serde(default)]
     network: Option<String>,
 }
 
@@ -57,9 +56,7 @@ fn named(path: (String, String, String), query: ConfigurationQuery) -> Attachmen
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EndpointQuery {
-    #[serde(default)]
     network: Option<NetworkRef>,
-    #[serde(default)]
     name: Option<String>,
     #[serde(default, rename = "partial-id")]
     partial_id: Option<String>,

@@ -54,7 +54,6 @@ pub struct Sighting {
     /// A packet addressed to the client entered the namespace.
     pub reply_in: bool,
     /// The source of the last packet that set `reply_in`, other than a TCP reset or ICMP error.
-    #[serde(default)]
     pub reply_in_from: Option<SocketAddr>,
     /// A packet addressed to the client left the namespace, other than a TCP reset or ICMP error.
     pub reply_out: bool,

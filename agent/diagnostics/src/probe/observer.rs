@@ -66,7 +66,6 @@ pub struct Observation {
     /// The namespace's listening sockets for the traced protocol, TCP or UDP.
     pub listeners: Vec<Listener>,
     /// Why the namespace may have dropped packets. Release 0.3.0 does not report this.
-    #[serde(default)]
     pub drops: Option<Drops>,
 }
 

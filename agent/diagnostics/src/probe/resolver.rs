@@ -83,7 +83,6 @@ pub struct Resolution {
     /// The servers that were queried first, and timed out or failed.
     pub failed_servers: Vec<IpAddr>,
     /// The policy that denied a query, if there is one.
-    #[serde(default)]
     pub denial: Option<TraceHop>,
 }
 
