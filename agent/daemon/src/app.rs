@@ -369,19 +369,15 @@ async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
-    let Controller { core, overlay, definitions, access_changes: changes, .. } = controller;
+    let Controller { core, overlay, access_changes: changes, .. } = controller;
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
     tasks.supervise("plugins", third_party, |this, _| this.release_unused());
     tasks.supervise("routes", routing, |this, _| this.maintain());
-    let parts = (core.clone(), definitions.clone(), overlay.clone(), changes.clone());
-    tasks.supervise(
-        "bridge guard",
-        &parts,
-        |(core, definitions, overlay, changes), _| async move {
-            bridge_guard::maintain(&core, &definitions, &overlay, changes.subscribe()).await
-        },
-    );
+    let parts = (core.clone(), overlay.clone());
+    tasks.supervise("bridge guard", &parts, |(core, overlay), _| {
+        bridge_guard::maintain(core, overlay)
+    });
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());

@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
-use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::OverlayDriver;
 
@@ -41,12 +39,7 @@ impl Guard {
 }
 
 /// Updates the firewall rules as networks and members change. The rules stay when the agent stops.
-pub(crate) async fn maintain(
-    core: &CoreHandle,
-    _: &Definitions,
-    overlay: &OverlayDriver,
-    _: watch::Receiver<()>,
-) {
+pub(crate) async fn maintain(core: CoreHandle, overlay: OverlayDriver) {
     while let Ok(guard) = core.with_core(|core, _| Guard::of(core)).await {
         overlay.set_removed_hosts(guard.removed.clone(), guard.vnis.clone()).await;
         overlay.guard_bridges(guard.is_needed).await;
