@@ -11,13 +11,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
 use weft_collections::SortedSet;
-use weft_datapath::executor::PolicyStatus;
-use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
 use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::op::Limits;
@@ -36,7 +35,7 @@ mod status;
 pub mod task;
 
 use portmap::PortBinding;
-use task::{Completion, complete_or_refuse};
+use task::{Completion, complete_or_refuse, netlink_error};
 pub use task::{DataPathStatus, OverlayTask, Vanished};
 use weft_agent_diagnostics::trace::side::Kernel;
 
@@ -50,10 +49,8 @@ const REQUESTS_QUEUED_MAX: usize = 4096;
 enum Request {
     /// Runs a closure that changes or reads the task's desired state.
     Plan(Plan),
-    /// Checks that the policy filter can be loaded.
-    CheckPolicies {
-        answer: Reply<Result<PolicyStatus, NetlinkError>>,
-    },
+    /// Runs a closure that waits for the kernel.
+    Run(Run),
     Join {
         network: NetworkId,
         endpoint: EndpointId,
@@ -61,30 +58,13 @@ enum Request {
         far: ContainerEnd,
         answer: Reply<Vec<u8>>,
     },
-    /// Sets whether containers on the host's own bridges, such as `docker0`, must be blocked from
-    /// the VXLAN port. They must while the cluster has an unencrypted network.
-    GuardBridges(bool),
-    CheckAccess {
-        ports: Vec<weft_api::access::PortMapping>,
-        answer: Reply<Result<(), NetlinkError>>,
-    },
-    EncryptedPeers {
-        greeted: BTreeSet<PublicKey>,
-        answer: Reply<BTreeMap<PublicKey, PeerState>>,
-    },
-    TrafficByHost {
-        hosts: BTreeSet<IpAddr>,
-        answer: Reply<BTreeMap<IpAddr, Traffic>>,
-    },
-    TunnelTraffic {
-        networks: Vec<(NetworkId, Vec<Vni>)>,
-        answer: Reply<BTreeMap<NetworkId, TunnelTraffic>>,
-    },
 }
 
 /// A closure that changes the overlay task's desired state, which queues kernel operations. If the
 /// closure returns a `Completion`, the task runs it after those operations are applied.
 type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
+
+type Run = Box<dyn FnOnce(&mut OverlayTask) -> BoxFuture<'_, ()> + Send>;
 
 type Reply<T> = oneshot::Sender<Result<T, DriverError>>;
 
@@ -171,8 +151,13 @@ impl OverlayDriver {
     /// Sets whether containers on the host's own bridges, such as `docker0`, are blocked from the
     /// VXLAN port even while this host has no Weft endpoint.
     pub(crate) async fn guard_bridges(&self, is_needed: bool) {
+        let guard: Run = if is_needed {
+            Box::new(|task| Box::pin(task.executor.keep_bridge_guard(&task.planner)))
+        } else {
+            Box::new(|task| Box::pin(task.executor.release_bridge_guard()))
+        };
         // The task is gone when the agent stops.
-        let _ = self.requests.send(Request::GuardBridges(is_needed)).await;
+        let _ = self.requests.send(Request::Run(guard)).await;
     }
 
     /// Sets the hosts whose packets for these VNIs the next [`Self::guard_bridges`] blocks.
@@ -194,7 +179,9 @@ impl OverlayDriver {
         &self,
         greeted: BTreeSet<PublicKey>,
     ) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
-        self.ask(|answer| Request::EncryptedPeers { greeted, answer }).await
+        let peers =
+            self.query(|it| Box::pin(async move { it.executor.wireguard_peers(&greeted).await }));
+        peers.await?.map_err(|error| netlink_error(&error).into())
     }
 
     /// Reads the tunnel traffic counters of the networks in use here, selected by VNI.
@@ -205,7 +192,9 @@ impl OverlayDriver {
         &self,
         networks: Vec<(NetworkId, Vec<Vni>)>,
     ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, DriverError> {
-        self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
+        let read =
+            self.query(|it| Box::pin(async move { it.executor.tunnel_traffic(&networks).await }));
+        read.await?.map_err(|error| netlink_error(&error).into())
     }
 
     /// Reads the traffic to and from each of these hosts in unencrypted networks.
@@ -216,14 +205,12 @@ impl OverlayDriver {
         &self,
         hosts: BTreeSet<IpAddr>,
     ) -> Result<BTreeMap<IpAddr, Traffic>, DriverError> {
-        self.ask(|answer| Request::TrafficByHost { hosts, answer }).await
+        self.query(|task| Box::pin(async move { task.traffic_by_host(&hosts).await })).await
     }
 
     /// Returns the data path's status, or `None` if the agent is stopping.
     pub async fn status(&self) -> Option<DataPathStatus> {
-        let (answer, result) = oneshot::channel();
-        self.submit(move |task| drop(answer.send(task.describe()))).await;
-        result.await.ok()
+        self.call(|task| task.describe()).await
     }
 
     /// Reads a network's kernel state, and its differences from the desired state.
@@ -353,13 +340,10 @@ impl OverlayDriver {
         network: NetworkId,
         endpoint: EndpointId,
     ) -> Result<Vec<PublishedPort>, DriverError> {
-        let (answer, result) = oneshot::channel();
-        let read = move |task: &mut OverlayTask| {
-            let published = task.planner.published(network, endpoint);
-            drop(answer.send(published.map(|ports| ports.iter().copied().collect())));
-        };
-        self.submit(read).await;
-        result.await.map_err(|_| stopping())?.map_err(plan_error)
+        let read = self.call(move |task| {
+            task.planner.published(network, endpoint).map(|ports| ports.iter().copied().collect())
+        });
+        read.await.ok_or_else(stopping)?.map_err(plan_error)
     }
 
     /// Removes all networks and endpoints, and returns once their kernel state is gone.
@@ -393,6 +377,29 @@ impl OverlayDriver {
         };
         // The task is gone when the agent stops.
         let _ = self.requests.send(Request::Plan(Box::new(plan))).await;
+    }
+
+    /// Runs `work` on the task. Returns `None` if the agent is stopping.
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut OverlayTask) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (answer, result) = oneshot::channel();
+        self.submit(move |task| drop(answer.send(work(task)))).await;
+        result.await.ok()
+    }
+
+    /// Like [`Self::call`], for work that waits for the kernel.
+    async fn query<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut OverlayTask) -> BoxFuture<'_, T> + Send + 'static,
+    ) -> Result<T, DriverError> {
+        self.ask(|answer: Reply<T>| {
+            Request::Run(Box::new(|task| {
+                Box::pin(async move { drop(answer.send(Ok(work(task).await))) })
+            }))
+        })
+        .await
     }
 
     async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DriverError> {

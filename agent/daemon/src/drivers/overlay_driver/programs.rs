@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
 use weft_agent_client::views::EbpfMaps;
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
@@ -23,7 +22,8 @@ use weft_planner::publish::{Protocol, PublishedPort};
 use weft_policy::Table;
 
 use super::task::Departure;
-use super::{OverlayDriver, Request};
+use super::{OverlayDriver, OverlayTask};
+use crate::runtime::errors::driver_error;
 
 impl OverlayDriver {
     /// Sets the exposed networks and published services, and returns once the kernel has the new
@@ -41,8 +41,9 @@ impl OverlayDriver {
     /// Checks that this host can load the eBPF programs that route replies, and can open these
     /// ports.
     pub(crate) async fn check_access(&self, ports: Vec<PortMapping>) -> Result<(), ControlError> {
-        let checked = self.ask(|answer| Request::CheckAccess { ports, answer }).await;
-        checked.map_err(crate::runtime::errors::driver_error)?.map_err(|error| {
+        let checked =
+            self.query(|task| Box::pin(async move { task.executor.check_access(&ports).await }));
+        checked.await.map_err(driver_error)?.map_err(|error| {
             if matches!(error, NetlinkError::PortTaken { .. }) {
                 return ControlError::conflict(error.to_string())
                     .with_hint("use another port; `ss -lntup` on that node shows the program");
@@ -76,33 +77,18 @@ impl OverlayDriver {
 
     /// Sets the compiled policies, and returns once the kernel has them.
     pub(crate) async fn set_policies(&self, tables: BTreeMap<NetworkId, Arc<Table>>) {
-        let planned = self.plan(move |task| {
-            task.executor.filters_mut().set_policies(tables);
-            Ok(())
-        });
-        // This fails only if the agent is stopping.
-        drop(planned.await);
+        self.apply(move |task| task.executor.filters_mut().set_policies(tables)).await;
     }
 
     /// Returns once the veths that Docker has created so far have their policy filters.
     pub(crate) async fn filter_engine_links(&self) {
-        let planned = self.plan(|task| {
-            task.engine_trigger = Trigger::LinkEvent;
-            Ok(())
-        });
-        // This fails only if the agent is stopping.
-        drop(planned.await);
+        self.apply(|task| task.engine_trigger = Trigger::LinkEvent).await;
     }
 
     /// Drops all packets of a container on `docker_gwbridge`, until [`Self::reopen_engine_link`].
     pub(crate) async fn close_engine_link(&self, id: String, mac: Mac, sandbox_key: String) {
-        let planned = self.plan(move |task| {
-            let since = std::time::Instant::now();
-            task.departures.insert(id, Departure { mac, sandbox_key, since });
-            Ok(())
-        });
-        // This fails only if the agent is stopping.
-        drop(planned.await);
+        let departure = move || Departure { mac, sandbox_key, since: std::time::Instant::now() };
+        self.apply(move |task| drop(task.departures.insert(id, departure()))).await;
     }
 
     pub(crate) async fn reopen_engine_link(&self, id: String) {
@@ -115,21 +101,19 @@ impl OverlayDriver {
         network: NetworkId,
         endpoints: Vec<EndpointId>,
     ) -> SortedMap<EndpointId, Vec<PublishedPort>> {
-        let (answer, result) = oneshot::channel();
-        self.submit(move |task| {
+        let ports = self.call(move |task| {
             let ports = endpoints.into_iter().filter_map(|id| {
                 Some((id, task.planner.published(network, id).ok()?.iter().copied().collect()))
             });
-            drop(answer.send(ports.collect()));
-        })
-        .await;
-        result.await.unwrap_or_default()
+            ports.collect()
+        });
+        ports.await.unwrap_or_default()
     }
 
     /// Checks that this host can load the policy filter, unless it has no eBPF at all.
     pub(crate) async fn check_policies(&self) -> Result<PolicyStatus, ControlError> {
-        let checked = self.ask(|answer| Request::CheckPolicies { answer }).await;
-        checked.map_err(crate::runtime::errors::driver_error)?.map_err(|error| {
+        let checked = self.query(|task| Box::pin(task.executor.check_policies()));
+        checked.await.map_err(driver_error)?.map_err(|error| {
             ControlError::internal(error.to_string())
                 .with_hint("fix the cause and try again; policies need Linux 5.10 or later")
         })
@@ -160,12 +144,7 @@ impl OverlayDriver {
 
     /// Sets the backends of all services, and returns once the kernel has them.
     pub(crate) async fn set_services(&self, services: DesiredServices) {
-        let planned = self.plan(move |task| {
-            task.executor.filters_mut().set_services(services);
-            Ok(())
-        });
-        // This fails only if the agent is stopping.
-        drop(planned.await);
+        self.apply(move |task| task.executor.filters_mut().set_services(services)).await;
     }
 
     /// Returns the status, or `None` if the agent is stopping.
@@ -209,8 +188,15 @@ impl OverlayDriver {
         &self,
         read: impl FnOnce(&Executor) -> T + Send + 'static,
     ) -> Option<T> {
-        let (answer, result) = oneshot::channel();
-        self.submit(move |task| drop(answer.send(read(&task.executor)))).await;
-        result.await.ok()
+        self.call(move |task| read(&task.executor)).await
+    }
+
+    /// Returns once the kernel has the change, or the agent is stopping.
+    async fn apply(&self, change: impl FnOnce(&mut OverlayTask) + Send + 'static) {
+        let planned = self.plan(move |task| {
+            change(task);
+            Ok(())
+        });
+        drop(planned.await);
     }
 }

@@ -379,34 +379,8 @@ impl OverlayTask {
                 }
                 self.join((network, endpoint), sandbox_key, far, answer)
             }
-            Request::GuardBridges(is_needed) => {
-                if is_needed {
-                    self.executor.keep_bridge_guard(&self.planner).await;
-                } else {
-                    self.executor.release_bridge_guard().await;
-                }
-                None
-            }
-            Request::CheckAccess { ports, answer } => {
-                drop(answer.send(Ok(self.executor.check_access(&ports).await)));
-                None
-            }
-            Request::CheckPolicies { answer } => {
-                drop(answer.send(Ok(self.executor.check_policies().await)));
-                None
-            }
-            Request::EncryptedPeers { greeted, answer } => {
-                let peers = self.executor.wireguard_peers(&greeted).await;
-                drop(answer.send(peers.map_err(|error| netlink_error(&error).into())));
-                None
-            }
-            Request::TrafficByHost { hosts, answer } => {
-                drop(answer.send(Ok(self.traffic_by_host(&hosts).await)));
-                None
-            }
-            Request::TunnelTraffic { networks, answer } => {
-                let traffic = self.executor.tunnel_traffic(&networks).await;
-                drop(answer.send(traffic.map_err(|error| netlink_error(&error).into())));
+            Request::Run(run) => {
+                run(self).await;
                 None
             }
         }
@@ -559,7 +533,7 @@ fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
     None
 }
 
-fn netlink_error(error: &NetlinkError) -> Error {
+pub(super) fn netlink_error(error: &NetlinkError) -> Error {
     if matches!(error, NetlinkError::HandedGone(_)) {
         Error::not_found(error)
     } else if error.is_the_hosts() {

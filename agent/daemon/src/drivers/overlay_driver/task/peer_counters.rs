@@ -13,7 +13,7 @@ use super::OverlayTask;
 const COUNTED_FOR: Duration = Duration::from_secs(600);
 
 impl OverlayTask {
-    pub(super) async fn traffic_by_host(
+    pub(in super::super) async fn traffic_by_host(
         &mut self,
         hosts: &BTreeSet<IpAddr>,
     ) -> BTreeMap<IpAddr, Traffic> {
