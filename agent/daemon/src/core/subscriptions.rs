@@ -1,7 +1,7 @@
 //! Delivers the entries of replicated tables to the drivers that subscribed to them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use weft_api::NetworkId;
 use weft_api::driver::{Driver, EventType};
@@ -12,6 +12,7 @@ use weft_planner::PEER_TABLE;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::runtime::locks::locked;
 
 /// The tables that drivers subscribe to, and the keys that each driver has received.
 pub(crate) struct Subscriptions {
@@ -42,7 +43,7 @@ impl Subscriptions {
         &self,
         work: impl FnOnce(&mut SortedMap<(NetworkId, String), Subscription>) -> T,
     ) -> T {
-        work(&mut self.all.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut locked(&self.all))
     }
 
     /// Lists the tables of a network that a driver registered.

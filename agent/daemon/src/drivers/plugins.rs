@@ -13,7 +13,7 @@ mod remote_ipam;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -29,6 +29,8 @@ use discovery::Discovery;
 pub use remote_driver::RemoteDriver;
 pub use remote_ipam::RemoteIpam;
 use weft_agent_client::config::Directories;
+
+use crate::runtime::locks::locked;
 
 /// Timeouts of plugin calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,14 +105,13 @@ impl Plugins {
 
     /// Notifies the registered handlers when a plugin is first activated.
     fn announce(&self, name: &str, plugin: &Arc<dyn Plugin>, manifest: &Manifest) {
-        let is_new =
-            self.activated.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
+        let is_new = locked(&self.activated).insert(name.to_owned());
         if !is_new {
             return;
         }
         let implements = manifest.implements.join(", ");
         tracing::info!(plugin = name, implements, "plugin activated");
-        let handlers = self.handlers.lock().unwrap_or_else(PoisonError::into_inner);
+        let handlers = locked(&self.handlers);
         for (endpoint_type, handler) in handlers.iter() {
             if manifest.implements.contains(endpoint_type) {
                 handler(name, plugin.clone());
@@ -149,7 +150,7 @@ impl PluginGetter for Plugins {
     }
 
     fn handle(&self, endpoint_type: &str, handler: PluginHandler) {
-        let mut handlers = self.handlers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handlers = locked(&self.handlers);
         handlers.push((endpoint_type.to_owned(), handler));
     }
 }

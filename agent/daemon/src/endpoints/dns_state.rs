@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weft_agent_dns::Report;
+
+use crate::runtime::locks::locked;
 
 /// How long attaching a container waits for the DNS server. After this time, the attachment
 /// succeeds without DNS.
@@ -40,7 +42,8 @@ impl DnsState {
     pub(crate) async fn wait_until_served(&self, sandbox: &str) {
         let mut statuses = self.statuses.subscribe();
         let served = statuses.wait_for(|all| all.contains_key(sandbox));
-        let limit = if self.exit_reason().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
+        let limit =
+            if locked(&self.exit_reason).is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
         if timeout(limit, served).await.is_err() {
             tracing::debug!(sandbox, "DNS is not ready in the sandbox yet");
         }
@@ -52,9 +55,9 @@ impl DnsState {
         match services {
             Some(reason) => {
                 tracing::warn!(sandbox, error = reason, "cannot set up load balancing");
-                self.service_errors_mut().insert(sandbox.clone(), reason);
+                locked(&self.service_errors).insert(sandbox.clone(), reason);
             }
-            None => drop(self.service_errors_mut().remove(&sandbox)),
+            None => drop(locked(&self.service_errors).remove(&sandbox)),
         }
         // The resolver keeps retrying, so log each error only once.
         if let Some(reason) = &error
@@ -67,19 +70,19 @@ impl DnsState {
 
     /// Records that a resolver has started.
     pub(crate) fn resolver_started(&self) {
-        *self.exit_reason() = None;
+        *locked(&self.exit_reason) = None;
     }
 
     /// Removes a sandbox that is no longer served.
     pub(crate) fn forget(&self, sandbox: &str) {
         self.statuses.send_modify(|all| drop(all.remove(sandbox)));
-        self.service_errors_mut().remove(sandbox);
+        locked(&self.service_errors).remove(sandbox);
     }
 
     /// Records the resolver's exit reason. No sandbox is served until a new resolver starts.
     pub(crate) fn resolver_failed(&self, error: &io::Error) {
         self.statuses.send_modify(SandboxStatuses::clear);
-        *self.exit_reason() = Some(error.to_string());
+        *locked(&self.exit_reason) = Some(error.to_string());
         if error.kind() == io::ErrorKind::TimedOut {
             self.note_stuck();
         }
@@ -87,30 +90,22 @@ impl DnsState {
 
     /// Records that a stuck resolver was replaced.
     pub(crate) fn note_stuck(&self) {
-        *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *locked(&self.stuck_at) = Some(Instant::now());
     }
 
     /// Returns how long ago a stuck resolver was replaced, if that was recently.
     pub(crate) fn recently_stuck(&self) -> Option<Duration> {
-        let at = *self.stuck_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = *locked(&self.stuck_at);
         at.map(|at| at.elapsed()).filter(|ago| *ago < STUCK_REPORT_PERIOD)
     }
 
     /// Returns each sandbox's DNS status, and the resolver's exit reason if it has exited.
     pub(crate) fn state(&self) -> (SandboxStatuses, Option<String>) {
-        (self.statuses.borrow().clone(), self.exit_reason().clone())
+        (self.statuses.borrow().clone(), locked(&self.exit_reason).clone())
     }
 
     /// Returns the load balancing errors, by sandbox path.
     pub(crate) fn service_errors(&self) -> BTreeMap<String, String> {
-        self.service_errors_mut().clone()
-    }
-
-    fn service_errors_mut(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.service_errors.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn exit_reason(&self) -> MutexGuard<'_, Option<String>> {
-        self.exit_reason.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.service_errors).clone()
     }
 }

@@ -1,7 +1,7 @@
 //! Derives the verdicts for the DNS queries that the host forwards, and receives their flows.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
@@ -17,6 +17,7 @@ use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_policy::{Class, Port, Protocol, Table, Verdict};
 
 use super::Enforcer;
+use crate::runtime::locks::locked;
 
 const PORTS: [Port; 2] =
     [Port { protocol: Protocol::UDP, number: 53 }, Port { protocol: Protocol::TCP, number: 53 }];
@@ -43,7 +44,7 @@ pub(crate) struct ProbeQueries<'a>(&'a ResolverLink, u16);
 
 impl ProbeQueries<'_> {
     pub(crate) fn take(&self) -> Vec<FlowRecord> {
-        let mut probes = self.0.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = locked(&self.0.probes);
         probes.remove(&self.1).unwrap_or_default()
     }
 }
@@ -81,24 +82,24 @@ impl ResolverLink {
     }
 
     pub(crate) fn expect_probes(&self, id: u16) -> ProbeQueries<'_> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Vec::new());
+        locked(&self.probes).insert(id, Vec::new());
         ProbeQueries(self, id)
     }
 
     pub(crate) fn count(&self, mut flow: QueryFlow, count: u64) {
-        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = locked(&self.probes);
         let expected = flow.probe.take().and_then(|id| probes.get_mut(&id));
         if let Some(records) = expected.filter(|all| all.len() < PROBES_MAX) {
             return records.push(record((flow, count)));
         }
-        let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = locked(&self.flows);
         if flows.len() < FLOWS_MAX {
             *flows.entry(flow).or_default() += count;
         }
     }
 
     pub(super) fn take_records(&self) -> Vec<FlowRecord> {
-        let flows = std::mem::take(&mut *self.flows.lock().unwrap_or_else(PoisonError::into_inner));
+        let flows = std::mem::take(&mut *locked(&self.flows));
         flows.into_iter().map(record).collect()
     }
 }
