@@ -4,7 +4,6 @@
 //! endpoints are identified by full id, unique id prefix, or name.
 
 mod error;
-mod lines;
 mod transport;
 mod watch;
 
@@ -22,9 +21,9 @@ use weft_api::control::{
     TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchQuery,
 };
 
-pub use lines::Lines;
 pub use transport::{ExchangeError, exchange, segment};
 pub(crate) use transport::{Target, connect};
+pub use watch::Lines;
 
 pub use error::ClientError;
 pub use watch::WatchStream;

@@ -6,20 +6,25 @@
 //! falls back to the older routes.
 
 mod event;
-mod inventory;
-mod listing;
 mod trace;
+
+use std::collections::BTreeSet;
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::control::{Check, ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
+use weft_api::EndpointId;
+use weft_api::access::Publication;
+use weft_api::control::{
+    Check, ContainerQuery, ContainerResource, ErrorKind, EventQuery, ServiceQuery, ServiceResource,
+    TraceRequest,
+};
+use weft_collections::SortedMap;
+use weft_policy::{Binding, Selector};
 
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
 use crate::failed_nodes::FailedNodes;
 
 pub use event::{Event, Severity, Topic};
-pub use inventory::{Inventory, InventoryItem};
-pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
 pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
 
 /// A wrapper of the client that requests cluster-wide data from one agent.
@@ -142,4 +147,88 @@ pub struct Finding {
 pub struct Findings {
     /// The results, with the worst first.
     pub checks: Vec<Finding>,
+}
+
+/// The response of `GET /cluster/inventory`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inventory {
+    /// The containers of all networks.
+    pub containers: SortedMap<EndpointId, InventoryItem>,
+    /// The names of the live nodes that did not report their containers' ports.
+    pub missing: BTreeSet<String>,
+}
+
+/// A container in one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InventoryItem {
+    /// The container's Compose project, if the name of the network or of any of its containers
+    /// starts with the project's name.
+    pub project: Option<String>,
+    /// The selector under which the container's flows are listed.
+    pub selector: Option<Selector>,
+    /// The label selectors of the network's policies that match the container.
+    pub labels: Vec<Selector>,
+    /// The published ports, except those of Weft's services.
+    pub ports: Vec<Binding>,
+}
+
+/// A cluster-wide list of containers or services. It is incomplete if the containers of some
+/// networks could not be listed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing<T> {
+    /// The known items.
+    pub items: Vec<T>,
+    /// The networks whose containers could not be listed.
+    pub unknown: Vec<UnknownNetwork>,
+}
+
+/// A network whose containers are unknown, because none of its nodes responded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnknownNetwork {
+    /// The network's name.
+    pub network: String,
+    /// Why the containers could not be listed, as a sentence for the user.
+    pub reason: String,
+}
+
+/// A container on any host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerView {
+    /// The container's fields that older releases also return.
+    #[serde(flatten)]
+    pub container: ContainerResource,
+    /// False if the container's node has failed. The container may still be running.
+    pub reachable: bool,
+}
+
+/// A service and the health of its backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceView {
+    /// The fields that older releases also return. `containers` lists the healthy backends.
+    #[serde(flatten)]
+    pub service: ServiceResource,
+    /// The backends that receive no connections. `None` if the backends are unknown.
+    pub unhealthy: Option<Vec<ContainerView>>,
+    /// The ports that every node opens for the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<Publication>,
+}
+
+impl ServiceView {
+    /// Formats the number of healthy backends, such as `1/3 healthy`, or `unknown`.
+    pub fn health(&self) -> String {
+        let healthy = self.service.containers.len();
+        self.unhealthy.as_ref().map_or("unknown".to_owned(), |unhealthy| {
+            format!("{healthy}/{} healthy", healthy + unhealthy.len())
+        })
+    }
+
+    /// Lists the unhealthy backends with their hosts.
+    pub fn down(&self) -> Vec<String> {
+        let describe = |ContainerView { container, reachable }: &ContainerView| {
+            let mark = if *reachable { "" } else { " (unreachable)" };
+            format!("{} on {}{mark}", container.name, container.host)
+        };
+        self.unhealthy.iter().flatten().map(describe).collect()
+    }
 }

@@ -41,9 +41,8 @@ use crate::cluster::bootstrap::{Bootstrap, redial_seeds, start_up};
 use crate::control::{Server, ServerLimits};
 use crate::core::catalog::CatalogHandle;
 use crate::core::gossip::streams::{self, SharedSecrets};
-use crate::core::state_guard;
 use crate::core::store::Store;
-use crate::core::{Channels, Core, CoreEvent, Inputs, Task, removal};
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, state_guard};
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
@@ -189,13 +188,13 @@ impl App {
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let overlay = overlay.with_journal(journal.clone());
-        let declared = removal::Declared {
+        let declared = quorum::Declared {
             forget_after_seconds: limits.forget_after_seconds,
             has_engine: config.docker.is_some(),
             vxlan_port: config.vxlan_port,
             wireguard_port: config.wireguard_port,
         };
-        removal::configure(&mut core, declared, journal.clone(), now);
+        quorum::configure(&mut core, declared, journal.clone(), now);
         let own = std::iter::once(&config.socket)
             .chain(config.docker.as_ref().map(|docker| &docker.socket));
         let plugins =

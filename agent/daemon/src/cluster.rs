@@ -1,4 +1,4 @@
-//! Cluster operations: init, join, leave and status.
+//! Cluster operations: init, join, leave, status and quorum.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
     ClusterResource, ClusterState, ControlError, InitRequest, IpamPool, IpamShare, JoinRequest,
@@ -19,7 +20,7 @@ use weft_node::endpoints::{End, EndpointCommand};
 use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
 use crate::core::definitions::Definitions;
-use crate::core::{Core, CoreHandle};
+use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
 use crate::networks::requests;
@@ -27,17 +28,16 @@ use crate::runtime::errors::{Names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
-mod evict;
 mod forget;
-mod invitee;
-mod issuer;
+mod invitations;
 mod keys;
-mod voters;
 
 pub(crate) use forget::only_named;
 
 /// The id of a new cluster's only key.
 const FIRST_KEY: u8 = 1;
+/// A little longer than the node repeats its proposal.
+const ENABLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// This node's membership, and the operations on the cluster's members and keys.
 #[derive(Debug)]
@@ -280,6 +280,22 @@ impl Cluster {
         // Ignore the error: this node is then not in a cluster, so it has no peers to find.
         drop(dialled.await);
     }
+
+    pub(crate) async fn quorum_status(&self) -> Answer<QuorumStatus> {
+        self.core.with_node(|node, _| quorum::status(node)).await
+    }
+
+    pub(crate) async fn enable_quorum(&self) -> Answer<QuorumStatus> {
+        self.definitions.wait_for_sync().await?;
+        self.core.with_node(propose).await??;
+        if self.core.wait_until(ENABLE_TIMEOUT, |node, _| quorum::status(node).enabled).await? {
+            return self.quorum_status().await;
+        }
+        Err(ControlError::unavailable(
+            "the quorum is not enabled yet, because not all members have agreed",
+        )
+        .with_hint("`weft doctor` names unreachable peers; it is safe to repeat this command"))
+    }
 }
 
 fn add_holding(pool: &mut IpamPool, holding: &Holding, names: &Names, me: NodeId) {
@@ -429,4 +445,22 @@ fn membership_error(error: MembershipError) -> ControlError {
         }
         MembershipError::System(_) => ControlError::internal(text),
     }
+}
+
+fn propose(node: &mut weft_node::Node, now: std::time::Instant) -> Answer<()> {
+    let status = quorum::status(node);
+    let refusal = |cause: String| format!("cannot enable the quorum: {cause}");
+    if status.enabled {
+        return Ok(());
+    }
+    if let Some(names) = status.names(|one| !one.state.is_live()) {
+        let hint = format!("all members must agree, so start them; {}", failed_nodes::remedy(node));
+        let error = refusal(format!("no answer from {names}"));
+        return Err(ControlError::unavailable(error).with_hint(hint));
+    }
+    if let Some(names) = status.names(|one| one.older_release) {
+        let error = refusal(format!("release 0.3.0 or earlier runs on {names}"));
+        return Err(ControlError::forbidden(error).with_hint("upgrade all nodes first"));
+    }
+    node.enable_quorum(now).map_err(|cause| ControlError::conflict(refusal(cause.to_string())))
 }

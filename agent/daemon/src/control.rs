@@ -11,7 +11,6 @@ pub mod metrics;
 pub(crate) mod respond;
 pub(crate) mod routes;
 mod server;
-mod starting;
 
 use async_trait::async_trait;
 use axum::Router;

@@ -44,10 +44,8 @@ mod handle;
 pub mod identity;
 pub mod invitations;
 mod operations;
-mod queries;
 pub(crate) mod quorum;
 mod rate_limit;
-pub(crate) mod removal;
 pub(crate) mod state_guard;
 pub mod store;
 pub(crate) mod subscriptions;
@@ -121,8 +119,8 @@ pub struct Settings {
 /// sockets.
 pub struct Core {
     settings: Settings,
-    /// `None` until [`removal::configure`].
-    declared: Option<removal::Declared>,
+    /// `None` until [`quorum::configure`].
+    declared: Option<quorum::Declared>,
     journal: Journal,
     store: Store,
     udp: Arc<UdpSocket>,

@@ -3,13 +3,11 @@
 //! These components read the other components, the kernel and other agents. The rules that evaluate
 //! their observations are in `weft-agent-diagnostics`.
 
-mod access;
 mod added_addresses;
 mod directory;
 mod docker_networks;
 mod doctor;
 mod events;
-mod inventory;
 mod metrics;
 mod monitor;
 mod trace;
@@ -24,6 +22,6 @@ pub(crate) use events::Events;
 pub(crate) use metrics::{Metrics, server::MetricsServer};
 pub(crate) use monitor::Monitor;
 pub use trace::offline::OfflineTracer;
-pub(crate) use trace::{Tracer, sidecar};
+pub(crate) use trace::{Tracer, ends::local_endpoints};
 pub(crate) use traffic::TrafficMeter;
 pub(crate) use tunnels::Prober;

@@ -1,4 +1,4 @@
-//! The host's side of the underlay: its uplink, routes, firewall guard and WireGuard device.
+//! The host's side of the underlay: its address at startup, uplink, routes, firewall and WireGuard.
 
 pub(crate) mod bridge_guard;
 pub(crate) mod firewalld;

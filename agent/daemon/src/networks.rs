@@ -1,8 +1,9 @@
 //! Creates and deletes networks through proposals that peers must accept, and lists networks from
-//! the replicated definitions.
+//! the replicated definitions. Their addresses and tables are in submodules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use weft_agent_client::network_options::{self, bridge, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
@@ -15,7 +16,7 @@ use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
 use weft_networkdb::ClaimError;
 use weft_node::endpoints::{Endpoint, Reply};
-use weft_node::policies::ICC_OPTION;
+use weft_node::policies::{self, ICC_OPTION};
 use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, access};
 use weft_planner::{PEER_TABLE, PeerRecord};
@@ -35,13 +36,13 @@ pub(crate) mod addresses;
 pub(crate) mod requests;
 pub(crate) mod tables;
 mod version_check;
-mod waiting;
 
 /// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// Number of retries when a peer creates the same network concurrently.
 const CONFLICT_RETRIES: usize = 1;
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates, inspects and deletes the cluster's networks.
 #[derive(Debug)]
@@ -327,6 +328,26 @@ impl Networks {
             None => {}
         }
         Ok(request)
+    }
+
+    /// Removes what would wait for the next network of this name.
+    async fn remove_waiting(&self, name: &str) -> Answer<()> {
+        let network = name.to_owned();
+        let removed = self.core.with_node(move |node, now| {
+            policies::waiting::remove_all(node, &network, now)?;
+            access::waiting::remove(node, &network, |_| true, now).map(drop)
+        });
+        removed.await?.map_err(|error| {
+            ControlError::internal(format!(
+                "network `{name}` was removed, but its policies or exposures remain: {error}"
+            ))
+        })
+    }
+
+    /// Gives the hosts that expose a network time to detach, once no engine uses it.
+    async fn await_exposing_hosts(&self, network: NetworkId) -> Answer<()> {
+        let is_done = move |node: &Node, _| !access::waiting::is_being_released(node, network);
+        self.core.wait_until(RELEASE_TIMEOUT, is_done).await.map(drop)
     }
 }
 

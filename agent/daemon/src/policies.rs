@@ -1,29 +1,40 @@
-//! Serves the requests for network policies. `enforcer` applies the stored policies.
+//! Serves the requests for network policies, also for audits and for networks that do not exist
+//! yet. `enforcer` applies the stored policies, and `surveys` collects data from all nodes.
 
-mod dry_run;
 mod editing;
 pub(crate) mod enforcer;
-mod learning;
 mod surveys;
-mod waiting;
 
+use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
-use weft_agent_client::policy::{CheckRequest, FlowQuery, Flows, PolicySummary};
+use weft_agent_client::policy::{
+    Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
+};
 use weft_agent_client::text::nearest;
+use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
-use weft_collections::SharedSort;
+use weft_collections::{SharedSort, SortedSet};
 use weft_node::Node;
+use weft_node::access::BY_NAME;
+use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
-use weft_policy::{Prediction, ScopedPolicy};
+use weft_node::release::older_members;
+use weft_policy::{
+    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Prediction, Predictor,
+    ScopedPolicy, Selector, Site, TooLarge, Verdict,
+};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
-use crate::policies::enforcer::{Enforced, Enforcer, compiling};
+use crate::networks::check_network_name;
 use crate::runtime::settings::Settings;
+use editing::{check_name, ends_of, open_under, review_beside};
+use enforcer::{Enforced, Enforcer, backends_at, compiling};
 
 pub(crate) use surveys::Surveys;
 
@@ -54,7 +65,7 @@ impl Policies {
             });
             let unbound = policies::waiting::unbound(node);
             let waiting = unbound.iter().filter(|one| !one.is_lost).filter_map(|one| {
-                let policy = waiting::decode(one).ok()?;
+                let policy = decode(one).ok()?;
                 Some(PolicySummary { waiting: true, ..summary(node, &policy, &one.version) })
             });
             summaries.chain(waiting).collect::<Vec<_>>()
@@ -68,7 +79,7 @@ impl Policies {
 
     pub(crate) async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy> {
         if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
-            return waiting::decode(&unbound);
+            return decode(&unbound);
         }
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
@@ -112,6 +123,152 @@ impl Policies {
         let error = format!("network `{}` has no policy `{name}`", network.name);
         ControlError::not_found(error).with_hint(hint)
     }
+
+    /// Lists the waiting and the lost policies of a network name.
+    async fn unbound(&self, network: &str) -> Answer<Vec<Unbound>> {
+        let mut all = self.core.with_node(|node, _| waiting::unbound(node)).await?;
+        all.retain(|one| one.network == network);
+        Ok(all)
+    }
+
+    async fn find_unbound(&self, network: &str, name: &str) -> Answer<Option<Unbound>> {
+        Ok(self.unbound(network).await?.into_iter().find(|one| one.name == name))
+    }
+
+    async fn older_member(&self) -> Answer<Option<String>> {
+        self.core.with_node(|node, _| older_members(node).next().map(|one| one.name.clone())).await
+    }
+
+    /// Runs the checks for a policy that is to wait.
+    async fn review_waiting(&self, policy: &ScopedPolicy) -> Answer<Applied> {
+        let Policy { name, network, .. } = &policy.policy;
+        check_network_name(network)?;
+        check_name(name)?;
+        if let Some(member) = self.older_member().await? {
+            return Err(ControlError::forbidden(format!(
+                "policy `{name}` cannot wait for network `{network}`, because node `{member}` \
+                 runs release 0.3.0 or earlier"
+            ))
+            .with_hint("upgrade all nodes, or create the network first"));
+        }
+        let current = self.unbound(network).await?;
+        let current = current.iter().filter(|one| !one.is_lost).map(decode);
+        let mut others = current.collect::<Answer<Vec<_>>>()?;
+        let changed = !others.contains(policy);
+        others.retain(|other| other.name != *name);
+        let warnings = review_beside(policy.clone(), others, (Site::default(), true)).await?;
+        Ok(Applied { changed, warnings, waiting: true, ..Applied::default() })
+    }
+
+    async fn apply_waiting(&self, policy: ScopedPolicy) -> Answer<Applied> {
+        let editing = self.editing.lock().await;
+        let applied = self.review_waiting(&policy).await?;
+        let (network, name) = (policy.network.clone(), policy.name.clone());
+        let (key, stamp) = self.store((BY_NAME, &network), &name, Some(Arc::new(policy))).await?;
+        drop(editing);
+        Ok(Applied { pending: self.surveys.await_edit(key, stamp).await?, ..applied })
+    }
+
+    async fn remove_unbound(&self, policy: Unbound) -> Answer<Applied> {
+        let Unbound { network, name, is_lost, .. } = policy;
+        let (key, stamp) = self.store((BY_NAME, &network), &name, None).await?;
+        let mut applied = Applied { changed: true, ..Applied::default() };
+        // A lost policy has no effect on any node, and older nodes cannot confirm its removal.
+        if !is_lost {
+            applied.pending = self.surveys.await_edit(key, stamp).await?;
+        }
+        Ok(applied)
+    }
+
+    /// Returns the most interfaces that all nodes can filter, with a warning unless that is all.
+    async fn supported_interfaces(&self) -> Answer<(Interfaces, Vec<String>)> {
+        let Some(member) = self.older_member().await? else { return Ok((Interfaces::All, vec![])) };
+        let warning = format!(
+            "`interfaces: all` is omitted, because node `{member}` runs release 0.3.0 or earlier; \
+             Docker's published ports and egress stay unfiltered"
+        );
+        Ok((Interfaces::Network, vec![warning]))
+    }
+
+    /// Never replaces a policy: a learned policy inherits the audit's name.
+    pub(crate) async fn start_audit(&self, network: NetworkRef) -> Answer<Applied> {
+        let network = self.definitions.resolve(&network).await?;
+        let (interfaces, mut warnings) = self.supported_interfaces().await?;
+        let current = self.current(network.id).await;
+        let current = Vec::from_iter(current.iter().flat_map(|it| it.scoped()));
+        if current.iter().any(|it| it.covers_all() || it.interfaces == interfaces) {
+            return Ok(Applied { warnings, ..Applied::default() });
+        }
+        let lost = self.unbound(&network.name).await?;
+        let taken = current.iter().map(|it| &it.name).chain(lost.iter().map(|it| &it.name));
+        let taken = Vec::from_iter(taken);
+        let numbered = (1..=taken.len() + 1).map(|number| format!("audit-{number}"));
+        let mut candidates = [network.name.clone()].into_iter().chain(numbered).map(|name| {
+            Policy { name, network: network.name.clone(), mode: Mode::Audit, ..Policy::default() }
+        });
+        // A network's name can be longer than a policy's.
+        let free = candidates.find(|it| it.check().is_ok() && !taken.contains(&&it.name));
+        let policy = ScopedPolicy { policy: free.expect("there are more names"), interfaces };
+        let request = ApplyRequest { policy, dry_run: false, before_network: false };
+        let mut applied = self.apply_policy(request).await?;
+        applied.warnings.append(&mut warnings);
+        Ok(applied)
+    }
+
+    pub(crate) async fn learn_policy(
+        &self,
+        network: NetworkRef,
+        request: LearnRequest,
+    ) -> Answer<Learned> {
+        let network = self.definitions.resolve(&network).await?;
+        let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
+        let Flows { mut items, missing } = self.surveys.cluster_flows(query).await?;
+        let denied = items.extract_if(.., |flow| flow.key.verdict == Verdict::Denied);
+        let closed = denied.filter(|flow| flow.key.source == Selector::Host);
+        let closed = closed.map(|flow| (flow.key.destination, flow.key.port)).collect();
+        let Some(current) = self.current(network.id).await.filter(|_| !items.is_empty()) else {
+            let error = format!("no flows of network `{}` have been recorded", network.name);
+            return Err(ControlError::not_found(error).with_hint(
+                "run `weft policy audit NETWORK`, and use the application for a while",
+            ));
+        };
+        let all = || vec![Selector::All];
+        let isolate =
+            Isolation { ingress: all(), egress: if request.egress { all() } else { Vec::new() } };
+        let flows = items.into_iter().map(|it| (it.key.source, it.key.destination, it.key.port));
+        // The filter does not record connections that are idle, or whose direction it cannot infer.
+        let survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
+        let (interfaces, mut warnings) = self.supported_interfaces().await?;
+        let has_bridge = survey.uses_bridge == Some(true) && !network.internal;
+        if has_bridge && warnings.is_empty() && !current.scoped().any(ScopedPolicy::covers_all) {
+            warnings.push(format!(
+                "the flows of Docker's published ports and egress were not recorded, so rules may \
+                 be missing; run `weft policy audit {}`, and learn again later",
+                network.name
+            ));
+        }
+        let enforced = current.clone();
+        let learned = compiling(move || {
+            let (site, mut flows) = (&survey.site, Vec::from_iter(flows));
+            drop_failed_detours(&mut flows, &closed, (enforced.scoped().collect(), site))?;
+            for connection @ &(_, (from, to, port, _)) in
+                open_under(enforced.scoped().collect(), &survey)?
+            {
+                let (client, server) = ends_of(site, connection);
+                let backends =
+                    backends_at((&site.topology, &perimeter_for(site, from, to)), (to, port));
+                let servers = backends.into_iter().chain([(server, port)]);
+                flows.extend(servers.map(|(server, port)| (client.clone(), server, port)));
+            }
+            Ok(weft_policy::learn(isolate, &site.topology, flows))
+        });
+        let learned = learned.await?;
+        // With the audited policy's name, applying the result replaces that policy.
+        let audited = current.scoped().find(|policy| policy.mode == Mode::Audit);
+        let name = audited.map_or("learned", |policy| &policy.name).to_owned();
+        let policy = Policy { name, network: network.name, ..learned };
+        Ok(Learned { policy: ScopedPolicy { policy, interfaces }, warnings, missing })
+    }
 }
 
 fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySummary {
@@ -127,4 +284,41 @@ fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySumma
         error: None,
         waiting: false,
     }
+}
+
+fn decode(policy: &Unbound) -> Answer<ScopedPolicy> {
+    ScopedPolicy::from_record(&policy.json).map_err(|error| {
+        let name = &policy.name;
+        ControlError::internal(format!("this release cannot read policy `{name}`: {error}"))
+    })
+}
+
+/// Drops the flows that passed their client's filter on the way to a published port, but that no
+/// path allows. `closed` has the servers and ports at which `host` was denied.
+fn drop_failed_detours(
+    flows: &mut Vec<(Selector, Selector, Port)>,
+    closed: &SortedSet<(Selector, Port)>,
+    (policies, site): (PolicySet<'_>, &Site),
+) -> Result<(), TooLarge> {
+    let suspects = flows.extract_if(.., |(from, to, port)| {
+        from.is_identity() && closed.contains(&(to.clone(), *port))
+    });
+    let suspects = Vec::from_iter(suspects);
+    let ends = suspects.iter().flat_map(|(from, to, _)| [from, to]).collect();
+    let predictor = Predictor::new(policies, Cow::Borrowed(site), ends)?;
+    flows.extend(suspects.into_iter().filter(|(from, to, port)| {
+        let has = |verdict| predictor.with_verdict((from, to), *port, verdict).next().is_some();
+        has(Verdict::Allowed) || has(Verdict::WouldDeny)
+    }));
+    Ok(())
+}
+
+/// Returns the ports that a client can reach at an address. Several hosts can have one bridge
+/// address, which then leads only to the ports of the client's own host.
+fn perimeter_for(site: &Site, client: IpAddr, to: IpAddr) -> Cow<'_, Perimeter> {
+    let member = site.topology.member_at(client).filter(|_| site.host_local.contains(&to));
+    member.map_or(Cow::Borrowed(&site.perimeter), |member| {
+        let (owners, ports) = ([(to, [member.node].into())].into(), site.perimeter.ports.clone());
+        Cow::Owned(Perimeter { owners, ports, ..Perimeter::default() })
+    })
 }

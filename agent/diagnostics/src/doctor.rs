@@ -4,12 +4,9 @@
 
 pub mod access;
 pub mod compose;
-pub mod connection_tables;
 pub mod encryption;
 pub mod endpoints;
 pub mod engine;
-pub mod fast_path;
-pub mod gateway_bridge;
 pub mod host;
 pub mod host_paths;
 pub mod membership;

@@ -1,8 +1,24 @@
-//! `weft agent`.
+//! `weft agent`. A change of the host's IP address restarts the agent in the same process.
+//!
+//! The address is used in the node's identity, its VXLAN devices, its peer records and the eBPF
+//! fast path. A restart is the simplest way to update them, because the agent does so at every
+//! startup, and containers keep their endpoints across a restart.
 
-mod address;
 mod check;
 
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use nix::libc::{RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR};
+use nix::sys::socket::{
+    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
+};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use tokio::net::UdpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Layer, Limits, Sources, SystemHost};
@@ -13,6 +29,12 @@ use weft_agent_daemon::host::startup;
 use weft_agent_daemon::runtime::panics;
 
 use crate::cli::AgentArgs;
+
+/// Minimum time between two checks of the host's address. A new address is used only after two
+/// checks in a row have found it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of queued notifications to discard at once.
+const DRAIN_MAX: usize = 1024;
 
 /// Reads the configuration, starts logging, waits for the host, and serves until SIGTERM or SIGINT.
 /// If the agent fails, stores the exit reason for `weft doctor`. With `--check`, only checks the
@@ -49,11 +71,11 @@ where
     let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));
     let served = tokio::select! {
         served = &mut serving => served,
-        new = address::changed(old, reload) => {
+        new = changed(old, reload) => {
             tracing::warn!(%old, %new, "the host's address changed; restarting the agent");
             stop_serving.cancel();
             match serving.await {
-                Ok(()) if !stop.is_cancelled() => Err(address::restart()),
+                Ok(()) if !stop.is_cancelled() => Err(restart()),
                 served => served,
             }
         }
@@ -85,4 +107,88 @@ fn cancel_on_signal(stop: &CancellationToken) -> Result<(), Failure> {
         stop.cancel();
     });
     Ok(())
+}
+
+/// Waits until the host has lost the address `current` and `reload` selects another address on the
+/// same interface. Other interfaces are ignored, so that an outage of the uplink does not move the
+/// agent to a backup link permanently. An agent that started without its address accepts any
+/// interface.
+async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr {
+    let notifications = subscribe()
+        .inspect_err(|error| tracing::warn!(%error, "no address notifications; polling instead"));
+    let (mut uplink, mut candidate) = (None, None);
+    loop {
+        if SystemHost::lacks_address(current) {
+            // Accept only an address of the same IP family, so that a dual-stack host does not
+            // switch to IPv6 while it waits for a new DHCP lease.
+            let found = reload().map(|config| config.local_address).filter(|new| {
+                *new != current
+                    && new.is_ipv4() == current.is_ipv4()
+                    && (uplink.is_none() || interface_of(*new) == uplink)
+            });
+            match found {
+                Some(new) if candidate == found => return new,
+                Some(_) | None => candidate = found,
+            }
+        } else {
+            (uplink, candidate) = (interface_of(current).or(uplink), None);
+            if let Ok(notifications) = &notifications {
+                notified(notifications, current).await;
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn interface_of(address: IpAddr) -> Option<String> {
+    let mut all = SystemHost::addresses().ok()?.into_iter();
+    all.find_map(|(name, own)| (own == address).then_some(name))
+}
+
+/// Opens a netlink socket that receives address change notifications. It is wrapped in Tokio's
+/// `UdpSocket`, which can receive from any datagram socket.
+fn subscribe() -> io::Result<UdpSocket> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
+    let groups = (RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR).unsigned_abs();
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// Waits for a notification that contains an address. Each network adds other addresses, and a
+/// check lists the links of all networks.
+async fn notified(socket: &UdpSocket, address: IpAddr) {
+    let octets = match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    let mut message = [0; 512];
+    // An error means that notifications were lost, so the caller must check the address too.
+    while let Ok(length) = socket.recv(&mut message).await {
+        if message[..length].windows(octets.len()).any(|window| window == octets) {
+            break;
+        }
+    }
+    for _ in 0..DRAIN_MAX {
+        if socket.try_recv(&mut [0]).is_err() {
+            break;
+        }
+    }
+}
+
+/// Executes the program again with the same arguments. Returns only if that fails.
+fn restart() -> Failure {
+    // Reap child processes that have exited. Nothing else waits for a DNS resolver process that was
+    // started before an earlier restart.
+    while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
+    // Prefer the executable's real path, which keeps the process name. Fall back to
+    // `/proc/self/exe`, which works even if the file was deleted.
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = std::env::args_os();
+    let error = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec();
+    Failure::failed(format!("cannot restart at the host's new address: {error}"))
+        .with_hint("start the agent again")
 }

@@ -1,16 +1,16 @@
 //! `weft network`.
 
-mod engines;
-
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use serde::Serialize;
 use weft_agent_client::access::Access;
-use weft_agent_client::client::Client;
-use weft_agent_client::client::{Detail, HeldByEngine};
+use weft_agent_client::client::{Client, Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
-use weft_agent_client::docker_networks::{DOCKER_OPTION, GATEWAY_OPTION, is_provisioned};
+use weft_agent_client::docker_networks::{
+    DOCKER_OPTION, DockerNetwork, EngineState, GATEWAY_OPTION, NodeEngine, is_provisioned,
+};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
@@ -21,14 +21,13 @@ use weft_api::control::{
 };
 use weft_datapath::routing::egress::stands_for_default;
 
+use super::output::{self, or_dash};
+use super::progress::with_progress;
+use super::{endpoint, tunnel};
 use crate::cli::{
     Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
     NetworkRmArgs,
 };
-use crate::commands::endpoint;
-use crate::commands::output::{self, or_dash};
-use crate::commands::progress::with_progress;
-use crate::commands::tunnel;
 
 /// Creates, lists, inspects and removes networks.
 pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
@@ -95,14 +94,14 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
             ));
         }
     }
-    let engines = &engines::wait(&client, &network).await?;
+    let engines = &wait(&client, &network).await?;
     if args.output.json {
-        output::json(&engines::Created { network: &network, engines })?;
+        output::json(&Created { network: &network, engines })?;
     } else {
         output::line(&network.id.to_string())?;
         output::say(&format!("`{}` has {}", network.name, pools(&network)));
     }
-    engines::report_creation(&network, engines)
+    report_creation(&network, engines)
 }
 
 /// Prints a warning if this host cannot use the new network, if the network lacks IPv6 egress, or
@@ -194,8 +193,8 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
         before
             .iter()
             .for_each(|one| output::say(&output::printable(&format!("removed its {one}"))));
-        let engines = engines::wait(&client, &resource).await?;
-        engines::warn(&engines, &format!("may still have `{}`", resource.name));
+        let engines = wait(&client, &resource).await?;
+        warn(&engines, &format!("may still have `{}`", resource.name));
     }
     Ok(())
 }
@@ -356,6 +355,57 @@ fn show_detail(detail: &NetworkDetail) -> Result<(), Failure> {
         ]
     });
     output::table(&["ENDPOINT", "ADDRESSES", "MAC", "VTEP", "NODE"], peers)
+}
+
+/// The JSON output of `weft network create`.
+#[derive(Serialize)]
+struct Created<'a> {
+    #[serde(flatten)]
+    network: &'a NetworkResource,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    engines: &'a [NodeEngine],
+}
+
+/// Returns the state of each node's engine, or nothing for a network without `--docker`.
+async fn wait(client: &Client, network: &NetworkResource) -> Result<Vec<NodeEngine>, Failure> {
+    let Some(network) = DockerNetwork::of(network) else { return Ok(Vec::new()) };
+    Ok(with_progress("waiting for Docker on all hosts", network.await_engines(client)).await?)
+}
+
+/// Names the hosts with and without the network. Fails if a running engine lacks it.
+fn report_creation(network: &NetworkResource, engines: &[NodeEngine]) -> Result<(), Failure> {
+    let Some(DockerNetwork { name, is_swarms, .. }) = DockerNetwork::of(network) else {
+        return Ok(());
+    };
+    if let Some(ready) = nodes(engines, |state| *state == EngineState::Ready) {
+        let owner = if is_swarms { "the Swarm" } else { "Docker" };
+        output::say(&format!("{owner} has `{name}` on {ready}"));
+    }
+    warn(engines, &format!("lacks `{name}`"));
+    let failed =
+        nodes(engines, |it| matches!(it, EngineState::Pending(_) | EngineState::Failed(_)));
+    let Some(failed) = failed else { return Ok(()) };
+    Err(Failure::failed(format!("`{name}` exists, but Docker cannot use it on {failed}"))
+        .with_hint(format!(
+            "remove the cause on those hosts, and Weft retries by itself; to choose another name \
+             or subnet, run `weft network rm {name}`"
+        )))
+}
+
+/// Prints a warning for each engine that is not ready.
+fn warn(engines: &[NodeEngine], problem: &str) {
+    use EngineState::{Failed, Pending, Unavailable};
+    for NodeEngine { node, state } in engines {
+        if let Pending(reason) | Unavailable(reason) | Failed(reason) = state {
+            output::say(&output::printable(&format!("warning: `{node}` {problem}: {reason}")));
+        }
+    }
+}
+
+fn nodes(engines: &[NodeEngine], selects: fn(&EngineState) -> bool) -> Option<String> {
+    let selected = engines.iter().filter(|one| selects(&one.state));
+    let names: Vec<_> = selected.map(|one| format!("`{}`", output::printable(&one.node))).collect();
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ pub mod doctor {
 
     /// The `weft doctor` check of the eBPF fast path.
     pub mod shortcut {
-        pub use weft_agent_diagnostics::doctor::fast_path::shortcut;
+        pub use weft_agent_diagnostics::doctor::programs::shortcut;
     }
 
     /// Checks of tunnels.

@@ -2,7 +2,6 @@ use std::os::unix::net::UnixListener;
 
 use proptest::prelude::*;
 
-use super::exchange::{End, parse, request};
 use super::*;
 
 const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";

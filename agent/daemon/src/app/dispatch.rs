@@ -1,21 +1,22 @@
 //! Dispatches events from the core and the data path to the drivers and components, in order.
-
-mod reconnections;
+//!
+//! `Reconnections` recognises the table writes that a peer made while it was unreachable. Entries
+//! have no causal history, so only the time of arrival separates them from later updates.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Severity, Topic};
-use weft_api::NetworkId;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
+use weft_api::{NetworkId, NodeId};
+use weft_collections::SortedMap;
 use weft_networkdb::{Cause, MemberEvent, TableEvent};
 use weft_node::NAMES_TABLE;
 use weft_node::endpoints::Endpoint;
 
-use self::reconnections::Reconnections;
-use crate::app::restore::Restorer;
+use super::restore::Restorer;
 use crate::core::definitions::Definitions;
 use crate::core::subscriptions::Subscriptions;
 use crate::core::{CoreEvent, CoreHandle};
@@ -27,6 +28,11 @@ use crate::host::WireGuard;
 use crate::networks::addresses::Addresses;
 use crate::runtime::journal::Journal;
 use crate::runtime::supervisor::RequestTasks;
+
+/// How long the tables may take to merge after a peer has returned.
+const MERGE_TIME: Duration = Duration::from_secs(15);
+/// Limits the conflicts reported per outage of a peer, so that they cannot fill the journal.
+const CONFLICTS_MAX: usize = 100;
 
 /// The task that passes each event to the components that it affects.
 #[derive(Debug)]
@@ -235,5 +241,46 @@ impl EventRouter {
         let name = self.core.with_node(move |node, _| node.member_name(member)).await;
         let name = name.unwrap_or_else(|_| member.short());
         self.journal.record((severity, Topic::Member), None, &name, text);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Outage {
+    ended: Option<Instant>,
+    conflicts: usize,
+}
+
+/// The last outage of each peer.
+#[derive(Debug, Default)]
+struct Reconnections(SortedMap<NodeId, Outage>);
+
+impl Reconnections {
+    fn on_member(&mut self, event: &MemberEvent, now: Instant) {
+        match event {
+            MemberEvent::Failed(id) => {
+                self.0.insert(*id, Outage::default());
+            }
+            MemberEvent::Up(member) => {
+                if let Some(outage) = self.0.get_mut(&member.id) {
+                    outage.ended.get_or_insert(now);
+                }
+            }
+            MemberEvent::Left(id) | MemberEvent::Forgotten(id) => {
+                self.0.remove(id);
+            }
+            MemberEvent::Renamed(_) => {}
+        }
+    }
+
+    /// Returns whether to report a change as a conflict. Endpoint names have their own event.
+    fn count_conflict(&mut self, event: &TableEvent, now: Instant) -> bool {
+        let Some(outage) = self.0.get_mut(&event.owner) else { return false };
+        let is_conflict = event.cause == Cause::Superseded
+            && &*event.table != NAMES_TABLE
+            && event.prev.as_ref() != Some(&event.value)
+            && outage.ended.is_none_or(|ended| now < ended + MERGE_TIME)
+            && outage.conflicts < CONFLICTS_MAX;
+        outage.conflicts += usize::from(is_conflict);
+        is_conflict
     }
 }

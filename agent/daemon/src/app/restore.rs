@@ -19,7 +19,7 @@ use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::drivers::third_party::ThirdParty;
 use crate::endpoints::attachments::Attachments;
-use crate::endpoints::sandboxes::{is_among, is_host};
+use crate::endpoints::{is_among, is_host};
 use crate::host::{HostRouting, WireGuard};
 use crate::networks::requests;
 use crate::runtime::boot::is_of_earlier_boot;

@@ -1,22 +1,25 @@
 //! The control API's routes. Each route makes one call.
-
-pub(crate) mod methods;
+//!
+//! The functions of `axum::routing` compile several layers of services for each handler, so this
+//! module converts all handlers to one type first.
 
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
-use axum::routing::any;
+use axum::response::Response;
+use axum::routing::{MethodFilter, MethodRouter, any, on};
 use axum::{Extension, Router};
+use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use weft_api::control::{
     AttachmentKey, AttachmentRef, ControlError, ListFilter, NetworkCreateQuery,
 };
 
-use self::methods::routes;
 use super::extract::{Body, BodyBytes, NoParams, PathParams as Path, QueryParams as Query};
-use super::starting::{Started, gate};
+use super::server::{Started, gate};
 use super::{Context, ControlApi, Detail, ErrorKind, HeldByEngine, NetworkRef, Refusal};
 
 /// Body size limit of a CNI GC request. It equals the CNI plugin's limit for its own input.
@@ -228,3 +231,43 @@ async fn unknown_method(request: Request) -> Refusal {
         )),
     )
 }
+
+type ResponseFuture = BoxFuture<'static, Response>;
+
+#[derive(Clone)]
+struct AnyHandler(Arc<dyn Fn(Request, Context) -> ResponseFuture + Send + Sync>);
+
+impl Handler<(), Context> for AnyHandler {
+    type Future = ResponseFuture;
+
+    fn call(self, request: Request, context: Context) -> ResponseFuture {
+        self.0(request, context)
+    }
+}
+
+pub(crate) fn route<T>(
+    method: MethodFilter,
+    handler: impl Handler<T, Context>,
+) -> MethodRouter<Context> {
+    let call = move |request, context| Box::pin(handler.clone().call(request, context)) as _;
+    on(method, AnyHandler(Arc::new(call)))
+}
+
+/// Builds a router from rows of the form `METHOD "path" (extractors) => response(call);`.
+///
+/// `response` is a function of [`respond`](crate::control::respond). Each row's `call` owns a clone
+/// of the variable `$api`.
+macro_rules! routes {
+    ($api:ident; $($verb:ident $path:literal ($($input:pat),*) => $reply:ident($call:expr);)*) => {
+        axum::Router::<$crate::control::Context>::new()$(.route($path, {
+            let $api = $api.clone();
+            let handler = move |axum::extract::State(context), $($input),*| async move {
+                let context: $crate::control::Context = context;
+                $crate::control::respond::$reply(&context, $call).await
+            };
+            $crate::control::routes::route(axum::routing::MethodFilter::$verb, handler)
+        }))*
+    };
+}
+
+pub(crate) use routes;

@@ -1,21 +1,32 @@
-//! The control server: accepts connections, checks peer credentials and serves requests.
+//! The control server: accepts connections, checks peer credentials and serves requests. Requests
+//! wait or are rejected while the agent restores its state at startup.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weft_api::control::ControlError;
 
-use crate::control::access::{self, BindError, Owner, Peer};
-use crate::control::listening::{Bounds, Listening, drive};
-use crate::control::{ControlApi, routes};
+use super::access::{self, BindError, Owner, Peer};
+use super::listening::{Bounds, Listening, drive};
+use super::respond::Refusal;
+use super::{ControlApi, routes};
+
+/// How long a CNI request waits for the agent to finish starting. The CNI plugin waits equally long
+/// for an agent that it cannot reach.
+const CNI_STARTUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Limits of the control server.
 #[derive(Debug, Clone, Copy)]
@@ -113,4 +124,37 @@ async fn serve(stream: UnixStream, router: Router, limits: ServerLimits, stop: C
         .header_read_timeout(limits.read)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     drive(connection, stop).await;
+}
+
+/// Whether the agent has finished starting. If the sender is dropped first, the waiting requests
+/// are rejected.
+pub(crate) type Started = watch::Receiver<bool>;
+
+/// Delays a request until the agent has started, and rejects the request if the wait times out.
+///
+/// CLI requests wait indefinitely. CNI requests wait briefly, and CNI status requests not at all,
+/// because the CNI plugin handles an agent that is not ready.
+pub(crate) async fn gate(
+    State(mut started): State<Started>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let max_wait = match request.uri().path() {
+        "/attachments/status" => Duration::ZERO,
+        path if is_cni_path(path) => CNI_STARTUP_TIMEOUT,
+        _ => Duration::MAX,
+    };
+    let has_started = *started.borrow()
+        || matches!(timeout(max_wait, started.wait_for(|is| *is)).await, Ok(Ok(_)));
+    if has_started { next.run(request).await } else { refusal().into_response() }
+}
+
+fn is_cni_path(path: &str) -> bool {
+    path.strip_prefix("/attachments").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn refusal() -> Refusal {
+    ControlError::unavailable("the agent is starting and has not restored its endpoints yet")
+        .with_hint("try again in a moment")
+        .into()
 }

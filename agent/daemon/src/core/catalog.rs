@@ -1,18 +1,24 @@
 //! Stores the node's [`Catalog`], and publishes its snapshots to the other tasks.
 //!
 //! A reader sees only the latest snapshot, so a slow reader skips some and delays nobody.
+//!
+//! The catalog's file is in the run directory. Like the kernel's forwarding entries, its contents
+//! survive an agent restart but not a reboot, so it is never synced to disk.
 
-mod file;
-
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use serde_json::json;
 use tokio::sync::watch;
+use weft_agent_client::atomic_file;
 use weft_api::NodeId;
 use weft_node::Node;
 use weft_node::catalog::Catalog;
 
-use self::file::{CatalogFile, Writer};
+/// The file is rewritten once it has grown by its initial size plus this many bytes.
+const GROWTH_BYTES: usize = 64 << 10;
 
 /// Reads the latest snapshot, and waits for the next.
 pub(crate) type CatalogHandle = watch::Receiver<Snapshot>;
@@ -77,4 +83,139 @@ impl Drop for Publisher {
 
 fn writer(node: &Node) -> Writer {
     (node.id(), node.db().member(node.id()).map_or(0, |own| own.boot.counter))
+}
+
+/// A node, and how often its agent has started.
+type Writer = (NodeId, u64);
+
+#[derive(Debug)]
+struct CatalogFile {
+    path: PathBuf,
+    /// The files in which release 0.3.0 stored the policies' members and the published backends.
+    legacy: [PathBuf; 2],
+    boot: String,
+    /// The open file, and how many more bytes may be appended.
+    log: Option<(File, usize)>,
+    is_failing: bool,
+}
+
+impl CatalogFile {
+    fn new(run_dir: &Path) -> Self {
+        Self {
+            path: run_dir.join("catalog.jsonl"),
+            legacy: ["policy-members.json", "backends.json"].map(|name| run_dir.join(name)),
+            boot: crate::runtime::boot::host_boot().unwrap_or_default(),
+            log: None,
+            is_failing: false,
+        }
+    }
+
+    fn header(&self, (node, start): Writer) -> Vec<u8> {
+        format!("{{\"node\":\"{node}\",\"start\":{start},\"boot\":\"{}\"}}\n", self.boot)
+            .into_bytes()
+    }
+
+    /// Returns the catalog of the directly preceding agent, unless the host has rebooted. An
+    /// older file is outdated, because an earlier release has run since.
+    fn load(&self, (node, start): Writer) -> Catalog {
+        let read = |path| fs::read(path).unwrap_or_default();
+        if let Some(log) =
+            read(&self.path).strip_prefix(&*self.header((node, start.saturating_sub(1))))
+        {
+            return Catalog::decode(log);
+        }
+        let [members, backends] = self.legacy.each_ref().map(read);
+        Catalog::decode_legacy(&members, &backends)
+    }
+
+    /// Stores a catalog. `earlier` is the one that this node stored last, if any.
+    fn store(&mut self, writer: Writer, catalog: &Catalog, earlier: Option<&Catalog>) {
+        if let Some(((file, room), earlier)) = self.log.as_mut().zip(earlier) {
+            let lines = catalog.encode_since(earlier);
+            if lines.len() <= *room && file.write_all(&lines).is_ok() {
+                *room -= lines.len();
+                return;
+            }
+        }
+        let error = self.rewrite(writer, catalog).err();
+        if let Some(error) = &error {
+            if !self.is_failing {
+                tracing::warn!(%error, path = %self.path.display(), "cannot store the catalog");
+            }
+            // An outdated file would bring withdrawn containers back after a restart.
+            self.remove();
+        }
+        self.is_failing = error.is_some();
+    }
+
+    fn rewrite(&mut self, writer: Writer, catalog: &Catalog) -> io::Result<()> {
+        // Close the old file first, so that the new one needs no free descriptor.
+        self.log = None;
+        let contents = [self.header(writer), catalog.encode_since(&Catalog::default())].concat();
+        let file = atomic_file::write(&self.path, 0o600, &contents)?;
+        self.legacy.iter().for_each(|path| drop(fs::remove_file(path)));
+        self.log = Some((file, contents.len() + GROWTH_BYTES));
+        Ok(())
+    }
+
+    /// Writes the peers' backends as release 0.3.0 reads them, so that a rollback does not close
+    /// the published ports until the peers' records arrive.
+    fn store_backends(&self, own: NodeId, catalog: &Catalog) -> io::Result<()> {
+        let mut backends = Vec::new();
+        for (network, all) in catalog.networks() {
+            let selected = all.backends().into_iter();
+            let selected = selected.flat_map(|(ip, all)| all.into_iter().map(move |it| (ip, it)));
+            for (ip, it) in selected.filter(|(_, it)| it.node != own) {
+                let names = json!({"names": it.names, "addresses": it.addresses, "serves": [ip]});
+                backends.push(json!({"network": network, "node": it.node, "hostnames": names}));
+            }
+        }
+        let [_, path] = &self.legacy;
+        if backends.is_empty() { Ok(()) } else { fs::write(path, serde_json::to_vec(&backends)?) }
+    }
+
+    fn remove(&mut self) {
+        self.log = None;
+        self.legacy.iter().chain([&self.path]).for_each(|path| drop(fs::remove_file(path)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_api::{EndpointId, NetworkId};
+
+    use super::*;
+
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
+    const BLUE: NetworkId = NetworkId::from_bytes([2; 16]);
+
+    /// Returns a complete catalog with one container.
+    fn catalog(number: u128) -> Catalog {
+        let id = EndpointId::from_bytes(number.to_be_bytes());
+        let line = json!({"container": [BLUE, id, {"names": ["web"]}]});
+        let catalog = Catalog::decode(format!("{line}\n{{\"complete\":true}}\n").as_bytes());
+        assert!(catalog.container(BLUE, id).is_some());
+        catalog
+    }
+
+    #[test]
+    fn the_file_stays_small_and_is_valid_only_for_the_next_agent() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut file, mut last) = (CatalogFile::new(directory.path()), Catalog::default());
+        for next in (0..1000).map(catalog) {
+            file.store((NODE, 1), &next, Some(&last));
+            last = next;
+        }
+        assert!(fs::read(&file.path).unwrap().len() < 2 * GROWTH_BYTES);
+        assert!(file.load((NODE, 2)).is_complete());
+
+        file.log.as_mut().unwrap().0.write_all(b"{\"contai").unwrap();
+        let torn = file.load((NODE, 2));
+        assert_eq!((torn.network(BLUE), torn.is_complete()), (last.network(BLUE), false));
+
+        assert_eq!(file.load((NodeId::default(), 2)).networks().count(), 0);
+        assert_eq!(file.load((NODE, 3)).networks().count(), 0);
+        file.boot = "another".to_owned();
+        assert_eq!(file.load((NODE, 2)).networks().count(), 0);
+    }
 }

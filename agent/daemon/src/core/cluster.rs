@@ -12,7 +12,7 @@ use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBa
 use weft_node::policies::waiting::end_after_rollback;
 use weft_node::{Effect, Node, NodeConfig};
 
-use super::{Core, CoreEvent, Settings, removal};
+use super::{Core, CoreEvent, Settings, quorum};
 use crate::core::gossip::noise::Secrets;
 use crate::core::identity::{self, Identity};
 use crate::core::invitations::Ledger;
@@ -146,7 +146,7 @@ impl Core {
         let Identity { node, cluster, boot, .. } = &identity;
         tracing::info!(%node, %cluster, boot = boot.counter, "node started");
         self.identity = Some(identity);
-        removal::declare(self, now);
+        quorum::declare(self, now);
         Ok(())
     }
 
@@ -287,7 +287,7 @@ impl Core {
             let now = Instant::now();
             node.with_db(now, |db| db.end_join(now));
         }
-        removal::publish(self, Instant::now());
+        quorum::publish(self, Instant::now());
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
             drop(answer.send(Ok(())));

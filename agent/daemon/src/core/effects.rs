@@ -1,6 +1,13 @@
 //! Applies the outputs (`Effect`s) of the `Node` once its disk writes are committed: sends packets,
 //! responses and events.
 
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
+
+use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
+use tokio::net::UdpSocket;
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_networkdb::{MemberEvent, TableEvent};
@@ -8,8 +15,7 @@ use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
 
 use super::calls::Decision;
-use super::{Core, CoreEvent, removal};
-use crate::core::gossip::source::send_from;
+use super::{Core, CoreEvent, quorum};
 
 impl Core {
     pub(super) fn apply_effect(&mut self, effect: Effect) {
@@ -57,7 +63,7 @@ impl Core {
             }
             Effect::RolledBack(reason) => self.rolled_back(reason),
             Effect::Removed { nodes, evidence, successor } => {
-                removal::report(self, &nodes, evidence, successor);
+                quorum::report(self, &nodes, evidence, successor);
             }
             Effect::Keys(ring) => self.use_keys(ring),
             Effect::PeerMessage { from, bytes } => {
@@ -132,4 +138,30 @@ fn log_member(node: Option<&weft_node::Node>, event: &MemberEvent) {
     };
     let name = node.map_or_else(|| member.short(), |n| n.member_name(member));
     tracing::info!(member = name, id = member.short(), state, "member changed");
+}
+
+/// Sends without waiting. The socket keeps its wildcard address, so that it receives on all of the
+/// host's addresses and can be bound before the host has `source`.
+pub(crate) fn send_from(
+    socket: &UdpSocket,
+    source: Option<IpAddr>,
+    bytes: &[u8],
+    to: SocketAddr,
+) -> io::Result<usize> {
+    let send = |source: ControlMessage<'_>| {
+        let (data, to) = ([IoSlice::new(bytes)], SockaddrStorage::from(to));
+        Ok(sendmsg(socket.as_raw_fd(), &data, &[source], MsgFlags::empty(), Some(&to))?)
+    };
+    match source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
+        Some(IpAddr::V4(source)) => send(ControlMessage::Ipv4PacketInfo(&in_pktinfo {
+            ipi_ifindex: 0,
+            ipi_spec_dst: in_addr { s_addr: u32::from_ne_bytes(source.octets()) },
+            ipi_addr: in_addr { s_addr: 0 },
+        })),
+        Some(IpAddr::V6(source)) => send(ControlMessage::Ipv6PacketInfo(&in6_pktinfo {
+            ipi6_ifindex: 0,
+            ipi6_addr: in6_addr { s6_addr: source.octets() },
+        })),
+        None => socket.try_send_to(bytes, to),
+    }
 }

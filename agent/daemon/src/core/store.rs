@@ -3,15 +3,20 @@
 //!
 //! Each key is prefixed with the [`Space`] of the component that owns it. The file has mode 0600,
 //! because it holds the cluster's keys.
-
-mod integrity;
+//!
+//! After a clean close, redb reads pages without verifying checksums, so corruption can return
+//! wrong records or cause a panic on write. All checksums are therefore verified first. The check
+//! uses a copy, because redb repairs files that it opens and a damaged file must stay unchanged.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::backends::InMemoryBackend;
+use redb::{
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+};
 use weft_api::{Space, Write};
 
 /// The layout of keys and values this build reads and writes.
@@ -114,7 +119,7 @@ impl Store {
             return Err(damaged(format!("only {length} bytes long")));
         }
         if length > 0 {
-            integrity::examine(&file, length).map_err(io)?.map_err(damaged)?;
+            examine(&file, length).map_err(io)?.map_err(damaged)?;
         }
         let db = Database::builder()
             .set_cache_size(CACHE_BYTES)
@@ -138,7 +143,7 @@ impl Store {
         let damaged = |reason| StoreError::Damaged { path: path.to_owned(), reason };
         let file = File::open(path).map_err(io)?;
         let length = file.metadata().map_err(io)?.len();
-        let store = Self { db: integrity::examine(&file, length).map_err(io)?.map_err(damaged)? };
+        let store = Self { db: examine(&file, length).map_err(io)?.map_err(damaged)? };
         store.check_format(path)?;
         Ok(store)
     }
@@ -251,6 +256,36 @@ fn open_private(path: &Path) -> io::Result<File> {
         file.set_permissions(permissions)?;
     }
     Ok(file)
+}
+
+/// Opens an in-memory copy of a file of `length` bytes, or returns a description of the damage.
+///
+/// # Errors
+/// The file cannot be read.
+fn examine(file: &File, length: u64) -> io::Result<Result<Database, String>> {
+    let too_long = |_| io::Error::other("the file does not fit into memory");
+    let mut bytes = vec![0; usize::try_from(length).map_err(too_long)?];
+    file.read_exact_at(&mut bytes, 0)?;
+    let copy = InMemoryBackend::new();
+    copy.set_len(length)?;
+    copy.write(0, &bytes)?;
+    drop(bytes);
+    // A corrupt tree can make redb panic. That only affects the copy.
+    let verified = crate::runtime::panics::catch_expected(|| verify(copy))?;
+    Ok(verified.unwrap_or_else(|| Err("its pages are inconsistent".to_owned())))
+}
+
+fn verify(copy: InMemoryBackend) -> Result<Database, String> {
+    let mut builder = Database::builder();
+    let mut db = builder
+        .set_cache_size(CACHE_BYTES)
+        .create_with_backend(copy)
+        .map_err(|error| error.to_string())?;
+    match db.check_integrity() {
+        Ok(true) => Ok(db),
+        Ok(false) => Err("the file's page checksums do not match".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 #[cfg(test)]

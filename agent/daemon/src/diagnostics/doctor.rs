@@ -1,37 +1,41 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
-mod cluster;
-mod compose;
-mod conflicts;
 mod engine;
 mod gossip;
 mod host_paths;
-mod swarm;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
+use weft_agent_client::views::{Finding, Findings};
+use weft_agent_diagnostics::doctor::merge::{merge, missing};
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
 use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
-use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::stall::StallDetector;
-use weft_api::control::{Check, CheckStatus, ListFilter};
+use weft_api::EndpointId;
+use weft_api::control::{
+    Check, CheckStatus, ControlError, ListFilter, MemberResource, MemberState,
+};
+use weft_collections::SharedSort;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
 use weft_datapath::routing::uplink;
 use weft_node::endpoints::Endpoint;
+use weft_node::{NAMES_TABLE, Node, access};
+use weft_planner::{Claimant, Conflict, Subject};
 
-pub(super) use self::engine::ENGINE_TIMEOUT;
-pub(crate) use self::host_paths::HostPaths;
 use super::directory::Directory;
 use super::monitor::pool_usage;
+use super::tunnels::find_member;
 use super::{Monitor, Prober};
 use crate::cluster::Cluster;
-use crate::control::Answer;
+use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::docker::Plugin;
@@ -41,14 +45,19 @@ use crate::engine::EngineState;
 use crate::host::startup::{Membership, next_start_failure};
 use crate::host::{Uplink, WireGuard};
 use crate::networks::Networks;
-use crate::peer_calls::PeerCalls;
+use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
 use crate::runtime::settings::Settings;
 use crate::runtime::supervisor::TaskFailures;
 use crate::services::discovery::{Services, monitored, without_pending_tasks};
 
+pub(super) use self::engine::ENGINE_TIMEOUT;
+pub(crate) use self::host_paths::HostPaths;
+
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
+const TIMEOUTS: Timeouts = Timeouts::from_millis(2000, 12_000);
+const CONCURRENT_REQUESTS_MAX: usize = 128;
 
 /// Runs the checks of `weft doctor`.
 #[derive(Debug)]
@@ -107,14 +116,14 @@ impl Doctor {
         checks.extend(doctor::data_path(path.failed_operations, failure, &conflicts));
         let repaired = path.repaired_at.map(|at| at.elapsed());
         let repairs = doctor::repairs(&path.repairs, repaired);
-        checks.push(doctor::gateway_bridge::qualify_repairs(repairs, &checks));
+        checks.push(doctor::host_paths::qualify_repairs(repairs, &checks));
         checks.push(doctor::announcements(
             path.failed_announcements,
             path.last_announcement_failure.as_deref(),
             path.dropped_announcements,
         ));
         let failure = path.shortcut_failure.as_deref();
-        checks.push(doctor::fast_path::shortcut(path.shortcut.as_ref(), failure));
+        checks.push(doctor::programs::shortcut(path.shortcut.as_ref(), failure));
         checks.extend(self.engine_checks().await?);
         let alarms = self.core.with_core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
@@ -193,7 +202,7 @@ impl Doctor {
                 networks.flat_map(|network| pool_usage(node, network, &local.containers, &swarm));
             let evictions = evictions.into_iter().filter_map(|eviction| {
                 let containers = local.containers.iter().map(|view| &view.container);
-                doctor::connection_tables::eviction(eviction, containers, Instant::now())
+                doctor::programs::eviction(eviction, containers, Instant::now())
             });
             let services = local.services.iter().filter_map(|view| monitored(node, view));
             let services = services.map(|view| without_pending_tasks(node, view));
@@ -239,6 +248,68 @@ impl Doctor {
         let inode = |path: &str| std::fs::metadata(path).ok().map(|metadata| metadata.ino());
         let shared = is_shared(&read("/proc/self/mountinfo"), &self.settings.run_dir);
         doctor::pins(inode("/proc/self/ns/mnt"), inode("/proc/1/ns/mnt"), shared)
+    }
+
+    /// Returns all checks of one node, or the merged quick checks of all nodes.
+    pub(crate) async fn diagnose_nodes(&self, only: Option<String>) -> Answer<Findings> {
+        if let Some(name) = only {
+            let member = find_member(&self.cluster, &name).await?;
+            let checks = self.checks_of(&member, DoctorDepth::Full).await.map_err(|error| {
+                let text = format!("cannot run the checks on `{}`: {}", member.name, error.error);
+                ControlError::new(error.kind, text).with_hint("run `weft doctor` on that host")
+            })?;
+            let finding = |check| Finding { check, nodes: vec![member.name.clone()] };
+            let mut checks: Vec<Finding> = checks.into_iter().map(finding).collect();
+            checks.shared_sort_by_key(|finding| std::cmp::Reverse(finding.check.status));
+            return Ok(Findings { checks });
+        }
+        if !self.core.is_member().await {
+            let checks = self.diagnose(DoctorDepth::Quick).await?;
+            return Ok(merge(vec![(self.settings.name.clone(), checks)]));
+        }
+        let mut members = self.cluster.members().await?;
+        members
+            .retain(|member| !matches!(member.state, MemberState::Left | MemberState::Forgotten));
+        let results = stream::iter(members).map(|member| async move {
+            let checks = self.checks_of(&member, DoctorDepth::Quick).await;
+            let checks = checks.unwrap_or_else(|error| vec![missing(&member.name, &error.error)]);
+            (member.name, checks)
+        });
+        Ok(merge(results.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await))
+    }
+
+    async fn checks_of(&self, member: &MemberResource, depth: DoctorDepth) -> Answer<Vec<Check>> {
+        if member.state == MemberState::Failed {
+            return Err(ControlError::new(ErrorKind::Unavailable, "the node is unreachable"));
+        }
+        self.peers.call(member.id, TIMEOUTS, Call::Doctor(depth)).await
+    }
+
+    /// Describes each address conflict, and names the endpoints that have the address.
+    async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
+        if conflicts.is_empty() {
+            return Vec::new();
+        }
+        let describe = self
+            .core
+            .with_node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
+        // A node that has just left its cluster has no conflicts.
+        describe.await.unwrap_or_default()
+    }
+
+    /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
+    pub(super) async fn access_checks(&self) -> Answer<Vec<Check>> {
+        let mut status = self.overlay.access_status().await.unwrap_or_default();
+        let state = self.core.with_node(|node, _| {
+            let is_used =
+                !access::exposures(node).is_empty() || !access::published(node).is_empty();
+            (is_used, node.endpoints().refused_by_driver().next().map(|id| node.network_name(id)))
+        });
+        let (is_used, refused) = state.await?;
+        let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
+        status.error = status.error.or(refused);
+        let closed = self.core.with_node(|node, _| ports_without_family(node)).await?;
+        Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 }
 
@@ -312,6 +383,56 @@ fn neighbour_tables() -> Option<Check> {
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
+}
+
+fn describe(node: &Node, conflict: &Conflict) -> String {
+    let what = match conflict.subject {
+        Subject::Address(address) => address.to_string(),
+        Subject::Mac(mac) => format!("MAC {mac}"),
+    };
+    let name = |claimant: &Claimant| {
+        let endpoint = endpoint_name(node, conflict, claimant.endpoint);
+        format!("`{endpoint}` on `{}`", host_name(node, claimant.vtep))
+    };
+    let losers: Vec<String> = conflict.losers.iter().map(name).collect();
+    format!(
+        "{what} in network `{}` is used by both {} and {}; packets go to the first of these \
+         endpoints",
+        node.network_name(conflict.network),
+        name(&conflict.winner),
+        losers.join(" and ")
+    )
+}
+
+/// Returns the name to show for an endpoint in a conflict: its container's name, or else its own
+/// name from the network's names table (as for an endpoint without a sandbox), or else its short
+/// id.
+fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> String {
+    let id = endpoint.to_string();
+    if let Some(container) = node.container_name(conflict.network, &id) {
+        return container;
+    }
+    let names = node.db().walk_counting(conflict.network, NAMES_TABLE);
+    let entry = names.into_iter().find(|entry| *entry.value == *id.as_bytes());
+    entry.map_or_else(|| endpoint.short(), |entry| entry.key.to_string())
+}
+
+fn host_name(node: &Node, address: IpAddr) -> String {
+    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let mut members = members.filter(|member| member.addr.ip() == address);
+    members.next().map_or_else(|| address.to_string(), |member| member.name.clone())
+}
+
+/// Reports the published ports whose network lacks their IP family.
+fn ports_without_family(node: &Node) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for ((network, _), published) in access::published(node) {
+        let Some(network) = node.db().definition(network) else { continue };
+        let ports = published.publication.ports.iter();
+        let closed = ports.filter_map(|port| doctor::access::missing_family(network, port));
+        checks.extend(closed.map(|(detail, hint)| Check::warn("host-access", detail, hint)));
+    }
+    checks
 }
 
 #[cfg(test)]

@@ -1,39 +1,127 @@
 //! Background checks, which record events and feed the metrics. Their cost does not depend on the
-//! size of the cluster: [`tunnels`] sends one probe per second, and [`networks`] limits its own
-//! share of CPU time. [`failed_hosts`] probes only the peers that do not respond to gossip.
+//! size of the cluster: [`tunnels`] sends one probe per second, the network checks limit their
+//! share of CPU time, and only peers that do not respond to gossip are probed as hosts (ADR 48).
+//!
+//! Only one node checks each network, so that a change causes only one event. That node is the one
+//! with the lowest id among the live nodes that are attached to the network.
 
-mod failed_hosts;
-mod networks;
 mod tunnels;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, stream};
+use nix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
-use weft_api::NodeId;
+use tokio::time::sleep;
+use weft_agent_client::views::{ContainerView, Severity, Topic};
+use weft_agent_diagnostics::health::pools::PoolUsage;
+use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
+use weft_agent_diagnostics::health::{conflicts, services};
+use weft_agent_diagnostics::host_probe::HostProbe;
+use weft_agent_diagnostics::tunnels::Peer;
 use weft_api::control::{Check, CheckStatus};
+use weft_api::{Definition, NodeId};
 use weft_collections::SortedMap;
+use weft_ipam::Space;
+use weft_networkdb::{Member, MemberState};
+use weft_node::Node;
+use weft_node::access::swarm_services::{self, SwarmServices};
+use weft_node::swarm::has_swarm_ipam;
+use weft_planner::FailedHosts;
 
 use super::Prober;
-use crate::control::metrics::Page;
-use crate::control::metrics::families as f;
-use crate::core::CoreHandle;
+use crate::control::metrics::{Page, families as f};
+use crate::core::containers::container_views;
+use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::WireGuard;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
+use crate::services::discovery::monitored;
+use tunnels::{Kind, SMALL_BYTES};
 
-pub(super) use networks::pool_usage;
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The pause after a check is the check's CPU time times this factor, so that checks use 0.05 % of
+/// a CPU core.
+const PAUSE_FACTOR: u32 = 2000;
+
+const ROUND_MIN: Duration = Duration::from_secs(5);
+/// A host is lost after this many silent rounds, which span at least 30 s. Rounds are counted
+/// instead of time, because this agent may have been stalled.
+const SILENT_ROUNDS: u32 = 7;
+const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// The latest results of the background checks.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     tunnels: Mutex<SortedMap<(NodeId, tunnels::Kind), tunnels::Status>>,
-    networks: Mutex<networks::Gauges>,
+    networks: Mutex<Gauges>,
     /// The peers whose hosts have stopped answering all probes.
     lost: Mutex<BTreeSet<NodeId>>,
     /// Signals an update of `tunnels` or `lost`.
     changed: Notify,
+}
+
+/// A peer that does not respond to gossip.
+#[derive(Default)]
+struct Suspect {
+    probe: HostProbe,
+    silent_rounds: u32,
+}
+
+/// The values of the metrics, with their labels.
+#[derive(Debug, Default)]
+struct Gauges {
+    backends: Vec<([String; 3], f64)>,
+    available: Vec<([String; 2], f64)>,
+    /// The used and free addresses of the subnets that the Swarm allocates.
+    swarm_addresses: Vec<([String; 3], f64)>,
+}
+
+/// Returns the usage of a network's subnets. `containers` may include those of other networks.
+pub(in crate::diagnostics) fn pool_usage(
+    node: &Node,
+    network: &Definition,
+    containers: &[ContainerView],
+    swarm: &SwarmServices,
+) -> Vec<PoolUsage> {
+    let own = containers.iter().filter(|one| one.container.network_id == network.id);
+    let own: Vec<ContainerView> = own.cloned().collect();
+    let swarm = swarm.range((network.id, String::new())..);
+    let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
+    let mut running = SortedMap::<&str, u128>::new();
+    for service in own.iter().filter_map(|one| services::swarm_service(&one.container)) {
+        *running.entry(service).or_default() += 1;
+    }
+    // The Swarm allocates a task's address before it finds a node for the task.
+    let pending = swarm.clone().map(|service| {
+        let running = running.get(service.name.as_str()).copied().unwrap_or_default();
+        u128::from(service.replicas).saturating_sub(running)
+    });
+    let mut pending: u128 = if has_swarm_ipam(network) { pending.sum() } else { 0 };
+    let has_failed = node.db().members().any(|member| member.state == MemberState::Failed);
+    let holdings = if has_failed { node.ipam().holdings() } else { Vec::new() };
+    let usage = |subnet: &weft_api::definition::Subnet| {
+        let space = Space::Subnet { network: network.id, pool: subnet.pool };
+        let reserved = node.ipam().allocations(space).into_iter().map(|(address, _)| address);
+        let failed = holdings.iter().filter(|of| of.space == space && !is_live(node, of.owner));
+        let failed = failed.map(|of| (of.owner, (node.member_name(of.owner), of.owned)));
+        let reserved = reserved.chain(swarm.clone().flat_map(|one| one.addresses.iter().copied()));
+        // An endpoint has its addresses before it joins a container.
+        let local = node.endpoints().of(network.id).flat_map(|one| [one.address, one.address_ipv6]);
+        let reserved = reserved.chain(local.flatten().map(|address| address.ip()));
+        let mut usage = PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect());
+        if subnet.pool.is_ipv4() {
+            let allocated = pending.min(usage.available());
+            (usage.used, pending) = (usage.used + allocated, pending - allocated);
+        }
+        usage
+    };
+    network.subnets.iter().map(usage).collect()
 }
 
 /// Runs the background checks.
@@ -86,4 +174,196 @@ impl Monitor {
         page.each(&f::SERVICE_BACKENDS, ["network", "service", "state"], gauges.backends.clone());
         page.each(&f::POOL_AVAILABLE, ["network", "pool"], gauges.available.clone());
     }
+
+    pub(crate) async fn monitor_failed_peers(self: Arc<Self>) {
+        let mut suspects: SortedMap<NodeId, Suspect> = SortedMap::new();
+        loop {
+            if suspects.is_empty() {
+                let exists =
+                    |core: &Core| core.node().is_some_and(|it| it.db().members().any(is_suspect));
+                drop(self.core.wait_until_core(Duration::MAX, exists).await);
+            }
+            let pause = sleep(ROUND_MIN);
+            let failed = self.core.with_node(|node, _| {
+                let failed = node.db().members().filter(|one| is_suspect(one));
+                let failed = failed.map(|one| (one.id, one.name.clone(), one.addr));
+                (node.id(), failed.collect::<Vec<_>>())
+            });
+            let (asker, failed) = failed.await.unwrap_or_default();
+            let probes = stream::iter(failed).map(|(id, name, address)| {
+                let mut suspect = suspects.remove(&id).unwrap_or_default();
+                let this = &self;
+                async move {
+                    this.probe_suspect(&mut suspect, asker, (&name, address)).await;
+                    (id, suspect)
+                }
+            });
+            suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+            let lost = suspects.iter().filter(|(_, one)| one.silent_rounds >= SILENT_ROUNDS);
+            *locked(&self.results.lost) = lost.map(|(id, _)| *id).collect();
+            self.results.changed.notify_one();
+            pause.await;
+        }
+    }
+
+    /// Only an agent answers a tunnel probe, so that probe alone cannot tell a stopped agent from a
+    /// crashed host.
+    async fn probe_suspect(
+        &self,
+        suspect: &mut Suspect,
+        asker: NodeId,
+        (name, gossip): (&str, SocketAddr),
+    ) {
+        let peer = Peer { asker, address: gossip.ip() };
+        let is_silent = suspect.probe.is_silent(self.settings.local_address, gossip).await
+            && self.prober.tunnels.ask(peer, SMALL_BYTES as usize).await.is_err();
+        suspect.silent_rounds = if is_silent { suspect.silent_rounds.saturating_add(1) } else { 0 };
+        if suspect.silent_rounds == SILENT_ROUNDS {
+            let text = "has answered no probe for 30 s; connections to its backends are reset";
+            let host = format!("host of {name}");
+            self.settings.journal.record((Severity::Warning, Topic::Tunnel), None, &host, text);
+        }
+    }
+
+    pub(crate) async fn report_failed_hosts(self: Arc<Self>) {
+        let mut reported = FailedHosts::default();
+        loop {
+            let lost = reported.lost.clone();
+            let has_returned = move |node: &Node, _| {
+                let mut alive = node.db().members().filter(|one| one.state == MemberState::Alive);
+                alive.any(|one| lost.contains(&one.addr.ip()))
+            };
+            let returned = self.core.wait_until(Duration::MAX, has_returned);
+            tokio::select! {
+                () = self.results.changed.notified() => {}
+                Ok(_) = returned, if !reported.lost.is_empty() => {}
+            }
+            let hosts = self.failed_hosts().await;
+            if hosts != reported {
+                self.overlay.set_failed_hosts(hosts.clone()).await;
+                reported = hosts;
+            }
+        }
+    }
+
+    async fn failed_hosts(&self) -> FailedHosts {
+        let lost = locked(&self.results.lost).clone();
+        let peers = [lost, self.down(Kind::Vxlan), self.down(Kind::Wireguard)];
+        if peers.iter().all(BTreeSet::is_empty) {
+            return FailedHosts::default();
+        }
+        let hosts = self.core.with_node(move |node, _| {
+            let address = |id| Some(node.db().member(id)?.addr.ip());
+            let [mut lost, vxlan_down, wireguard_down] =
+                peers.map(|ids| ids.into_iter().filter_map(address).collect::<BTreeSet<_>>());
+            // Gossip can show a recovery before the next probe does.
+            for alive in node.db().members().filter(|one| one.state == MemberState::Alive) {
+                lost.remove(&alive.addr.ip());
+            }
+            FailedHosts { lost, vxlan_down, wireguard_down }
+        });
+        hosts.await.unwrap_or_default()
+    }
+
+    pub(crate) async fn monitor_networks(self: Arc<Self>) {
+        let (mut tracker, mut version, mut pause) = (Tracker::default(), None, INTERVAL_MIN);
+        let mut conditions = Vec::new();
+        loop {
+            tokio::time::sleep(pause).await;
+            if !tracker.is_waiting() {
+                drop(self.core.changed_since(version).await);
+            }
+            let read = self.core.with_core(move |core, now| {
+                let (node, begun) = (core.node()?, cpu_time());
+                let current = core.revision();
+                let is_due = node.db().is_ready() && version != current;
+                let all = is_due.then(|| evaluate(node, now)).flatten();
+                Some(all.map(|all| (current, all, cpu_time().saturating_sub(begun))))
+            });
+            pause = INTERVAL_MIN;
+            match read.await.ok().flatten() {
+                Some(Some((current, (now, gauges), took))) => {
+                    (version, conditions) = (current, now);
+                    *locked(&self.results.networks) = gauges;
+                    pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+                }
+                Some(None) if tracker.is_waiting() => {}
+                Some(None) => continue,
+                // The node is in no cluster.
+                None => (version, conditions, *locked(&self.results.networks)) = Default::default(),
+            }
+            for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
+                let (journal, network) = (&self.settings.journal, &subject.network);
+                journal.record((severity, subject.topic), Some(network), &subject.name, &text);
+            }
+        }
+    }
+}
+
+const fn is_suspect(member: &Member) -> bool {
+    matches!(member.state, MemberState::Suspect | MemberState::Failed)
+}
+
+fn is_live(node: &Node, id: NodeId) -> bool {
+    let state = node.db().member(id).map(|member| member.state);
+    matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+}
+
+/// Returns this thread's CPU time. With wall time, one preemption would delay events by a minute.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+}
+
+/// Checks the services and address pools of the networks for which this node is the reporting node.
+/// Returns `None` while this node is still fetching a network's tables.
+#[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
+    let db = node.db();
+    let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
+    let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
+    let swarm = swarm_services::all(node);
+    let mut losers = conflicts::overruled_ports(node);
+    losers.extend(conflicts::open(node).into_iter().map(|one| (one.network, one.conflict)));
+    for network in db.definitions() {
+        let attached = db.attached(network.id);
+        let reporter = attached.iter().copied().find(|id| is_live(node, *id));
+        // If no node is attached to the network, the first live node reports on it. The network
+        // then has no containers, so that node does not need the network's tables.
+        if reporter.or(first_live.filter(|_| attached.is_empty())) != Some(node.id()) {
+            continue;
+        }
+        if db.is_fetching(network.id, now) {
+            return None;
+        }
+        let lost = losers.iter().filter(|(id, _)| *id == network.id);
+        let all = lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(node, network));
+        conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
+        let containers = container_views(node, network);
+        let own = weft_node::services::of_network(node, network);
+        for view in services::of_network(network, own, Some(&containers)) {
+            conditions.extend(monitored(node, &view).iter().flat_map(Condition::of_service));
+            let unhealthy = view.unhealthy.as_ref().map_or(0, Vec::len);
+            for (state, count) in
+                [("healthy", view.service.containers.len()), ("unhealthy", unhealthy)]
+            {
+                let labels = [&network.name, &view.service.name, state].map(str::to_owned);
+                gauges.backends.push((labels, count as f64));
+            }
+        }
+        let pools = pool_usage(node, network, &containers, &swarm);
+        for usage in &pools {
+            conditions.push(Condition::of_pool(usage, &pools));
+            let labels = [network.name.clone(), usage.pool.to_string()];
+            gauges.available.push((labels, usage.available() as f64 / usage.size.max(1) as f64));
+            if has_swarm_ipam(network) {
+                for (state, count) in
+                    [("used", usage.used), ("resting", 0), ("free", usage.available())]
+                {
+                    let labels = [network.name.clone(), usage.pool.to_string(), state.to_owned()];
+                    gauges.swarm_addresses.push((labels, count as f64));
+                }
+            }
+        }
+    }
+    Some((conditions, gauges))
 }

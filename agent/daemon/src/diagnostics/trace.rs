@@ -1,62 +1,107 @@
 //! `weft trace`: finds the source, and selects the kind of trace.
 //!
 //! If the destination has a port, the source's node makes real [connections](connection). Without a
-//! port, the hosts of both ends inspect the [path] and send pings.
+//! port, the hosts of both ends inspect the path and send pings.
 //! [`weft_agent_diagnostics::trace`] evaluates the observations.
 
-mod access;
 mod agent_state;
-mod backends;
-mod client;
 mod connection;
-mod container;
 mod dns;
-mod ends;
-mod gateway_bridge;
-mod host_path;
-mod ipsec;
+pub(super) mod ends;
 pub(super) mod offline;
-mod outside;
-mod path;
 mod policy;
-mod probe_flows;
 mod published;
 mod record;
-pub(crate) mod sidecar;
-mod source;
 mod targets;
 mod walk;
 mod watches;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
-use weft_agent_diagnostics::peer_messages::Call;
-use weft_api::control::{ControlError, HopState, TraceHop, TraceReport, TraceRequest};
+use weft_agent_diagnostics::doctor::unserved;
+use weft_agent_diagnostics::peer_messages::{Call, FarEnd, PathRequest, PeerMessage};
+use weft_agent_diagnostics::probe::resolver::Resolution;
+use weft_agent_diagnostics::trace::name;
+use weft_agent_diagnostics::trace::report::{HostResult, has_only_timeouts, report};
+use weft_agent_diagnostics::trace::summary::{Parts, Tested};
+use weft_agent_diagnostics::tunnels::Peer;
+use weft_agent_diagnostics::tunnels::ends::ports;
+use weft_api::NodeId;
+use weft_api::control::{
+    ContainerResource, ControlError, HopState, TraceHop, TraceReport, TraceRequest,
+};
+use weft_networkdb::MemberState;
 
-use self::ends::{Resolved, matching, single};
+use self::ends::{End, Pair, Paired, Resolved, describe, end, matching, pair, single};
+use self::targets::TARGETS_MAX;
 use super::directory::Directory;
 use super::doctor::HostPaths;
+use super::tunnels::find_member;
 use super::{Listings, Prober};
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::diagnostics::tunnels::find_member;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::endpoints::Endpoints;
 use crate::endpoints::dns_state::DnsState;
 use crate::engine::EngineApi;
 use crate::host::{Uplink, WireGuard};
-use crate::peer_calls::{PeerCalls, Timeouts};
+use crate::peer_calls::{PeerCalls, RequestError, Timeouts};
 use crate::policies::Surveys;
 use crate::policies::enforcer::Enforcer;
 use crate::runtime::settings::Settings;
+
+/// Timeouts of a path request to a live peer. The response timeout is long because the peer waits
+/// for its own probes before it responds.
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
+/// Timeouts of a path request to a peer that is not known to be alive.
+const TIMEOUTS_FAILED: Timeouts = Timeouts::from_millis(900, 8000);
+/// Timeouts for asking the source's node to resolve the destination's name.
+const RESOLVE_TIMEOUTS: Timeouts = Timeouts::from_millis(900, 8000);
+/// Size in bytes of the probe that tests whether an agent is running.
+const PROBE_SIZE: usize = 128;
 
 /// How long a trace waits for peers to list the containers of other networks, if this node already
 /// knows the source container.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(400);
 const CONNECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 15_000);
+
+/// The result of resolving the destination's name in the source.
+enum NameCheck {
+    /// The DNS step of the trace report, and whether the name resolves to the destination.
+    Done(TraceHop, bool),
+    /// The agent on the source's host did not respond when asked to resolve this name. That agent
+    /// may run release 0.2.0, which has no separate request for name resolution and resolves names
+    /// only while it traces a path.
+    Unanswered(String),
+    Skipped,
+}
+
+impl NameCheck {
+    fn hop(&self) -> Option<&TraceHop> {
+        if let Self::Done(hop, _) = self { Some(hop) } else { None }
+    }
+
+    const fn is_usable(&self) -> bool {
+        !matches!(self, Self::Done(_, false))
+    }
+}
+
+impl Pair {
+    fn report(&self, results: (HostResult, HostResult), name: Option<&TraceHop>) -> TraceReport {
+        let (mut near, far) = results;
+        if let (HostResult::Observed(side), Some(hop)) = (&mut near, name) {
+            side.hops.insert(0, hop.clone());
+        }
+        let from = describe(&self.from, &self.from_addresses);
+        report(from, describe(&self.to, &self.to_addresses), near, far)
+    }
+}
 
 /// Runs traces, and inspects this host for the traces of peers.
 #[derive(Debug)]
@@ -90,7 +135,7 @@ impl Tracer {
         let mut choice = None;
         if let Ok(Resolved::Containers(all)) = &mut from {
             let own = self.core.with_node(|node, _| node.id()).await?;
-            choice = source::select(&directory, own, all, &request.to);
+            choice = select(&directory, own, all, &request.to);
         }
         let mut trace = self.trace_from(directory, request, from, destination).await?;
         trace.report.verdict.extend(choice.map(|choice| format!(". {choice}")));
@@ -193,6 +238,196 @@ impl Tracer {
             .await
             .unwrap_or(Ok(local))
     }
+
+    /// Traces the path to the destination. If several containers have the destination's name,
+    /// traces the path to each of them.
+    async fn trace_paths(
+        &self,
+        directory: &Directory,
+        request: &TraceRequest,
+        from: Resolved,
+    ) -> Answer<Trace> {
+        let sources = match &from {
+            Resolved::Containers(all) => all.clone(),
+            Resolved::Outside(_) => Vec::new(),
+        };
+        let name = self.check_name(directory, &sources, &request.to);
+        let services = targets::services(directory, &sources, &request.to);
+        if let Some(service) = services.first().filter(|_| !sources.is_empty()) {
+            let backends: Vec<_> = targets::backends(service).collect();
+            if let Some(check) = unserved(std::slice::from_ref(&service.service))
+                && backends.is_empty()
+            {
+                let hint = check.hint.unwrap_or_default();
+                return Err(ControlError::not_found(check.detail).with_hint(hint));
+            }
+            if backends.len() > 1 || request.to.parse::<IpAddr>().is_ok() {
+                return self.trace_each(request, &sources, &backends, name).await;
+            }
+        }
+        let to = self.find_end(directory, &request.to).await?;
+        if let Resolved::Containers(all) = &to {
+            let shares = |one: &&ContainerResource| {
+                sources.iter().any(|source| source.network_id == one.network_id)
+            };
+            let network = all.iter().find(shares).map(|one| one.network_id);
+            let named = all.iter().filter(|one| Some(one.network_id) == network);
+            let named: Vec<_> = named.map(|one| (one, true)).collect();
+            if named.len() > 1 {
+                return self.trace_each(request, &sources, &named, name).await;
+            }
+        }
+        match pair(request, from, to)? {
+            Paired::Connected(pair) => Ok(self.trace_one(&pair, name).await),
+            Paired::Isolated(report) => Ok((*report).into()),
+        }
+    }
+
+    async fn trace_one(&self, pair: &Pair, name: impl Future<Output = NameCheck>) -> Trace {
+        let (results, name) = tokio::join!(self.observe(pair, None, false), name);
+        let is_service = matches!(&pair.to, End::Container(to) if !to.serves.is_empty());
+        let unresolved = match &name {
+            NameCheck::Unanswered(name) if matches!(results.0, HostResult::Observed(_)) => {
+                Some(&**name).filter(|_| !is_service)
+            }
+            NameCheck::Unanswered(_) | NameCheck::Done(..) | NameCheck::Skipped => None,
+        };
+        let mut report = pair.report(results, name.hop());
+        if unresolved.is_some() || (has_only_timeouts(&report) && report.passes != Some(true)) {
+            report = pair.report(self.observe(pair, unresolved, true).await, name.hop());
+        }
+        let mut trace = Trace::from(report);
+        if !name.is_usable() {
+            trace.status = TraceStatus::Failed;
+        }
+        trace
+    }
+
+    /// Traces the path to each container in `backends`. Each container is paired with whether it is
+    /// healthy.
+    async fn trace_each(
+        &self,
+        request: &TraceRequest,
+        sources: &[ContainerResource],
+        backends: &[(&ContainerResource, bool)],
+        name: impl Future<Output = NameCheck>,
+    ) -> Answer<Trace> {
+        let shares = |own: &&ContainerResource| {
+            backends.iter().any(|(one, _)| one.network_id == own.network_id)
+        };
+        let from = single(&request.from, sources.iter().filter(shares))?;
+        let others = backends.iter().filter(|(one, _)| one.endpoint != from.endpoint);
+        let trace = async |&(backend, is_healthy): &(&ContainerResource, bool)| {
+            let ends = (End::Container(from.clone()), End::Container(backend.clone()));
+            let pair = Pair::new(ends.0, ends.1, &BTreeSet::new());
+            let mut tested = Tested::by_ping(self.trace_path(&pair).await)?;
+            if !is_healthy {
+                tested.mark_unhealthy();
+            }
+            Some(tested)
+        };
+        let (tested, name) = tokio::join!(join_all(others.take(TARGETS_MAX).map(trace)), name);
+        let parts = Parts {
+            from: end(&from, &[]),
+            destination: Destination { host: request.to.clone(), port: None },
+            is_name_usable: name.is_usable(),
+            name: name.hop().cloned(),
+            tested: tested.into_iter().flatten().collect(),
+            skipped: backends.len().saturating_sub(TARGETS_MAX),
+        };
+        Ok(parts.summarise())
+    }
+
+    /// Asks the source's node to resolve `text`, if `text` is the name of a container or a service.
+    async fn check_name(
+        &self,
+        directory: &Directory,
+        sources: &[ContainerResource],
+        text: &str,
+    ) -> NameCheck {
+        let expected = targets::expected(directory, sources, text);
+        let is_name = text.parse::<IpAddr>().is_err() && !expected.addresses.is_empty();
+        let knows_name = |one: &&ContainerResource| {
+            !targets::expected(directory, std::slice::from_ref(one), text).addresses.is_empty()
+        };
+        let Some(source) = sources.iter().find(knows_name).filter(|_| is_name) else {
+            return NameCheck::Skipped;
+        };
+        let call = Call::Resolve(source.endpoint, expected.clone());
+        match self.peers.call::<Option<Resolution>>(source.node, RESOLVE_TIMEOUTS, call).await {
+            Ok(Some(found)) => NameCheck::Done(
+                name::judge(&source.host, &expected, &found),
+                name::is_usable(&expected, &found),
+            ),
+            Err(error) if error.kind == ErrorKind::Timeout => NameCheck::Unanswered(expected.name),
+            Ok(None) | Err(_) => NameCheck::Skipped,
+        }
+    }
+
+    /// Traces one path, without a second attempt.
+    async fn trace_path(&self, pair: &Pair) -> TraceReport {
+        pair.report(self.observe(pair, None, false).await, None)
+    }
+
+    /// Asks the source's host and the destination's host to inspect their parts of the path.
+    async fn observe(
+        &self,
+        pair: &Pair,
+        name: Option<&str>,
+        again: bool,
+    ) -> (HostResult, HostResult) {
+        let part = async |own: &End, other: &End, to: &[IpAddr], name: Option<&str>| {
+            let End::Container(own) = own else { return HostResult::External };
+            let far = match other {
+                End::Container(other) => {
+                    Some(FarEnd { endpoint: other.endpoint, node: other.node })
+                }
+                End::Outside(_) => None,
+            };
+            let (endpoint, to, name) = (own.endpoint, to.to_vec(), name.map(str::to_owned));
+            self.query_host(own.node, PathRequest { endpoint, far, to, name, again }).await
+        };
+        tokio::join!(
+            part(&pair.from, &pair.to, &pair.to_addresses, name),
+            part(&pair.to, &pair.from, &pair.from_addresses, None)
+        )
+    }
+
+    /// Requests the observations of one host, which may be the local one.
+    async fn query_host(&self, host: NodeId, request: PathRequest) -> HostResult {
+        let known = self.core.with_node(move |node, _| {
+            let member = node.db().member(host);
+            let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
+            (node.id(), member.map(|one| one.addr), ports(node).contains_key(&host), is_alive)
+        });
+        let Ok((own, Some(address), answers_probes, is_alive)) = known.await else {
+            return HostResult::NoResponse;
+        };
+        if host == own {
+            let side = self.side(request).await;
+            return side.map_or_else(|error| HostResult::Failed(error.error), HostResult::Observed);
+        }
+        let message =
+            |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };
+        let response =
+            self.peers.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
+        // Also probe the peer's tunnel port. The request uses the gossip port, so if the peer
+        // answers the probe but not the request, the gossip port is blocked. Older releases answer
+        // neither.
+        let probed = async {
+            let peer = Peer { asker: own, address: address.ip() };
+            answers_probes && self.prober.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
+        };
+        match tokio::join!(response, probed) {
+            (Ok(side), _) => HostResult::Observed(side),
+            (Err(RequestError::Failed(reason)), _) => HostResult::Failed(reason),
+            (Err(RequestError::Silent), true) => HostResult::GossipBlocked(address.port()),
+            (Err(RequestError::Silent), false) if is_alive && !answers_probes => {
+                HostResult::OlderRelease
+            }
+            (Err(RequestError::Silent), false) => HostResult::NoResponse,
+        }
+    }
 }
 
 /// Whether the trace failed and its report shows that the agent of a host on the path did not
@@ -200,4 +435,40 @@ impl Tracer {
 fn lacks_a_host(trace: &Trace) -> bool {
     let is_silent = |hop: &TraceHop| hop.hop == "agent" && hop.state == HopState::Fault;
     trace.status == TraceStatus::Failed && trace.report.hops.iter().any(is_silent)
+}
+
+/// Reduces `all` to the endpoints of one container, with the one to trace from first. Returns a
+/// sentence that names the container, if others were equally suitable.
+///
+/// A suitable container shares a network with the destination `to`. Among those, this prefers one
+/// that is not the destination, that is reachable, and that runs on the node `own`.
+fn select(
+    directory: &Directory,
+    own: NodeId,
+    all: &mut Vec<ContainerResource>,
+    to: &str,
+) -> Option<String> {
+    let destinations = matching(directory.containers.iter().map(|one| &one.container), to);
+    let is_near = |one: &ContainerResource| {
+        destinations.iter().any(|other| other.network_id == one.network_id)
+            || !targets::services(directory, std::slice::from_ref(one), to).is_empty()
+    };
+    let unreachable = directory.containers.iter().filter(|one| !one.reachable);
+    let unreachable: Vec<_> = unreachable.map(|one| one.container.endpoint).collect();
+    all.sort_by_cached_key(|one| {
+        let is_destination = destinations.iter().any(|other| other.endpoint == one.endpoint);
+        (!is_near(one), is_destination, unreachable.contains(&one.endpoint), one.node != own)
+    });
+    let chosen = all.first()?.clone();
+    let is_chosen = |one: &ContainerResource| {
+        let is_namesake = (one.node, &one.name) == (chosen.node, &chosen.name);
+        one.endpoint == chosen.endpoint || is_namesake && one.network_id != chosen.network_id
+    };
+    let has_others = all.iter().any(|one| !is_chosen(one) && is_near(one) == is_near(&chosen));
+    all.retain(is_chosen);
+    let address = chosen.addresses.first().filter(|_| has_others)?;
+    Some(format!(
+        "Several containers match the source; only {address} on `{}` was tested",
+        chosen.host
+    ))
 }

@@ -3,33 +3,42 @@
 //! Each resource is in the durable [`Ledger`] before the next plugin call, and stays there until
 //! the plugin has confirmed its release. Releases are retried while a plugin is unreachable.
 //!
-//! A task must take any [`ResourceLocks`](crate::runtime::locks::ResourceLocks) before this component's
-//! locks.
+//! A task must take any [`ResourceLocks`](crate::runtime::locks::ResourceLocks) before this
+//! component's locks.
+//!
+//! IPAM plugins that set `RequiresRequestReplay` keep their state in memory and may have lost it.
+//! Earlier requests are replayed to them on their first use after the agent starts.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 use weft_api::control::ControlError;
+use weft_api::discovery::{Discovery, NodeDiscoveryData};
+use weft_api::driver::{Driver, NetworkRegistration};
 use weft_api::error::Error;
-use weft_api::{EndpointId, Kind, NetworkId, Space};
+use weft_api::ipam::{GATEWAY, Ipam, PoolRequest, REQUEST_ADDRESS_TYPE};
+use weft_api::{Definition, EndpointId, Kind, Mac, NetworkId, Space};
+use weft_collections::SortedMap;
+use weft_networkdb::MemberState;
 
+use super::ipam_driver::{self, MAC_ADDRESS};
+use super::registry::{IpamDriver, NetworkDriver, Registry};
 use crate::control::Answer;
 use crate::core::CoreHandle;
-use crate::drivers::ipam_driver;
-use crate::drivers::registry::{IpamDriver, NetworkDriver, Registry};
-use crate::runtime::errors::kind_of;
-use crate::runtime::locks::{KeyedLocks, LockGuard};
+use crate::runtime::errors::{driver_error, kind_of};
+use crate::runtime::locks::{KeyedLocks, LockGuard, locked};
 use crate::runtime::supervisor::RequestTasks;
+use ledger::{HeldAddress, HeldPool, Key, Ledger, PluginNetwork, Record};
+use pools::IpamSettings;
+use sandbox::plugin_options;
 
 mod ledger;
-mod networks;
 mod pools;
 mod release;
-mod replay;
 mod sandbox;
 
-use ledger::{HeldAddress, Key, Ledger, Record};
 pub(crate) use pools::{AllocationError, CHOICE};
 
 /// A resource that can be locked. A task must take locks in the order of these variants.
@@ -39,6 +48,13 @@ pub(crate) enum LockKey {
     Resource(Key),
     /// An IPAM plugin whose earlier requests are being replayed.
     Replay(String),
+}
+
+/// The requests to replay for one network.
+struct Replay {
+    definition: Definition,
+    pools: Vec<HeldPool>,
+    endpoints: Vec<(EndpointId, Option<Mac>, Vec<HeldAddress>)>,
 }
 
 /// The resources that this node holds in third-party plugins.
@@ -119,11 +135,11 @@ impl ThirdParty {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.ledger)
     }
 
     fn pending_replays(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.pending_replays.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.pending_replays)
     }
 
     async fn store(&self, record: Record) -> Answer<()> {
@@ -158,4 +174,204 @@ impl ThirdParty {
             Kind::InvalidParameter | Kind::NotImplemented | Kind::Internal => control,
         }
     }
+
+    /// Creates a network in its plugin, unless it exists there. Returns the tables that the plugin
+    /// subscribes to.
+    pub(crate) async fn create_network(&self, definition: &Definition) -> Answer<Vec<String>> {
+        let (id, name) = (definition.id, definition.driver.clone());
+        let _lock = self.lock(Key::Network(id)).await;
+        if self.has_network(id) {
+            return Ok(Vec::new());
+        }
+        let found = self.network_driver(&definition.driver).await?;
+        let driver = found.driver;
+        let record = |made| Record::Network(PluginNetwork { id, driver: name.clone(), made });
+        self.store(record(false)).await?;
+        let mut registration = NetworkRegistration::new(found.capability.data_scope);
+        let (options, v4, v6) = plugin_options(definition);
+        let created = driver.create_network(id, &options, &mut registration, &v4, &v6).await;
+        if let Err(error) = created {
+            // The plugin may have created the network anyway, so schedule its deletion.
+            self.wake();
+            return Err(driver_error(error));
+        }
+        self.store(record(true)).await?;
+        self.announce_nodes(driver).await?;
+        Ok(registration.tables().keys().cloned().collect())
+    }
+
+    /// Sends a driver the current nodes. The dispatcher sends those that join later.
+    async fn announce_nodes(&self, driver: Arc<dyn Driver>) -> Answer<()> {
+        let nodes: Vec<NodeDiscoveryData> = self
+            .core
+            .with_node(|node, _| {
+                let own = node.id();
+                node.db()
+                    .members()
+                    .filter(|member| member.state == MemberState::Alive)
+                    .map(|member| NodeDiscoveryData {
+                        address: member.addr.ip().to_string(),
+                        bind_address: member.addr.ip().to_string(),
+                        is_self: member.id == own,
+                    })
+                    .collect()
+            })
+            .await?;
+        // Send the nodes in the background, so that a slow plugin does not delay the creation of
+        // its first endpoint.
+        self.tasks.spawn(async move {
+            for node in nodes {
+                if let Err(error) = driver.discover_new(&Discovery::Node(node)).await {
+                    tracing::debug!(driver = driver.network_type(), %error, "discovery refused");
+                    return;
+                }
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns an IPAM driver, after replaying the previous run's requests if necessary.
+    async fn replayed_ipam(&self, name: &str) -> Result<IpamDriver, Error> {
+        let found = self.registry.ipam(name).await?;
+        if !self.pending_replays().contains(name) {
+            return Ok(found);
+        }
+        let _lock = self.locks.lock(LockKey::Replay(name.to_owned())).await;
+        if self.pending_replays().contains(name) {
+            if found.capability.requires_request_replay {
+                self.repeat_requests(name, &*found.driver).await?;
+            }
+            self.pending_replays().remove(name);
+        }
+        Ok(found)
+    }
+
+    /// Repeats the earlier pool and address requests to each IPAM plugin that requires this after
+    /// an agent restart. For an unreachable plugin, this happens on its next use instead.
+    async fn replay_to_plugins(&self) {
+        let pending = self.pending_replays().clone();
+        for name in pending {
+            if let Err(error) = self.replayed_ipam(&name).await {
+                tracing::warn!(
+                    plugin = name,
+                    %error,
+                    "cannot repeat earlier requests to the IPAM plugin; will retry on its next use"
+                );
+            }
+        }
+    }
+
+    /// Repeats the previous run's pool and address requests to an IPAM plugin. Fails if the plugin
+    /// is unreachable. Refusals are ignored, because the plugin may still have the allocations.
+    async fn repeat_requests(&self, name: &str, ipam: &dyn Ipam) -> Result<(), Error> {
+        for Replay { definition, pools, endpoints } in self.replays_of(name).await? {
+            let choice = IpamSettings::of(&definition);
+            let gateways: BTreeSet<IpAddr> =
+                definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect();
+            for pool in &pools {
+                let request = PoolRequest {
+                    address_space: choice.space.clone(),
+                    pool: Some(pool.pool),
+                    sub_pool: definition
+                        .subnets
+                        .iter()
+                        .find(|subnet| subnet.pool == pool.pool)
+                        .and_then(|subnet| subnet.range),
+                    options: choice.options.clone(),
+                    v6: pool.pool.is_ipv6(),
+                };
+                replay_pool(ipam, request, &pool.id).await?;
+                for address in &pool.addresses {
+                    let kind = [(REQUEST_ADDRESS_TYPE.to_owned(), GATEWAY.to_owned())];
+                    let is_gateway = gateways.contains(address);
+                    let options = BTreeMap::from_iter(kind.into_iter().filter(|_| is_gateway));
+                    replay_address(ipam, &pool.id, *address, &options).await?;
+                }
+            }
+            for (id, mac, held) in endpoints {
+                let mac = mac.map(|mac| (MAC_ADDRESS.to_owned(), mac.to_string()));
+                let options: BTreeMap<_, _> = mac.into_iter().collect();
+                for one in held.iter().filter(|one| self.holds(id, one)) {
+                    replay_address(ipam, &one.pool_id, one.address, &options).await?;
+                    // If the endpoint was deleted while its address was being requested again, the
+                    // plugin may now have an allocation that nothing uses. Release the address once
+                    // more.
+                    if !self.holds(id, one) {
+                        drop(ipam.release_address(&one.pool_id, one.address).await);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Collects the requests to repeat to a restarted IPAM plugin: the pools of the networks that
+    /// use the plugin, and the addresses of those networks' local endpoints.
+    async fn replays_of(&self, name: &str) -> Result<Vec<Replay>, Error> {
+        let ipam = name.to_owned();
+        let definitions = self.core.with_node(move |node, _| {
+            let of = |definition: &&Definition| definition.ipam == ipam;
+            node.db().definitions().filter(of).cloned().collect::<Vec<_>>()
+        });
+        let definitions = definitions.await.map_err(|error| Error::unavailable(error.error))?;
+        let macs = self
+            .core
+            .with_endpoints(|all| all.all().map(|e| (e.id, e.mac)).collect::<SortedMap<_, _>>());
+        let macs = macs.await.map_err(|error| Error::unavailable(error.error))?;
+        Ok(definitions.into_iter().map(|definition| self.replay_of(definition, &macs)).collect())
+    }
+
+    fn replay_of(
+        &self,
+        definition: Definition,
+        macs: &SortedMap<EndpointId, Option<Mac>>,
+    ) -> Replay {
+        let id = definition.id;
+        let (pools, held): (Vec<_>, Vec<_>) = {
+            let ledger = self.ledger();
+            let of_network = ledger.endpoints().filter(|endpoint| endpoint.network == id);
+            let held = of_network.map(|endpoint| (endpoint.id, endpoint.held.clone())).collect();
+            let here = ledger.pools(id).map(|record| record.pools).unwrap_or_default();
+            let agreed = IpamSettings::of(&definition).pools;
+            (if agreed.is_empty() { here } else { agreed }, held)
+        };
+        let mac = |id| macs.get(&id).copied().flatten();
+        let endpoints = held.into_iter().map(|(id, held)| (id, mac(id), held)).collect();
+        Replay { definition, pools, endpoints }
+    }
+}
+
+async fn replay_pool(ipam: &dyn Ipam, request: PoolRequest, id: &str) -> Result<(), Error> {
+    let pool = request.pool;
+    match ipam.request_pool(request).await {
+        Ok(answer) if answer.pool_id == id => Ok(()),
+        Ok(answer) => {
+            let other = answer.pool_id;
+            let pool = pool.map(|pool| pool.to_string());
+            tracing::warn!(pool, id, other, "IPAM plugin returned a different pool than before");
+            drop(ipam.release_pool(&other).await);
+            Ok(())
+        }
+        Err(error) => refused(Error::new(error.kind(), error), id),
+    }
+}
+
+async fn replay_address(
+    ipam: &dyn Ipam,
+    pool_id: &str,
+    address: IpAddr,
+    options: &BTreeMap<String, String>,
+) -> Result<(), Error> {
+    match ipam.request_address(pool_id, Some(address), options).await {
+        Ok(_) => Ok(()),
+        Err(error) => refused(Error::new(error.kind(), error), pool_id),
+    }
+}
+
+fn refused(error: Error, pool_id: &str) -> Result<(), Error> {
+    if error.kind == Kind::Unavailable {
+        return Err(error);
+    }
+    tracing::debug!(%error, pool_id, "replayed request was refused");
+    Ok(())
 }

@@ -2,47 +2,61 @@
 //!
 //! A runtime may repeat or abort a call, and may send DEL for an ADD whose response it never
 //! received. Operations therefore lock their attachment key. Different keys do not block each
-//! other.
+//! other. CNI STATUS uses only in-memory state, because runtimes poll every few seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+use weft_agent_client::quorum::PAUSED;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
-    AttachmentResource, AttachmentsGone, Bandwidth, ControlError, EndpointCreate, EndpointJoin,
-    NetworkCreate,
+    AttachmentResource, AttachmentStatus, AttachmentsGone, Bandwidth, ClusterState, ControlError,
+    EndpointCreate, EndpointJoin, NetworkCreate,
 };
-use weft_api::{Definition, EndpointId, NetworkId};
+use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_collections::{SharedSort, SortedSet};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
-use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
+use weft_datapath::kernel::{address, link, route};
+use weft_ipam::{Holding, Space};
+use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy, Sandbox};
 
+use super::{EndpointSpec, Endpoints, check_join, find, interfaces, open};
+use crate::cluster::state_of;
 use crate::control::{Answer, ErrorKind};
-use crate::core::CoreHandle;
+use crate::core::cluster::is_isolated;
 use crate::core::definitions::Definitions;
+use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::options::{
     EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE,
 };
-use crate::endpoints::sandboxes::{check_join, find, interfaces, open};
-use crate::endpoints::{EndpointSpec, Endpoints};
 use crate::host::WireGuard;
-use crate::networks::Networks;
-use crate::networks::requests;
+use crate::networks::{Networks, requests};
 use crate::runtime::locks::{LockGuard, LockKey, ResourceLocks};
 use crate::runtime::settings::Settings;
 
 mod directory_watch;
-mod faults;
 pub(crate) mod ports;
 mod spooled_deletes;
-mod status;
 
 /// Maximum length of a container id, in bytes.
 const CONTAINER_BYTES_MAX: usize = 256;
+
+/// An interface's state in the kernel.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct InterfaceState {
+    up: bool,
+    mac: Option<Mac>,
+    mtu: u32,
+    addresses: BTreeSet<IpNetwork>,
+    /// Next hops of the interface's default routes, in all routing tables.
+    gateways: BTreeSet<IpAddr>,
+}
 
 /// Serves the calls of CNI runtimes.
 #[derive(Debug)]
@@ -259,6 +273,67 @@ impl Attachments {
         }
         Ok(gone)
     }
+
+    pub(crate) async fn status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
+        let found = self.core.with_core(move |core, _| match state_of(core) {
+            _ if core.node().is_some_and(|node| node.endpoints().is_closed()) => {
+                Err(unready("this node is leaving its cluster"))
+            }
+            ClusterState::None => Err(unready("this node is not in a cluster")),
+            ClusterState::Joining => Err(unready("this node is joining its cluster")),
+            ClusterState::Leaving => Err(unready("this node is leaving its cluster")),
+            ClusterState::Syncing => {
+                let limited_connectivity = core.node().is_some_and(is_isolated);
+                let syncing = unready("this node is still syncing with its cluster");
+                Err(AttachmentStatus { limited_connectivity, ..syncing })
+            }
+            ClusterState::Ready if core.node().is_some_and(crate::core::quorum::is_paused) => {
+                Err(AttachmentStatus { limited_connectivity: true, ..unready(PAUSED) })
+            }
+            ClusterState::Ready => of_network(core, network.as_deref()),
+        });
+        let lack = match found.await? {
+            Err(status) => return Ok(status),
+            Ok(true) => self.wireguard.support_error().await,
+            Ok(false) => None,
+        };
+        let ready =
+            AttachmentStatus { ready: true, limited_connectivity: false, reason: String::new() };
+        Ok(lack.map_or(ready, unready))
+    }
+
+    async fn faults_of(&self, endpoint: &Endpoint) -> Answer<Vec<String>> {
+        let Some(sandbox) = &endpoint.sandbox else {
+            return Ok(vec!["its namespace no longer exists".to_owned()]);
+        };
+        let mut faults = match find(&sandbox.key)? {
+            Ok(namespace) => {
+                let seen = read_interface(&namespace, &sandbox.ifname).await.map_err(|error| {
+                    ControlError::internal(format!("cannot inspect the namespace: {error}"))
+                })?;
+                match seen {
+                    Some(seen) => differences(endpoint, sandbox, &seen),
+                    None => vec![format!("interface `{}` is gone", sandbox.ifname)],
+                }
+            }
+            Err(error) => vec![error.to_string()],
+        };
+        let (network, entries) = (endpoint.network, sandbox.entries.clone());
+        let missing = self
+            .core
+            .with_node(move |node, _| {
+                let own = node.id();
+                let is_there = |(table, key): &(String, String)| {
+                    node.db().entry(network, table, key).is_some_and(|entry| entry.owner == own)
+                };
+                entries.iter().filter(|entry| !is_there(entry)).count()
+            })
+            .await?;
+        if missing > 0 {
+            faults.push("the endpoint is not announced to other nodes".to_owned());
+        }
+        Ok(faults)
+    }
 }
 
 fn attachment_of(endpoint: &Endpoint) -> Option<AttachmentResource> {
@@ -354,6 +429,102 @@ fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'st
             || network_options::encryption(key, value) == EncryptionRequest::Unwanted
     };
     holds(request.options.iter().all(has), "option")
+}
+
+fn unready(reason: impl Into<String>) -> AttachmentStatus {
+    AttachmentStatus { ready: false, limited_connectivity: false, reason: reason.into() }
+}
+
+/// Returns whether the network is encrypted, or the reason why containers cannot attach to it. A
+/// missing network is fine, because its first container creates it.
+fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStatus> {
+    let node = core.node().ok_or_else(|| unready("this node is not in a cluster"))?;
+    let named = network.and_then(|network| weft_node::conflicts::named(node, network));
+    let Some(definition) = named else { return Ok(false) };
+    let name = &definition.name;
+    if !weft_node::conflicts::accepts_endpoints(node, definition.id) {
+        return Err(unready(format!(
+            "network `{name}` is frozen on this host: it conflicts with another network"
+        )));
+    }
+    if is_full(definition, &node.ipam().holdings()) {
+        return Err(unready(format!("network `{name}` has no address left")));
+    }
+    Ok(definition.is_encrypted())
+}
+
+/// Returns whether all subnets of one address family are exhausted.
+///
+/// A subnet counts as exhausted only if this node owns all its address ranges, because a range that
+/// a peer owns may have free addresses.
+fn is_full(definition: &Definition, holdings: &[Holding]) -> bool {
+    let is_exhausted = |pool| {
+        let space = Space::Subnet { network: definition.id, pool };
+        let mut owned = holdings.iter().filter(|holding| holding.space == space);
+        match (owned.next(), owned.next()) {
+            (Some(sole), None) => sole.local.is_some_and(|local| local.free == 0),
+            (Some(_), Some(_)) | (None, _) => false,
+        }
+    };
+    let families = [true, false].map(|v4| {
+        definition.subnets.iter().map(|subnet| subnet.pool).filter(move |pool| pool.is_ipv4() == v4)
+    });
+    families.into_iter().any(|pools| {
+        let mut pools = pools.peekable();
+        pools.peek().is_some() && pools.all(is_exhausted)
+    })
+}
+
+async fn read_interface(
+    namespace: &Namespace,
+    ifname: &str,
+) -> Result<Option<InterfaceState>, NetlinkError> {
+    let mut inside = Connection::open(namespace).await?;
+    let Some(link) = link::find(&mut inside, ifname).await? else { return Ok(None) };
+    let addresses = address::list(&mut inside).await?;
+    let routes = route::list(&mut inside).await?;
+    let defaults = routes.iter().filter(|e| e.link == link.index && e.route.to.prefix() == 0);
+    Ok(Some(InterfaceState {
+        up: link.up,
+        mac: link.mac,
+        mtu: link.mtu,
+        gateways: defaults.filter_map(|entry| entry.route.via).collect(),
+        addresses: addresses
+            .into_iter()
+            .filter(|(index, _)| *index == link.index)
+            .map(|(_, address)| address)
+            .collect(),
+    }))
+}
+
+/// Lists the deviations from the expected state. A smaller MTU or an additional address is
+/// accepted, because a chained plugin may have set it.
+fn differences(endpoint: &Endpoint, sandbox: &Sandbox, seen: &InterfaceState) -> Vec<String> {
+    let ifname = &sandbox.ifname;
+    let mut faults = Vec::new();
+    if !seen.up {
+        faults.push(format!("interface `{ifname}` is down"));
+    }
+    for address in endpoint.address.iter().chain(&endpoint.address_ipv6) {
+        if !seen.addresses.contains(address) {
+            faults.push(format!("interface `{ifname}` has no address `{address}`"));
+        }
+    }
+    if let Some(mac) = endpoint.mac
+        && seen.mac != Some(mac)
+    {
+        let found = seen.mac.map_or_else(|| "none".to_owned(), |mac| mac.to_string());
+        faults.push(format!("the MAC address of `{ifname}` is `{found}`, not `{mac}`"));
+    }
+    if let Some(mtu) = sandbox.mtu.filter(|mtu| seen.mtu > *mtu) {
+        faults.push(format!("the MTU of `{ifname}` is {}, more than {mtu}", seen.mtu));
+    }
+    for gateway in sandbox.gateway.iter().chain(&sandbox.gateway_ipv6) {
+        if !seen.gateways.contains(gateway) {
+            faults.push(format!("there is no default route via `{gateway}`"));
+        }
+    }
+    faults
 }
 
 #[cfg(test)]

@@ -1,22 +1,26 @@
-//! Requests and proposals to this node's state machine, whose replies arrive later.
+//! Requests and proposals to this node's state machine, whose replies arrive later. Refusals become
+//! API errors with hints.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
-use weft_api::EndpointId;
-use weft_api::control::ControlError;
+use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::quorum::{PAUSED, RECONNECT};
+use weft_api::control::{ControlError, MemberState};
+use weft_api::ipam::IpamError;
+use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
+use weft_ipam::{BlockWant, Purpose, Space};
 use weft_networkdb::{ClaimError, ClaimId, Outcome};
-use weft_node::Node;
-use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Reply};
+use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
+use weft_node::services::ServiceName;
+use weft_node::{Node, holders};
 
-use crate::control::Answer;
+use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::runtime::errors::{no_cluster, stopping};
-
-mod refusals;
-mod refused_proposals;
-
-pub(crate) use refusals::{address_refused, allocation_error, explain};
-pub(crate) use refused_proposals::proposal_error;
+use crate::core::failed_nodes::{self, Pools, allocation_hint};
+use crate::runtime::errors::{
+    Names, ipam_error, listed, no_cluster, stopping, table_error, transient,
+};
 
 /// Proposes a cluster-wide change that peers must accept, and waits for its outcome. The inner
 /// error is the cluster's refusal.
@@ -64,4 +68,394 @@ pub(crate) async fn submit_for_endpoint(
 
 fn unanswered(core: &CoreHandle) -> ControlError {
     if core.has_ended() { stopping() } else { no_cluster() }
+}
+
+/// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
+async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
+    let definition = core.with_node(move |node, _| node.db().definition(id).cloned()).await;
+    let Ok(Some(Definition { subnets, internal, mtu, options, .. })) = definition else {
+        return String::new();
+    };
+    let subnets = subnets.iter().map(|subnet| subnet.pool.to_string());
+    let internal = internal.then(|| "--internal".to_owned());
+    let mtu = mtu.map(|mtu| format!("--mtu {mtu}"));
+    let docker = is_provisioned(&options).then(|| "--docker".to_owned());
+    format!(": {}", subnets.chain(internal).chain(mtu).chain(docker).collect::<Vec<_>>().join(", "))
+}
+
+async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) -> ControlError {
+    let first = members.first().copied();
+    let port = core.with_node(move |node, _| Some(node.db().member(first?)?.addr.port())).await;
+    let port = port.ok().flatten().unwrap_or(weft_agent_client::seed::DEFAULT_PORT);
+    ControlError::new(ErrorKind::Timeout, format!("no answer from {}", listed(members, names)))
+        .with_hint(format!(
+            "try again when those nodes respond, or when `weft members` lists them as failed; if \
+             they stay alive, allow TCP and UDP port {port} between them and this host"
+        ))
+}
+
+pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> ControlError {
+    let names = core.node_names().await;
+    match error {
+        ClaimError::NameTaken { name, id } => ControlError::conflict(format!(
+            "network `{name}` already exists with different settings{} (id {})",
+            settings_summary(core, id).await,
+            id.short()
+        ))
+        .with_hint(format!(
+            "choose another name, or match the settings shown by `weft network inspect \
+                 {name}`"
+        )),
+        ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(format!(
+            "subnet `{pool}` overlaps `{other_pool}` of network `{other}`"
+        ))
+        .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
+        error @ ClaimError::VniTaken { .. } => {
+            ControlError::forbidden(error.to_string()).with_hint("choose another VNI, or omit it")
+        }
+        ClaimError::InUse { network, nodes } => {
+            let refused = ControlError::forbidden(format!(
+                "the network is in use on {}",
+                listed(&nodes, &names)
+            ));
+            let is_held = core.with_endpoints(move |all| all.is_held(network));
+            refused.with_hint(if is_held.await.unwrap_or_default() {
+                "the Docker Engine on this host uses it: run `docker network rm`, or `weft \
+                     network rm --force` if the engine no longer lists it"
+            } else {
+                "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker \
+                     network rm` if Docker uses the network"
+            })
+        }
+        ClaimError::Unanswered { members } => silent_members(core, &members, &names).await,
+        ClaimError::NoSuchNetwork(id) => {
+            ControlError::not_found(format!("network `{id}` no longer exists"))
+        }
+        error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
+        error @ (ClaimError::Contended { .. }
+        | ClaimError::IdUsed(_)
+        | ClaimError::Answers { .. }
+        | ClaimError::Half { .. }
+        | ClaimError::NoSuchMember(_)
+        | ClaimError::AlreadyGone { .. }
+        | ClaimError::Named { .. }
+        | ClaimError::Rotated
+        | ClaimError::Rotating
+        | ClaimError::Full
+        | ClaimError::Leaving) => transient(error.to_string()),
+    }
+}
+
+/// Converts a refusal into an API error.
+pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError {
+    match refusal {
+        Refusal::Driver(error) => error,
+        Refusal::Table(error) => table_error(error),
+        Refusal::Claim(error) => proposal_error(core, error).await,
+        Refusal::Block(want, error) => {
+            if crate::core::quorum::is_pause(core, &error).await {
+                return ControlError::unavailable(PAUSED).with_hint(RECONNECT);
+            }
+            let hint = allocation_hint(core, &error, Pools::Blocks(want)).await;
+            let refused = refused_block(want, &error);
+            ControlError { hint: hint.or(refused.hint), ..refused }
+        }
+        Refusal::Address { network, asked, error } => {
+            let hint = allocation_hint(core, &error, Pools::Network(network)).await;
+            let hint = hint.or_else(|| exhaustion_hint(&error));
+            let error = crate::drivers::ipam_driver::refused(core, error).await;
+            let refused = allocation_error(core, network, asked, error).await;
+            ControlError { hint: hint.or(refused.hint), ..refused }
+        }
+        refusal @ (Refusal::Leaving
+        | Refusal::NoNetwork(_)
+        | Refusal::Frozen(_)
+        | Refusal::NoSubnet(..)
+        | Refusal::NoEndpoint(_)
+        | Refusal::NameTaken(..)
+        | Refusal::Borrowed { .. }
+        | Refusal::Mac { .. }
+        | Refusal::Joined(..)
+        | Refusal::NotJoined(_)
+        | Refusal::Elsewhere(..)
+        | Refusal::Differs(_)
+        | Refusal::InUse(..)) => {
+            core.with_node(move |node, _| refusal_error(node, &refusal)).await.unwrap_or_else(|e| e)
+        }
+    }
+}
+
+/// Explains why an IPAM driver, built-in or third-party, did not allocate an address.
+pub(crate) async fn allocation_error(
+    core: &CoreHandle,
+    network: NetworkId,
+    asked: Option<IpAddr>,
+    error: IpamError,
+) -> ControlError {
+    match asked {
+        Some(address) => address_refused(core, network, address, error).await,
+        None => no_address(core, network, error).await,
+    }
+}
+
+/// Explains why automatic allocation in a network failed.
+async fn no_address(core: &CoreHandle, network: NetworkId, error: IpamError) -> ControlError {
+    let is_full = matches!(error, IpamError::NoAvailableIps);
+    let is_transient = error.kind() == weft_api::Kind::Unavailable;
+    let refused = ipam_error(error);
+    let name = core.with_node(move |node, _| node.network_name(network)).await.unwrap_or_default();
+    let refused = ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
+    match refused.hint {
+        Some(_) => refused,
+        None if is_full => {
+            refused.with_hint("detach endpoints, or use a network with a larger pool")
+        }
+        None if is_transient => transient(refused.error),
+        None => refused,
+    }
+}
+
+/// Explains why a specific address was refused.
+pub(crate) async fn address_refused(
+    core: &CoreHandle,
+    network: NetworkId,
+    address: IpAddr,
+    error: IpamError,
+) -> ControlError {
+    let is_taken = error == IpamError::IpAlreadyAllocated;
+    let found = core.with_node(move |node, _| {
+        let holder = is_taken.then(|| holder_of(node, network, address));
+        (node.network_name(network), holder)
+    });
+    let (name, holder) = found.await.unwrap_or_default();
+    let subject = format!("address `{address}` of network `{name}`");
+    if let Some(Holder { what, hint }) = holder {
+        return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
+    }
+    let is_unavailable = error.kind() == weft_api::Kind::Unavailable;
+    let refused = ipam_error(error);
+    let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
+    if is_unavailable && refused.hint.is_none() {
+        return refused.with_hint(
+            "`weft members` shows unreachable nodes; use another address until they return",
+        );
+    }
+    refused
+}
+
+/// Returns the hint for an error that a pool has no free address. Returns `None` for other errors,
+/// and if a retry may succeed.
+fn exhaustion_hint(error: &weft_ipam::Error) -> Option<String> {
+    let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
+    if !shortage.away.is_empty() {
+        return Some("`weft ipam ls` shows which nodes own the addresses".to_owned());
+    }
+    let full = "all addresses are in use; remove containers, or use a network with a larger subnet";
+    (shortage.silent.is_empty() && shortage.resting == 0).then(|| full.to_owned())
+}
+
+/// Returns the remedy for a name that a local endpoint already has.
+fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
+    if !node.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
+        return "choose another --name; `weft endpoint ls` shows the existing endpoint".to_owned();
+    }
+    let endpoint = format!("{}/{name}", node.network_name(network));
+    format!(
+        "that endpoint is stale: its namespace no longer exists; `weft endpoint join {endpoint} \
+         --netns PATH` reattaches it with the same addresses, and `weft detach {endpoint}` \
+         deletes it"
+    )
+}
+
+/// Returns the remedy for a name that an endpoint on a peer already has.
+fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
+    if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
+        return "choose another --name".to_owned();
+    }
+    format!("that node has failed; {} to free the name", failed_nodes::remedy(node))
+}
+
+/// Converts a refused request into an API error, for the refusals that can be explained from the
+/// node's state alone.
+fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
+    match refusal {
+        Refusal::Leaving => ControlError::unavailable("this node is leaving its cluster")
+            .with_hint("do this on another node"),
+        Refusal::NoNetwork(network) => {
+            let name = node.network_name(*network);
+            ControlError::not_found(format!("network `{name}` no longer exists"))
+        }
+        Refusal::Frozen(network) => frozen(node, *network),
+        Refusal::NoSubnet(network, pool) => {
+            let name = node.network_name(*network);
+            ControlError::not_found(format!("network `{name}` has no subnet `{pool}`"))
+        }
+        Refusal::NoEndpoint(id) => {
+            ControlError::not_found(format!("endpoint `{id}` no longer exists"))
+        }
+        Refusal::NameTaken(network, name, None) => {
+            ControlError::conflict(format!("endpoint `{name}` already exists in this network"))
+                .with_hint(name_conflict_hint(node, *network, name))
+        }
+        Refusal::NameTaken(network, name, Some(owner)) => ControlError::conflict(format!(
+            "endpoint `{name}` already exists in network `{}`, on node `{}`",
+            node.network_name(*network),
+            node.member_name(*owner)
+        ))
+        .with_hint(remote_name_conflict_hint(node, *owner)),
+        Refusal::Borrowed { network, address, holder } => ControlError::forbidden(format!(
+            "address `{address}` of network `{}`: Address already in use by an endpoint on \
+             `{holder}`",
+            node.network_name(*network)
+        ))
+        .with_hint("`weft ps` lists the containers and their addresses"),
+        Refusal::Mac { network, mac, holder } => ControlError::forbidden(format!(
+            "MAC address `{mac}` of network `{}` is in use by {holder}",
+            node.network_name(*network)
+        ))
+        .with_hint("choose another MAC address, or omit it to generate one"),
+        Refusal::Joined(name, sandbox) => {
+            ControlError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
+                .with_hint(
+                    "first run `weft endpoint leave ENDPOINT`, or use `weft detach ENDPOINT`",
+                )
+        }
+        Refusal::NotJoined(name) => {
+            ControlError::forbidden(format!("endpoint `{name}` is not joined to a sandbox"))
+        }
+        Refusal::Elsewhere(name, sandbox) => ControlError::not_found(format!(
+            "endpoint `{name}` is not joined to sandbox `{sandbox}`"
+        )),
+        Refusal::Differs(id) => ControlError::conflict(format!(
+            "endpoint `{id}` already exists with different addresses"
+        ))
+        .with_hint("delete it first; `weft endpoint ls` shows it"),
+        Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
+            "network `{}` has {endpoints} endpoint(s) on this node",
+            node.network_name(*network)
+        ))
+        .with_hint("`weft endpoint ls` shows them; `weft detach` deletes one"),
+        Refusal::Address { error, .. } | Refusal::Block(_, error) => {
+            ControlError::unavailable(error.to_string())
+        }
+        Refusal::Claim(error) => ControlError::conflict(error.to_string()),
+        Refusal::Table(error) => table_error(error.clone()),
+        Refusal::Driver(error) => error.clone(),
+    }
+}
+
+fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
+    match (want, error) {
+        (BlockWant::ExactVni(vni), weft_ipam::Error::IpOutOfRange) => ControlError::invalid(
+            format!("VNI {vni} is outside this cluster's VNI range"),
+        )
+        .with_hint(
+            "`weft ipam ls` shows the range in the line `vni`; `vni_first` and `vni_last` set it",
+        ),
+        (BlockWant::ExactVni(vni), weft_ipam::Error::IpAlreadyAllocated) => {
+            ControlError::forbidden(format!("VNI {vni} is or was used by another network"))
+                .with_hint(
+                    "choose another VNI; VNIs are never reused, even if creating their network \
+                     failed",
+                )
+        }
+        (BlockWant::Vni | BlockWant::ExactVni(_), error) => {
+            ControlError::unavailable(error.to_string()).with_hint("see `weft ipam ls`")
+        }
+        (BlockWant::Default4 | BlockWant::Default6, error) => {
+            ControlError::unavailable(error.to_string())
+                .with_hint("name a pool with --subnet, or see `weft ipam ls`")
+        }
+    }
+}
+
+/// A description of an address's current user, and a hint.
+struct Holder {
+    what: String,
+    hint: &'static str,
+}
+
+fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
+    let other =
+        |what: String| Holder { what, hint: "choose another address, or delete that endpoint" };
+    let Some(definition) = node.db().definition(network) else { return other(String::new()) };
+    let Definition { subnets, .. } = definition;
+    let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
+    if let Some(holder) = subnet.and_then(|subnet| reserved_in_subnet(subnet, address)) {
+        return holder;
+    }
+    if let Some(name) = local_endpoint(node, network, address) {
+        let of = node.member_name(node.id());
+        return other(format!(" by endpoint `{name}` on node `{of}`"));
+    }
+    let space = subnet.map(|subnet| Space::Subnet { network, pool: subnet.pool });
+    let held = space.and_then(|space| node.ipam().allocation(space, address));
+    if let Some(purpose) = held {
+        return holder_by_purpose(&purpose);
+    }
+    let elsewhere = holders::endpoint_elsewhere(node, network, address);
+    let by = elsewhere.or_else(|| {
+        let owner = node.db().member(node.ipam().owner(space?, address)?)?;
+        Some(format!("an endpoint on node `{}`", owner.name))
+    });
+    other(by.map_or_else(String::new, |by| format!(" by {by}")))
+}
+
+/// Returns the name of the local endpoint that has or has reserved the address.
+fn local_endpoint(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
+    let endpoints = node.endpoints();
+    let there = endpoints.of(network).find(|endpoint| endpoint.has(address));
+    let coming = || endpoints.booking(network, address).map(|booking| booking.endpoint.short());
+    there.map(Endpoint::called).or_else(coming)
+}
+
+/// Describes the address if the subnet reserves it, for example as its gateway.
+fn reserved_in_subnet(subnet: &Subnet, address: IpAddr) -> Option<Holder> {
+    let pool = subnet.pool;
+    let is_point_to_point = pool.prefix() + 1 >= if pool.is_ipv4() { 32 } else { 128 };
+    let hint = "choose another address in the subnet";
+    let what = if subnet.gateway == Some(address) {
+        let hint = "choose another address, or create the network with a different `--gateway`";
+        return Some(Holder { what: ": it is the gateway of the network".to_owned(), hint });
+    } else if let Some((name, _)) = subnet.auxiliary.iter().find(|(_, aside)| **aside == address) {
+        format!(": it is reserved as auxiliary address `{name}`")
+    } else if is_point_to_point {
+        return None;
+    } else if address == pool.network() {
+        ": it is the network address of its subnet".to_owned()
+    } else if address == pool.broadcast() && pool.is_ipv4() {
+        ": it is the broadcast address of its subnet".to_owned()
+    } else {
+        return None;
+    };
+    Some(Holder { what, hint })
+}
+
+/// Describes an allocation by its purpose.
+fn holder_by_purpose(purpose: &Purpose) -> Holder {
+    let what = match purpose {
+        Purpose::Gateway => ": it is the gateway of the network".to_owned(),
+        Purpose::Auxiliary(name) => match ServiceName::of(purpose) {
+            Some(service) => format!(": it is the address of service `{}`", service.name),
+            None => format!(": it is reserved as auxiliary address `{name}`"),
+        },
+        Purpose::Swarm => ": a Swarm has allocated it".to_owned(),
+        Purpose::Endpoint(endpoint) => format!(" by endpoint `{}`", endpoint.short()),
+    };
+    Holder { what, hint: "choose another address in the subnet" }
+}
+
+fn frozen(node: &Node, network: weft_api::NetworkId) -> ControlError {
+    let cause = match weft_node::conflicts::excluded_by(node, network) {
+        Some((other, shared)) => format!(
+            "cannot be set up on this host, where network `{}` ({}) uses {shared}",
+            other.name,
+            other.id.short()
+        ),
+        None => "is frozen: its name, subnet or VNI conflicts with a network from the other side \
+                 of a partition"
+            .to_owned(),
+    };
+    ControlError::forbidden(format!("network `{}` {cause}", node.network_name(network)))
+        .with_hint("use the other network, or delete one of the two; `weft doctor` names them")
 }

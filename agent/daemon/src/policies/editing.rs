@@ -1,26 +1,32 @@
-//! Applies and removes policies.
+//! Applies and removes policies, and finds the live flows that such a change would cut.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use weft_agent_client::policy::{Applied, ApplyRequest, FlowQuery};
+use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
-use weft_agent_diagnostics::peer_messages::SurveyDepth;
+use weft_agent_diagnostics::peer_messages::{Connections, SurveyDepth};
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
+use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, waiting};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
-    Gaps, Mode, POLICIES_MAX, Policy, Protocol, Review, ScopedPolicy, Site, Verdict, run_tests,
+    Gaps, Mode, POLICIES_MAX, Policy, PolicySet, Predictor, Protocol, Review, ScopedPolicy,
+    Selector, Site, TooLarge, Verdict, Via, Zone, run_tests,
 };
 
-use super::{Policies, compiling, dry_run};
+use super::enforcer::{now_ms, selector_at};
+use super::surveys::ClusterSurvey;
+use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
 
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;
+const PARTIAL_LISTED_MAX: usize = 50;
 
 impl Policies {
     pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
@@ -81,7 +87,7 @@ impl Policies {
             policy.mode = Mode::Enforce;
             let cut = compiling(move || {
                 let sets = (current.iter().collect(), others.iter().chain([&policy]).collect());
-                dry_run::cut(sets, (&policy.network, &survey), &recent)
+                cut(sets, (&policy.network, &survey), &recent)
             });
             let (cut, warning) = cut.await?;
             warnings.extend(warning);
@@ -201,4 +207,71 @@ pub(super) fn check_name(name: &str) -> Answer<()> {
             .with_hint("use another name; to change the option, create the network again"));
     }
     Ok(())
+}
+
+/// Returns the selectors under which an open connection is listed.
+pub(super) fn ends_of(
+    site: &Site,
+    &(via, (from, to, ..)): &(Via, Connections),
+) -> (Selector, Selector) {
+    let client =
+        if via == Via::Mesh { Selector::Outside } else { selector_at(&site.topology, from) };
+    (client, selector_at(&site.topology, to))
+}
+
+/// Returns the open TCP connections that these policies do not deny.
+pub(super) fn open_under<'a>(
+    policies: PolicySet<'_>,
+    survey: &'a ClusterSurvey,
+) -> Result<SortedSet<&'a (Via, Connections)>, TooLarge> {
+    let ClusterSurvey { site, connections, .. } = survey;
+    // A backend that is its own client sees the virtual IP. No policy applies to that connection.
+    let connections = connections.iter().filter(|(_, it)| !site.virtual_ips.contains_key(&it.0));
+    let ends = connections.clone().map(|(_, it)| [it.0, it.1].map(|ip| Selector::Cidr(ip.into())));
+    let ends = Vec::from_iter(ends);
+    let predictor = Predictor::new(policies, Cow::Borrowed(site), ends.iter().flatten().collect())?;
+    let open = connections.zip(&ends).filter(|((via, (_, server, port, _)), [from, to])| {
+        let is_inbound = site.topology.zone_of((*server).into()) == Zone::Container;
+        predictor.strictest((from, to), *port, is_inbound.then_some(*via)) != Verdict::Denied
+    });
+    Ok(open.map(|(connection, _)| connection).collect())
+}
+
+/// Returns the open TCP connections and the `recent` other flows that only `after` denies, with a
+/// warning if some of them may continue.
+pub(super) fn cut(
+    (before, after): (PolicySet<'_>, PolicySet<'_>),
+    (network, survey): (&str, &ClusterSurvey),
+    recent: &[Flow],
+) -> Result<(Vec<Flow>, Option<String>), TooLarge> {
+    let mut cut = SortedMap::<FlowKey, u64>::new();
+    let mut add = |(source, destination), port, count: u64| {
+        let (network, verdict) = (network.to_owned(), Verdict::WouldDeny);
+        *cut.entry(FlowKey { network, source, destination, port, verdict }).or_default() += count;
+    };
+    let (old, new) = (open_under(before, survey)?, open_under(after.clone(), survey)?);
+    for connection @ (_, (_, _, port, count)) in old.difference(&new) {
+        add(ends_of(&survey.site, connection), *port, *count);
+    }
+    let ends = recent.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]);
+    let predictor = Predictor::new(after, Cow::Borrowed(&survey.site), ends.collect())?;
+    let mut partial = SortedSet::new();
+    for Flow { key: FlowKey { source, destination, port, .. }, count, .. } in recent {
+        if predictor.strictest((source, destination), *port, None) == Verdict::Denied {
+            add((source.clone(), destination.clone()), *port, *count);
+            if predictor.has_open_path((source, destination), *port) {
+                partial.insert(format!("{port} from `{source}` to `{destination}`"));
+            }
+        }
+    }
+    let warning = (!partial.is_empty()).then(|| {
+        let more = if partial.len() > PARTIAL_LISTED_MAX { ", and more" } else { "" };
+        let listed = Vec::from_iter(partial.into_iter().take(PARTIAL_LISTED_MAX)).join(", ");
+        format!(
+            "these flows may continue, because only some of their addresses or paths would be \
+             denied: {listed}{more}"
+        )
+    });
+    let flows = cut.into_iter().map(|(key, count)| Flow { key, count, last_ms: now_ms() });
+    Ok((flows.collect(), warning))
 }

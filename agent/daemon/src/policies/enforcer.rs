@@ -2,7 +2,6 @@
 
 mod cache;
 mod dns;
-mod engine_links;
 mod flow_log;
 mod network;
 mod own_perimeter;
@@ -18,17 +17,17 @@ use weft_agent_client::Answer;
 use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
-use weft_api::{NetworkId, Stamp};
+use weft_api::{EndpointId, NetworkId, Stamp};
 use weft_collections::SortedMap;
 use weft_datapath::watch::Changes;
 use weft_node::Node;
 use weft_node::access::BY_NAME;
+use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::{self, Versions, waiting};
+use weft_policy::Mode;
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
-pub(crate) use self::flow_log::{backends_at, now_ms, selector_at};
-pub(crate) use self::network::{Enforced, compiling};
 use self::network::{Inherited, Inputs};
 use self::own_perimeter::OwnPerimeter;
 use crate::core::CoreHandle;
@@ -37,6 +36,9 @@ use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
 use crate::runtime::errors::transient;
 use crate::runtime::journal::Journal;
+
+pub(crate) use self::flow_log::{backends_at, now_ms, selector_at};
+pub(crate) use self::network::{Enforced, compiling};
 
 /// The interval at which flow records are read from the kernel, while any network has a policy.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -349,5 +351,42 @@ impl Enforcer {
         let own_error = self.networks().get(&network).and_then(|one| one.error.clone());
         let error = own_error.or(self.overlay.policy_status().await.error);
         error.map_or(Ok(()), |error| Err(ControlError::internal(error)))
+    }
+
+    /// Waits until the veths that Docker has created so far have their filters.
+    pub(crate) async fn filter_engine_links(&self) {
+        if self.networks().values().any(|network| network.table.covers_all()) {
+            self.overlay.filter_engine_links().await;
+        }
+    }
+
+    /// Closes the interface before its endpoint leaves, unless another network needs it. Docker
+    /// removes the interface and the published ports only afterwards.
+    pub(crate) async fn before_leave(&self, id: EndpointId) {
+        let mut networks = self.networks();
+        networks.retain(|_, it| it.scoped().any(|it| it.covers_all() && it.mode == Mode::Enforce));
+        if networks.is_empty() {
+            return;
+        }
+        let last = self.core.with_node(move |node, _| {
+            let all = node.endpoints();
+            let uses_bridge = |it: &Endpoint| {
+                let hold = it.engine.as_ref().and_then(|engine| all.hold(&engine.engine_network));
+                hold.is_some_and(|hold| hold.way_out == EgressProvider::Engine)
+                    && node.db().definition(it.network).is_none_or(|network| !network.internal)
+            };
+            let own = all.get(id).filter(|it| networks.contains_key(&it.network))?;
+            let (key, engine) = (&own.sandbox.as_ref()?.key, own.engine.as_ref()?);
+            let is_last = all.in_sandbox(key).all(|(it, _)| uses_bridge(it) == (it.id == id));
+            is_last.then_some((engine.engine_endpoint.clone(), own.mac?, key.clone()))
+        });
+        if let Ok(Some((engine_endpoint, mac, key))) = last.await {
+            self.overlay.close_engine_link(engine_endpoint, mac, key).await;
+        }
+    }
+
+    /// Opens the interface again, which a network of another driver may still use.
+    pub(crate) async fn after_leave(&self, engine_endpoint: &str) {
+        self.overlay.reopen_engine_link(engine_endpoint.to_owned()).await;
     }
 }

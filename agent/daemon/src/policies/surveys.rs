@@ -1,28 +1,42 @@
 //! Collects from all nodes what policy requests need: containers, flows, and whether a policy is in
-//! force.
-
-mod containers;
-mod local;
+//! force. Also inspects this host's containers for those requests and for `weft doctor`.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
-use weft_agent_diagnostics::doctor::policy::Unmatched;
-use weft_agent_diagnostics::peer_messages::{Call, Connections, Survey, SurveyDepth};
-use weft_api::control::ControlError;
-use weft_api::{Definition, NetworkId, Stamp};
-use weft_collections::SortedMap;
-use weft_node::access::exposures;
-use weft_node::policies::TopologySource;
+use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation, Unmatched};
+use weft_agent_diagnostics::peer_messages::{
+    Call, Connections, Survey, SurveyDepth, SurveyedPaths,
+};
+use weft_agent_diagnostics::probe::sockets::tcp_connections;
+use weft_api::control::{Check, ControlError};
+use weft_api::{Definition, Mac, NetworkId, Stamp};
+use weft_collections::{SortedMap, SortedSet};
+use weft_datapath::filters::engine_interfaces;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::{address, link, route};
+use weft_node::access::{exposures, is_docker_id};
+use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
-use weft_policy::{Port, Prediction, Predictor, Selector, Site, Topology, Verdict, Via};
+use weft_node::policies::{self, TopologySource};
+use weft_node::{Node, release};
+use weft_policy::{
+    Gaps, Interface, Mode, Port, Prediction, Predictor, Protocol, Selector, Site, Topology,
+    Verdict, Via, Zone,
+};
 
+use super::enforcer::{Enforcer, compiling};
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::peer_calls::{PeerCalls, Responses, combine};
-use crate::policies::enforcer::{Enforcer, compiling};
+
+/// Docker creates a container's namespace within this many seconds after it joins a network.
+const STARTUP_S: u64 = 60;
 
 /// The maximum number of predictions per verdict.
 const PREDICTIONS_MAX: usize = 100;
@@ -52,6 +66,101 @@ impl ClusterSurvey {
             error.error.insert_str(0, "not every node can enforce the policy: ");
             error
         })
+    }
+}
+
+/// A local container of a network.
+struct Container {
+    endpoint: Endpoint,
+    namespace: Namespace,
+    /// Its interfaces outside the network that have a global address, by name.
+    interfaces: SortedMap<String, Interface>,
+}
+
+/// The containers of a network on this host.
+#[derive(Default)]
+struct Inspection {
+    containers: Vec<Container>,
+    /// Why some interfaces are unknown.
+    error: Option<String>,
+}
+
+impl Container {
+    /// `weft` and `engine` classify the interfaces of Weft's networks and of Docker's bridges.
+    async fn read_interfaces(
+        &mut self,
+        weft: &SortedMap<Mac, Via>,
+        engine: &SortedMap<(u64, u32), Via>,
+    ) -> Result<(), NetlinkError> {
+        let connection = &mut Connection::open(&self.namespace).await?;
+        let mut links = link::list(connection).await?;
+        let weft = |link: &link::Link| weft.get(&link.mac?).copied();
+        links.retain(|it| it.up && it.name != "lo" && weft(it) != Some(Via::Network));
+        if links.is_empty() {
+            return Ok(());
+        }
+        let addresses = address::list(connection).await?;
+        // The kernel lists the routes to one destination in the order of their metrics.
+        let (mut routes, mut seen) = (route::list(connection).await?, SortedSet::new());
+        routes.retain(|it| {
+            let is_link_local =
+                matches!(it.route.to.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+            it.table == route::MAIN && !is_link_local && seen.insert(it.route.to)
+        });
+        for link in links {
+            let on_bridge = engine.get(&(self.namespace.inode(), link.index)).copied();
+            let own = addresses.iter().filter(|(index, _)| *index == link.index);
+            let interface = Interface {
+                via: on_bridge.or(weft(&link)).unwrap_or(Via::Unfiltered),
+                addresses: own.map(|(_, address)| address.ip()).collect(),
+                routes: routes
+                    .iter()
+                    .filter(|it| it.link == link.index)
+                    .map(|it| it.route.to)
+                    .collect(),
+            };
+            if !interface.addresses.is_empty() {
+                self.interfaces.insert(link.name, interface);
+            }
+        }
+        Ok(())
+    }
+
+    fn bypasses(&self) -> impl Iterator<Item = Bypass> {
+        self.interfaces.iter().filter(|(_, it)| it.via != Via::OtherPolicy).map(|(name, it)| {
+            Bypass {
+                container: self.endpoint.called(),
+                interface: name.clone(),
+                address: it.addresses[0],
+            }
+        })
+    }
+
+    /// Lists the open TCP connections that a policy can filter. A connection between two containers
+    /// is listed only by its server, which sees the real client and not a virtual IP.
+    fn connections(&self, topology: &Topology) -> Vec<(Via, IpAddr, IpAddr, Port)> {
+        let own = |ip: IpAddr| {
+            if self.endpoint.has(ip) {
+                return Some((Via::Network, ip));
+            }
+            let via = self.interfaces.values().find(|it| it.addresses.contains(&ip))?.via;
+            let address = self.endpoint.addresses().next()?.ip();
+            matches!(via, Via::Bridge | Via::Mesh).then_some((via, address))
+        };
+        let all = tcp_connections(&self.namespace).into_iter().filter_map(|(client, server)| {
+            let port = Port { protocol: Protocol::TCP, number: server.port() };
+            let (client, server) = (client.ip(), server.ip());
+            match (own(client), own(server)) {
+                (None, Some((via, server))) => Some((via, client, server, port)),
+                (Some((via, client)), None)
+                    if topology.zone_of(server.into()) != Zone::Container =>
+                {
+                    Some((via, client, server, port))
+                }
+                _ => None,
+            }
+        });
+        all.collect()
     }
 }
 
@@ -189,6 +298,190 @@ impl Surveys {
         let items = sums.into_iter().map(|(key, (count, last_ms))| Flow { key, count, last_ms });
         Ok(Flows { items: items.collect(), missing })
     }
+
+    /// Reports this node's containers in a network.
+    pub(crate) async fn survey(&self, network: NetworkId, depth: SurveyDepth) -> Answer<Survey> {
+        let mut topology = self.local_topology(network).await?;
+        let read = self.core.with_node(move |node, _| {
+            let catalog = node.catalog().network(network);
+            let own = catalog.records().filter(|(_, it)| it.node == node.id());
+            let backends = own.flat_map(|(id, it)| it.serves.iter().map(move |ip| (*ip, id)));
+            let holds = node.endpoints().holds().filter(|hold| hold.network == network);
+            let uses_bridge = holds.map(|hold| hold.way_out == EgressProvider::Engine).max();
+            let is_mixed = release::older_members(node).next().is_some();
+            (node.id(), Vec::from_iter(backends), uses_bridge, is_mixed)
+        });
+        let (node, backends, uses_bridge, is_mixed) = read.await?;
+        topology.members.retain(|member| member.node == node);
+        let mut survey = Survey { members: topology.members.clone(), ..Survey::default() };
+        let status = match depth {
+            SurveyDepth::Members => self.overlay.policy_status().await,
+            SurveyDepth::Enforcement | SurveyDepth::Connections => {
+                self.overlay.check_policies().await?
+            }
+        };
+        survey.unavailable = status.unavailable;
+        if survey.unavailable.is_some() {
+            survey.members.iter_mut().for_each(|member| member.identity = None);
+        }
+        let addresses = self.enforcer.perimeter.read_addresses().await;
+        // A policy is about to be applied, and the peers need these records to compile it. Release
+        // 0.2.0 cannot store them.
+        if depth == SurveyDepth::Enforcement && !is_mixed {
+            self.enforcer.perimeter.publish(network).await;
+        }
+        let inspection = self.inspect_containers(network).await?;
+        let (mut counts, mut interfaces) = (SortedMap::<_, u64>::new(), Vec::new());
+        for container in inspection.containers {
+            survey.bypasses.extend(container.bypasses());
+            if depth == SurveyDepth::Connections {
+                for connection in container.connections(&topology) {
+                    *counts.entry(connection).or_default() += 1;
+                }
+            }
+            interfaces.push((container.endpoint.id, container.interfaces.into_values().collect()));
+        }
+        let all = counts.into_iter().map(|((via, from, to, port), n)| (via, (from, to, port, n)));
+        let (inside, connections): (Vec<_>, _) = all.partition(|(via, _)| *via == Via::Network);
+        survey.connections = inside.into_iter().map(|(_, it)| it).collect();
+        let outdated = self.enforcer.networks().get(&network).and_then(|it| it.error.clone());
+        survey.paths = Some(SurveyedPaths {
+            node,
+            addresses,
+            ports: self.enforcer.perimeter.ports(network).await?,
+            interfaces,
+            backends,
+            connections,
+            uses_bridge,
+            fault: outdated.or(status.error).or(inspection.error),
+        });
+        Ok(survey)
+    }
+
+    /// Returns the `weft doctor` checks of the network policies.
+    pub(crate) async fn checks(&self) -> Answer<Vec<Check>> {
+        let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
+        for (id, network) in self.enforcer.networks() {
+            if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
+                continue;
+            }
+            let survey = self.survey(id, SurveyDepth::Members).await?;
+            let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
+            if network.error.is_none() && network.scoped().any(|it| it.covers_all()) {
+                status.error = status.error.take().or(fault);
+            }
+            // A starting container may be the one that a selector is meant for.
+            let is_running = !survey.members.is_empty()
+                && network.topology.members.iter().all(|it| it.identity.is_some());
+            let site = self.assemble(id, vec![(String::new(), survey)]).await?.site;
+            let enforced = network.clone();
+            let examined = compiling(move || {
+                let selectors = enforced.scoped().flat_map(|it| it.all_selectors());
+                let unmatched = Unmatched::among(selectors.filter(|_| is_running), &site.topology);
+                // The network's error reports tables that are too large.
+                Ok((Gaps::find(&enforced.scoped().collect(), &site).unwrap_or_default(), unmatched))
+            });
+            let (gaps, unmatched) = examined.await?;
+            let members = network.topology.members.clone();
+            let named = self.core.with_node(move |node, _| {
+                let own =
+                    members.iter().filter(|it| it.node == node.id()).map(|it| it.name.clone());
+                let unidentified = members.iter().filter(|member| member.identity.is_none());
+                let unidentified =
+                    unidentified.map(|it| (node.member_name(it.node), it.name.clone()));
+                (own.collect(), unidentified.collect())
+            });
+            let (containers, unidentified) = named.await?;
+            observations.push(NetworkObservation {
+                name: network.name.clone(),
+                is_enforced: network.policies().iter().any(|policy| policy.mode == Mode::Enforce),
+                error: network.error.clone(),
+                containers,
+                unidentified,
+                gaps,
+                unmatched,
+            });
+        }
+        let conflicts = self.core.with_node(|node, _| {
+            let all = policies::versions(node).into_iter();
+            let all = all.flat_map(|(id, versions)| versions.into_iter().map(move |one| (id, one)));
+            let conflicts = all.filter(|(_, (_, version))| !version.overruled.is_empty());
+            let describe = |(id, (name, version)): (_, (String, _))| {
+                let text = policies::describe_conflict(node, &version);
+                format!("policy `{name}` of network `{}` {text}", node.network_name(id))
+            };
+            conflicts.map(describe).collect::<Vec<_>>()
+        });
+        let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
+        checks.extend(policy::checks(&status, &observations, &conflicts.await?));
+        Ok(checks)
+    }
+
+    async fn inspect_containers(&self, network: NetworkId) -> Answer<Inspection> {
+        let protected = self.enforcer.networks();
+        let found = self.core.with_node(move |node, _| {
+            let mut macs = SortedMap::<&str, SortedMap<Mac, Via>>::new();
+            for one in node.endpoints().all() {
+                let via = match one.network {
+                    own if own == network => Via::Network,
+                    other if protected.contains_key(&other) => Via::OtherPolicy,
+                    _ => continue,
+                };
+                if let Some((sandbox, mac)) = one.sandbox.as_ref().zip(one.mac) {
+                    macs.entry(&sandbox.key).or_default().insert(mac, via);
+                }
+            }
+            Vec::from_iter(node.endpoints().of(network).filter_map(|one| {
+                let key = &one.sandbox.as_ref()?.key;
+                let since_s = node.catalog().container(network, one.id).and_then(|it| it.since_s);
+                Some((one.clone(), key.clone(), macs.get(key.as_str())?.clone(), since_s))
+            }))
+        });
+        let (mut result, mut macs, mut hidden) = (Inspection::default(), Vec::new(), None);
+        let started_s = (crate::policies::enforcer::now_ms() / 1000).saturating_sub(STARTUP_S);
+        for (endpoint, key, own_macs, since_s) in found.await? {
+            match weft_agent_dns::open_namespace(&key) {
+                Ok(Some(namespace)) => {
+                    let interfaces = SortedMap::new();
+                    result.containers.push(Container { endpoint, namespace, interfaces });
+                    macs.push(own_macs);
+                }
+                Ok(None)
+                    if endpoint.engine.is_none() || since_s.is_none_or(|it| it >= started_s) => {}
+                Ok(None) => hidden = Some(format!("cannot open the network namespace `{key}`")),
+                Err(error) => result.error = Some(error.to_string()),
+            }
+        }
+        let of_engine = result.containers.iter().filter(|it| it.endpoint.engine.is_some());
+        let of_engine = Vec::from_iter(of_engine.map(|it| &it.namespace));
+        // If other namespaces are visible, that container has exited.
+        result.error = result.error.take().or(hidden.filter(|_| of_engine.is_empty()));
+        let engine = engine_interfaces(&of_engine).await.unwrap_or_else(|error| {
+            result.error = Some(error.to_string());
+            SortedMap::new()
+        });
+        for (container, macs) in result.containers.iter_mut().zip(&macs) {
+            if let Err(error) = container.read_interfaces(macs, &engine).await {
+                result.error = Some(error.to_string());
+            }
+        }
+        Ok(result)
+    }
+}
+
+/// Reports the policies that no later network will receive.
+fn unbound_checks(node: &Node) -> Vec<Check> {
+    let checks = policies::waiting::unbound(node).into_iter().filter_map(|one| {
+        let cause = if is_docker_id(&one.network) {
+            Loss::UnnamedNetwork
+        } else if one.is_lost {
+            Loss::OlderNode
+        } else {
+            node.db().definition_by_name(&one.network).map(|_| Loss::ThirdPartyDriver)?
+        };
+        Some(policy::lost(&one.network, &one.name, cause))
+    });
+    checks.collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! labels of Docker containers request.
 
 mod labels;
-mod reply_routes;
 mod sync;
 
 use std::sync::Arc;

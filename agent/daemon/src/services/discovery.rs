@@ -5,9 +5,7 @@
 
 mod balancing;
 mod dns_sync;
-mod endpoint_changes;
 mod health_checks;
-mod resolver_process;
 mod services;
 
 pub(crate) use balancing::Balancing;

@@ -13,7 +13,7 @@ use weft_node::Node;
 
 use super::Handlers;
 use crate::control::Answer;
-use crate::diagnostics::sidecar;
+use crate::diagnostics::local_endpoints;
 use crate::peer_calls::Handler;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,9 +58,7 @@ impl Handler for Handlers {
                     move |node: &mut Node, _| node.catalog().network(network).prefers_local(&name);
                 json(self.core.with_node(read).await)
             }
-            Call::SharedEndpoints(name) => {
-                json(sidecar::local_endpoints(&self.tracer, &name).await)
-            }
+            Call::SharedEndpoints(name) => json(local_endpoints(&self.tracer, &name).await),
             Call::CheckAccess(ports) => json(self.overlay.check_access(ports).await),
         }
     }

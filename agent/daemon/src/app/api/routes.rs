@@ -9,7 +9,7 @@ use weft_agent_client::views::{DoctorQuery, Event};
 use super::{HandlerSource, Handlers};
 use crate::control::Context;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
-use crate::control::routes::methods::routes;
+use crate::control::routes::routes;
 use crate::core::failed_nodes;
 
 /// Returns the routes that need no background tasks.

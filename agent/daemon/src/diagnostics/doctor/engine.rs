@@ -1,19 +1,34 @@
-//! Observes the Docker Engine for `weft doctor`: the plugin socket, the API, and the networks that
-//! the engine uses.
+//! Observes the Docker Engine for `weft doctor`: the plugin socket, the API, the Swarm, Compose
+//! projects, and the networks that the engine uses.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::engine::EngineError;
+use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
+use weft_agent_diagnostics::doctor::swarm;
+use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::{FailureKind, Part, Status};
+use weft_agent_docker::swarm::tasks_without_network;
 use weft_api::NetworkId;
-use weft_api::control::Check;
+use weft_api::control::{
+    Check, ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
+};
 use weft_node::endpoints::Endpoints;
 
 use super::Doctor;
 use crate::control::Answer;
+use crate::core::containers::list_containers;
+use crate::engine::has_unallocated;
+use crate::peer_calls::Timeouts;
+
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 
 /// Timeout for the engine's API. An engine does not respond while it starts, or while it is a Swarm
 /// manager without a quorum.
@@ -79,6 +94,88 @@ impl Doctor {
             networks.entry(engine).or_default().name = name;
         }
         Ok(networks)
+    }
+
+    pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
+        let services = self.services.list_services(ServiceQuery { network: None }).await?;
+        let mut checks = swarm::virtual_ips(&services);
+        let Some(plugin) = self.docker.as_ref().filter(|plugin| !plugin.engine.is_stopped()) else {
+            return Ok(checks);
+        };
+        let (before, mut refusals) = (self.engine.snapshot(), plugin.refusals());
+        let read = async {
+            let engine = plugin.engine.client().await?;
+            if !engine.host().await?.swarm.is_manager {
+                return Ok(None);
+            }
+            let objects = (engine.swarm_nodes().await?, engine.swarm_networks().await?);
+            if !refusals.is_empty() && matches!(has_unallocated(&engine).await, Ok(false)) {
+                refusals.clear();
+            }
+            Ok::<_, EngineError>(Some(objects))
+        };
+        // Another check, `docker names`, reports an engine whose API cannot be read.
+        let objects = timeout(ENGINE_TIMEOUT, read).await.ok().and_then(Result::ok).flatten();
+        let networks = objects.as_ref().map(|(_, networks)| networks.as_slice());
+        checks.extend(swarm::allocations(&refusals, networks));
+        if let Some((nodes, networks)) = &objects {
+            checks.extend(swarm::plugins(nodes, networks));
+            checks.extend(swarm::subnets(networks));
+        }
+        if before.is_manager() && before.services.get().is_none() {
+            let fresh = timeout(ENGINE_TIMEOUT, plugin.engine.refresh(&[Part::Services])).await;
+            let failure = fresh.unwrap_or_else(|_| before.clone()).services.require().err();
+            checks.extend(failure.map(|failure| swarm::unreadable_services(&failure.reason)));
+        }
+        // A task that exits leaves its networks first, so it must appear in two snapshots.
+        let after = self.engine.snapshot();
+        let tasks = self.core.with_node(move |node, _| {
+            let (earlier, mut tasks) =
+                (tasks_without_network(node, &before), tasks_without_network(node, &after));
+            tasks.retain(|task| earlier.contains(task));
+            tasks
+        });
+        checks.extend(tasks.await?.iter().map(swarm::task_without_network));
+        Ok(checks)
+    }
+
+    pub(super) async fn compose_checks(
+        &self,
+        members: &[MemberResource],
+        networks: &[NetworkResource],
+    ) -> Answer<Vec<Check>> {
+        let alive = || members.iter().filter(|member| member.state == MemberState::Alive);
+        let mut containers =
+            list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
+        containers.retain(|container| alive().any(|member| member.id == container.node));
+        let mut checks = compose::projects(&containers);
+        // Compare across hosts only the networks that Weft named after Docker's network id. If the
+        // user selected a Weft network with the option `network`, any difference between hosts is
+        // intentional.
+        let mut own = self.networks_by_name().await?;
+        own.retain(|_, id| networks.iter().any(|one| one.id == *id && is_engine_local(&one.name)));
+        if !own.is_empty() {
+            let peers = alive().filter(|member| !member.this).map(|member| async move {
+                let theirs = self.peers.call(member.id, TIMEOUTS, Call::EngineNetworks).await;
+                (member.name.clone(), theirs.unwrap_or_default())
+            });
+            let peers: Vec<_> = peers.collect();
+            checks.extend(compose::unconnected(&own, &join_all(peers).await));
+        }
+        Ok(checks)
+    }
+
+    /// Lists the Weft networks in which this host's engine runs containers.
+    pub(crate) async fn networks_by_name(&self) -> Answer<NetworksByName> {
+        let names: BTreeMap<String, String> = {
+            let containers = self.engine.containers();
+            containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()
+        };
+        let networks = self.core.with_endpoints(move |all| {
+            let named = names.into_iter().map(|(id, name)| Some((name, all.hold(&id)?.network)));
+            named.flatten().collect()
+        });
+        networks.await
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use weft_agent_diagnostics::doctor::{self, gateway_bridge, host_paths};
+use weft_agent_diagnostics::doctor::{self, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_docker::engine::Network;
 use weft_api::control::{Check, NetworkResource};
@@ -106,7 +106,7 @@ impl HostPaths {
         let bridge = match inspect_gateway(&host, &[sandbox], to).await?.pop().flatten() {
             None => return Ok(None),
             Some(Err(fault)) => {
-                return Ok(Some(gateway_bridge::broken(fault, &SortedSet::from([name]))));
+                return Ok(Some(host_paths::broken(fault, &SortedSet::from([name]))));
             }
             Some(Ok(bridge)) => bridge,
         };
@@ -115,7 +115,7 @@ impl HostPaths {
             excuse_routed_bridge(&self.engine, probe_gateway(&host, bridge, to).await?).await;
         // If Docker's rules masquerade the other probe, the administrator has exempted `to`.
         let has_rules = probes.iter().any(|probe| probe.outcome == Outcome::Forwarded);
-        Ok(probes.first().filter(|_| !has_rules).and_then(gateway_bridge::missing_rules))
+        Ok(probes.first().filter(|_| !has_rules).and_then(host_paths::missing_rules))
     }
 
     async fn firewall(
@@ -180,7 +180,7 @@ async fn bridge_checks(
             None => {}
         }
     }
-    Ok(faults.iter().map(|(fault, names)| gateway_bridge::broken(*fault, names)).collect())
+    Ok(faults.iter().map(|(fault, names)| host_paths::broken(*fault, names)).collect())
 }
 
 /// Accepts probes without masquerading if the administrator created the gateway bridge that way.

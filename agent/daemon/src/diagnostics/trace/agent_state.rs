@@ -1,6 +1,11 @@
 //! The parts of a path trace from a local container ([`walk`](super::walk)) that need a running
 //! agent: the desired kernel state, the replicated tables and tunnel probes.
+//!
+//! The path from a host to a container is inspected too. Both hosts probe the tunnel with full-size
+//! packets. Pings would not work here: a policy may deny them, and a host that only forwards a
+//! published port cannot send into the network.
 
+use std::iter::once;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -8,25 +13,51 @@ use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::doctor::membership::lost_address;
-use weft_agent_diagnostics::doctor::tunnels::{PeerProbe, congestion};
-use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest, WatchRequest};
+use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion};
+use weft_agent_diagnostics::peer_messages::{
+    Call, FarEnd, HostPathRequest, PathRequest, WatchRequest,
+};
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::observer::Role;
-use weft_agent_diagnostics::trace::Side;
 use weft_agent_diagnostics::trace::name::{self, Expected};
-use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, Lookup, PeerLocation, Underlay};
-use weft_agent_diagnostics::tunnels::{Peer, ends};
+use weft_agent_diagnostics::trace::side::{
+    ContainerState, Elsewhere, HostObservation, Kernel, Lookup, PeerLocation, Underlay, judge,
+};
+use weft_agent_diagnostics::trace::{HostPath, Side};
+use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::Node;
+use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
-use super::walk::{Destination, EchoIds, HostContext, QUICK, SLOW, Walk};
-use super::{Tracer, gateway_bridge, ipsec};
+use super::Tracer;
+use super::published::fault;
+use super::walk::{
+    self, Destination, EchoIds, HostContext, InterfaceId, QUICK, SLOW, Walk, device,
+};
 use crate::control::Answer;
 use crate::core::containers::containers;
+use crate::peer_calls::Timeouts;
+
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
+/// The hops that check a host's entries for a remote container.
+const ENTRIES: [&str; 2] = ["tunnel neighbour", "tunnel fdb"];
+
+/// The counters of packets that an IPsec policy discarded, each with its cause.
+const COUNTERS: [(&str, &str); 4] = [
+    ("XfrmOutPolBlock", "blocks outgoing packets"),
+    ("XfrmOutNoStates", "captures outgoing packets, and has no security association"),
+    ("XfrmInPolBlock", "blocks incoming packets"),
+    ("XfrmInTmplMismatch", "discards unencrypted incoming packets"),
+];
+
+const FIREWALL_HINT: &str = "run `weft doctor` on that host to probe `docker_gwbridge`";
+const IPV6_HINT: &str = "\
+    this network's egress uses `docker_gwbridge`, which has no IPv6 by default; for IPv6 egress, \
+    create the network with `-o gateway=weft`";
 
 /// Timeout for probing a tunnel.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -170,12 +201,12 @@ impl Tracer {
             far
         };
         let watches = self.ping_watches(&plan).await?;
-        let ipsec = ipsec::Drops::read();
+        let ipsec = Drops::read();
         let (mut side, _) =
             self.watched(watches, Box::pin(plan.walk.take(context, far, lookup))).await;
         side.hops.extend(ipsec.explain(&side.hops));
         if matches!(plan.far, Location::Outside) {
-            Box::pin(gateway_bridge::explain(self, &plan.walk, &mut side)).await?;
+            Box::pin(explain(self, &plan.walk, &mut side)).await?;
         }
         let own = self.settings.local_address;
         let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
@@ -296,6 +327,116 @@ impl Tracer {
         let outcome = self.prober.try_path(far.node, peer, far.port, settings.size, deadline).await;
         Underlay::Plain(settings, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
+
+    /// Asks both nodes for their parts of the path. `from` is a node's id and name.
+    pub(super) async fn host_path(
+        &self,
+        from: (NodeId, &str),
+        server: &ContainerResource,
+        address: IpAddr,
+    ) -> HostPath {
+        let to = FarEnd { endpoint: server.endpoint, node: server.node };
+        let request = HostPathRequest { network: server.network_id, from: from.0, to, address };
+        let part = |node| self.peers.call::<HostPath>(node, TIMEOUTS, Call::HostPath(request));
+        let near =
+            async { if from.0 == to.node { Ok(HostPath::default()) } else { part(from.0).await } };
+        let (near, far) = tokio::join!(near, part(to.node));
+        let (mut path, mut missing) = (HostPath::default(), Vec::new());
+        for (host, part) in [(from.1, near), (&*server.host, far)] {
+            match part {
+                Ok(part) => {
+                    path.hops.extend(part.hops);
+                    path.is_narrow |= part.is_narrow;
+                }
+                Err(error) => missing.push((host, error.error)),
+            }
+        }
+        for (host, cause) in missing {
+            let detail = format!("`{host}` was not inspected: {cause}");
+            let hint = format!("check that `{host}` is up, and run `weft doctor` there");
+            let agent = fault(host, "agent", detail, hint);
+            // Only an agent replies to tunnel probes, so their loss says nothing about the tunnel.
+            let mut faults = path.hops.iter_mut().filter(|hop| hop.state == HopState::Fault);
+            match faults.find(|hop| hop.hop == "underlay" && !path.is_narrow) {
+                Some(hop) => *hop = agent,
+                None => path.hops.push(TraceHop { state: HopState::Unknown, ..agent }),
+            }
+        }
+        path
+    }
+
+    /// Inspects this host's part: that of the sender, of the container, or both.
+    pub(crate) async fn host_path_part(&self, request: HostPathRequest) -> Answer<HostPath> {
+        let may_be_pending =
+            |hop: &TraceHop| hop.state == HopState::Fault && ENTRIES.contains(&&*hop.hop);
+        let is_pending = |path: &HostPath| path.hops.iter().any(may_be_pending);
+        self.await_entries(|| self.inspect_host_path(request), is_pending).await
+    }
+
+    async fn inspect_host_path(&self, request: HostPathRequest) -> Answer<HostPath> {
+        let HostPathRequest { network: id, from, to, address } = request;
+        let known = self.core.with_node(move |node, _| {
+            let network =
+                node.db().definition(id).filter(|it| Definition::is_built_in(&it.driver))?;
+            let (endpoint, far) = if to.node == node.id() {
+                (Some(node.endpoints().get(to.endpoint)?.clone()), FarEnd { node: from, ..to })
+            } else {
+                (None, to)
+            };
+            let far = (from != to.node).then(|| RemoteEndpoint::of(node, id, far));
+            Some((node.member_name(node.id()), network.clone(), endpoint, far))
+        });
+        let unknown = || ControlError::not_found("the container is in no Weft network");
+        let (host, network, endpoint, far) = known.await?.ok_or_else(unknown)?;
+        let kernel = self.overlay.inspect(id).await.ok();
+        let far = match far.transpose()? {
+            Some(far) => Some(self.full_size_tunnel(&network, &far, address).await),
+            None => None,
+        };
+        let is_narrow = far.as_ref().is_some_and(|far| is_narrow(&far.underlay));
+        let mut hops = judge(&HostObservation {
+            host,
+            name: endpoint.as_ref().map(Endpoint::called).unwrap_or_default(),
+            addresses: vec![address],
+            to: vec![address],
+            inside: inside(endpoint.as_ref()).await,
+            port: names::port(to.endpoint),
+            bridge: device(&network, Some(&address), names::bridge),
+            kernel,
+            lookup: None,
+            far: far.map_or(PeerLocation::Here(None), |far| PeerLocation::Elsewhere(Box::new(far))),
+            pings: Vec::new(),
+        });
+        if endpoint.is_some() {
+            hops.retain(|hop| hop.hop != "route" && !ENTRIES.contains(&&*hop.hop));
+            hops.reverse();
+        } else {
+            hops.retain(|hop| hop.hop != "container");
+        }
+        Ok(HostPath { hops, is_narrow })
+    }
+
+    /// A WireGuard handshake is small, so an encrypted network also gets an unencrypted probe of
+    /// the same size on the wire. Only a size limit counts, because the VXLAN port may be closed.
+    async fn full_size_tunnel(
+        &self,
+        network: &Definition,
+        far: &RemoteEndpoint,
+        address: IpAddr,
+    ) -> Elsewhere {
+        let mut tunnel = self.tunnel_to(network, far, Some(&address)).await;
+        if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. }) {
+            let overhead = self
+                .prober
+                .full_size(once(None))
+                .saturating_sub(self.uplink.largest_mtu(&network.driver));
+            let plain = self.probe_tunnel(far, self.size_of(network) + overhead).await;
+            if is_narrow(&plain) {
+                tunnel.underlay = plain;
+            }
+        }
+        tunnel
+    }
 }
 
 /// Returns whether the traced remote endpoint is so new that its record has not yet arrived in this
@@ -308,4 +449,79 @@ fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
     let has = |ip: &IpAddr| there.neighbours.iter().any(|n| n.ip == *ip && n.mac == record.mac);
     let has_host = there.fdb.iter().any(|e| e.mac == record.mac && e.vtep == record.vtep);
     kernel.amiss.is_empty() && !(has_host && plan.walk.to.iter().all(has))
+}
+
+/// Adds the bridge's faults to the hops of a path to the outside, and corrects their hints.
+pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut Side) -> Answer<()> {
+    let (Some(engine), Some(sandbox)) = (&walk.endpoint.engine, &walk.endpoint.sandbox) else {
+        return Ok(());
+    };
+    let network = engine.engine_network.clone();
+    let provider = this.core.with_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
+    if provider == Some(EgressProvider::Engine) {
+        set_hint(side, "firewall", FIREWALL_HINT);
+        if walk.to.iter().all(|ip| ip.is_ipv6()) {
+            set_hint(side, "route", IPV6_HINT);
+        }
+    }
+    let lost = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none());
+    let Some(lost) = lost else { return Ok(()) };
+    let container = (&*sandbox.key, walk.endpoint.called());
+    let found = this.host_paths.gateway_fault(container, lost.to).await;
+    let (state, detail, hint) = match found {
+        Ok(None) => return Ok(()),
+        Ok(Some(check)) => (HopState::Fault, check.detail, check.hint),
+        Err(why) => (HopState::Unknown, format!("cannot inspect `docker_gwbridge`: {why}"), None),
+    };
+    side.hops.retain(|hop| state != HopState::Fault || hop.hop != "firewall");
+    let (host, hop) = (walk.host.clone(), "way out".to_owned());
+    side.hops.push(TraceHop { host, hop, state, detail, hint });
+    Ok(())
+}
+
+fn set_hint(side: &mut Side, name: &str, hint: &str) {
+    let faults = side.hops.iter_mut().filter(|hop| hop.hop == name && hop.state == HopState::Fault);
+    faults.for_each(|hop| hop.hint = Some(hint.to_owned()));
+}
+
+/// The values of [`COUNTERS`]. A kernel without `CONFIG_XFRM_STATISTICS` has none.
+pub(super) struct Drops([Option<u64>; COUNTERS.len()]);
+
+impl Drops {
+    pub(super) fn read() -> Self {
+        let text = std::fs::read_to_string("/proc/thread-self/net/xfrm_stat").unwrap_or_default();
+        let value =
+            |name| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+        Self(COUNTERS.map(|(name, _)| value(name)))
+    }
+
+    /// Returns a fault if the path between the hosts failed, and a counter has risen meanwhile.
+    pub(super) fn explain(&self, hops: &[TraceHop]) -> Option<TraceHop> {
+        let is_failed_tunnel = |hop: &&TraceHop| {
+            hop.state == HopState::Fault && ["underlay", "encryption"].contains(&&*hop.hop)
+        };
+        let host = &hops.iter().find(is_failed_tunnel)?.host;
+        let mut all = COUNTERS.into_iter().zip(self.0.into_iter().zip(Self::read().0));
+        let ((name, cause), _) =
+            all.find(|(_, (before, after))| before.is_some() && after > before)?;
+        let detail = format!("the tunnel fails while an IPsec policy {cause} (`{name}` rose)");
+        let hint = "if a policy in `ip xfrm policy` covers the peer's address, restore its tunnel \
+                    or exempt the peer; otherwise check that the peer is up";
+        Some(fault(host, "ipsec", detail, hint.to_owned()))
+    }
+}
+
+const fn is_narrow(underlay: &Underlay) -> bool {
+    matches!(
+        underlay,
+        Underlay::Plain(_, PeerProbe { outcome: Outcome::Path(Path::Narrow { .. }), .. })
+    )
+}
+
+async fn inside(endpoint: Option<&Endpoint>) -> ContainerState {
+    let Some(endpoint) = endpoint else { return ContainerState::Nowhere };
+    match walk::open(endpoint) {
+        Ok(namespace) => walk::inspect(&namespace, &InterfaceId::of(endpoint), &[]).await.0,
+        Err(state) => state,
+    }
 }

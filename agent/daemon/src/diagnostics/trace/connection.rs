@@ -18,17 +18,17 @@ use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
-use weft_api::control::{ControlError, TraceHop};
-use weft_api::{EndpointId, NodeId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceHop};
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
+use weft_node::Node;
 
-use super::client::Client;
-use super::ends::{end, matching};
-use super::published::{Backend, Entrance};
+use super::ends::{End, Pair, end, matching, own};
+use super::published::{AccessRecords, Backend, Entrance};
 use super::record::{Attempted, Record};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
-use super::{DIRECTORY_TIMEOUT, Tracer, container, policy, watches};
+use super::{DIRECTORY_TIMEOUT, Tracer, policy, walk, watches};
 use crate::control::Answer;
 use crate::diagnostics::directory::Directory;
 
@@ -277,7 +277,7 @@ impl Tracer {
         round: &Round<'_>,
     ) -> Answer<(Vec<Attempted>, SortedMap<NodeId, Observations>)> {
         let Round { namespace, client, targets, port, .. } = *round;
-        let clients = container::addresses(namespace).await;
+        let clients = walk::addresses(namespace).await;
         let open = |to: &Target<'_>| {
             (
                 to.address,
@@ -299,7 +299,7 @@ impl Tracer {
                 }
                 Err(error) => (0, failure(&error), None, None),
             };
-            let unresolved = container::unresolved(namespace, to).await.filter(|_| time.is_none());
+            let unresolved = walk::unresolved(namespace, to).await.filter(|_| time.is_none());
             (Attempted { source_port, result, time, unresolved }, open)
         };
         // The sockets stay open until the servers' sockets have been inspected.
@@ -312,5 +312,73 @@ impl Tracer {
             self.note_backends(own, client.end.endpoint, port, flows).await;
         }
         Ok((attempts, observations))
+    }
+}
+
+/// The source of the connections.
+pub(super) struct Client {
+    pub(super) node: NodeId,
+    pub(super) end: TraceEnd,
+    /// The container's endpoints, the one with the default route first. Empty for a host.
+    pub(super) endpoints: Vec<ContainerResource>,
+    /// The encrypted networks. A packet capture on a host cannot read their traffic.
+    pub(super) encrypted: BTreeSet<NetworkId>,
+    pub(super) access: AccessRecords,
+}
+
+impl Client {
+    pub(super) fn of(node: &Node, endpoint: Option<EndpointId>) -> Self {
+        let namespace = endpoint.and_then(|id| node.endpoints().get(id)?.sandbox.as_ref());
+        let mut joined: Vec<_> =
+            node.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
+        joined.retain(|(_, sandbox)| namespace.is_some_and(|own| own.key == sandbox.key));
+        joined.shared_sort_by_key(|(_, sandbox)| !sandbox.default_route);
+        let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(node, one)).collect();
+        let host = node.member_name(node.id());
+        let end = match endpoints.iter().find(|one| Some(one.endpoint) == endpoint) {
+            Some(one) => {
+                let all: Vec<_> = endpoints.iter().flat_map(|own| own.addresses.clone()).collect();
+                end(one, &all)
+            }
+            None => TraceEnd {
+                name: host.clone(),
+                addresses: node
+                    .db()
+                    .member(node.id())
+                    .map(|own| own.addr.ip())
+                    .into_iter()
+                    .collect(),
+                host: Some(host),
+                network: None,
+                endpoint: None,
+            },
+        };
+        let encrypted = node.db().definitions().filter(|one| one.is_encrypted());
+        let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(node));
+        Self { node: node.id(), end, endpoints, encrypted, access }
+    }
+
+    pub(super) fn host(&self) -> &str {
+        self.end.host.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the source and destination for tracing the path to a target, or `None` if that path
+    /// cannot be traced.
+    pub(super) fn pair(&self, target: &Target<'_>) -> Option<Pair> {
+        let (from, to) = match target.server {
+            Server::Container { container, .. } => {
+                let from = self.endpoints.iter().find(|own| own.network_id == container.network_id);
+                (
+                    from.filter(|own| own.endpoint != container.endpoint)?,
+                    End::Container(container.clone()),
+                )
+            }
+            Server::Host(_) | Server::Outside => {
+                (self.endpoints.first()?, End::Outside(target.address))
+            }
+            Server::Service(_) => return None,
+        };
+        let pair = Pair::new(End::Container(from.clone()), to, &BTreeSet::from([target.address]));
+        (!pair.to_addresses.is_empty()).then_some(pair)
     }
 }

@@ -69,7 +69,7 @@ impl Tracer {
         }
         let probes = ExpectedProbes {
             source_ports: ids.ports.to_vec(),
-            clients: super::container::addresses(namespace).await,
+            clients: super::walk::addresses(namespace).await,
             ports: [Port { protocol: Protocol::UDP, number: 53 }].into(),
             ..ExpectedProbes::default()
         };

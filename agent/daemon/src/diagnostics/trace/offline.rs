@@ -21,9 +21,8 @@ use weft_node::Node;
 use weft_planner::names;
 use weft_planner::observed::ObservedNamespace;
 
-use super::container;
 use super::ends::{End, Pair, Paired, Resolved, describe, matching, own, pair};
-use super::walk::{Destination, EchoIds, HostContext, SLOW, Walk};
+use super::walk::{self, Destination, EchoIds, HostContext, SLOW, Walk};
 use crate::control::Answer;
 use crate::core::Settings;
 use crate::core::cluster::restore_node;
@@ -159,7 +158,7 @@ impl OfflineTracer {
     }
 
     async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
-        let namespace = container::open(self.node.endpoints().get(near.first()?.endpoint)?).ok()?;
+        let namespace = walk::open(self.node.endpoints().get(near.first()?.endpoint)?).ok()?;
         let files = Files::assumed(FilesOrigin::Hidden);
         let found =
             resolve(&namespace, &files, (text, QueryIds::random()), LOCAL_TIMEOUT).await.addresses;

@@ -1,26 +1,43 @@
-//! The backends behind a service's published port.
+//! Traces connections to exposed networks and published services.
 //!
 //! The forwarding node selects a backend at random, so a trace connects until it has reached each
 //! one. It inspects the path to every backend, whether or not a connection took that path.
+//!
+//! Weft cannot send from an address outside the cluster. Such a trace inspects everything behind
+//! the published port, and predicts the policy's verdict. It can find a fault, but never reports
+//! success.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
-use weft_agent_client::views::Port;
+use weft_agent_client::views::{Destination, Outcome, Port, Protocol, Trace};
 use weft_agent_diagnostics::peer_messages::Observations;
+use weft_agent_diagnostics::probe::capture::Flows;
+use weft_agent_diagnostics::probe::expected::ExpectedProbes;
+use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::HostPath;
-use weft_agent_diagnostics::trace::summary::Tested;
-use weft_api::control::ContainerResource;
-use weft_api::{NetworkId, NodeId};
+use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
+use weft_api::access::PortMapping;
+use weft_api::control::{ContainerResource, ControlError, HopState, TraceEnd, TraceHop};
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
+use weft_node::{Node, access};
 use weft_planner::access::PublishedService;
+use weft_planner::publish;
+use weft_policy::Binding;
 
-use super::Tracer;
+use super::ends::{End, describe, dns_name};
+use super::policy::{self, port_of};
 use super::record::observation;
-use super::targets::{Host, Server, TARGETS_MAX, Target};
+use super::targets::{self, Host, Server, TARGETS_MAX, Target};
+use super::{Tracer, watches};
+use crate::control::Answer;
+use crate::diagnostics::directory::Directory;
 
 /// The number of connections in one round, for each backend.
 const ATTEMPTS_PER_BACKEND: usize = 6;
+const HINT: &str = "trace to a published port, as NODE:PORT";
 
 /// A published port at one address of a node.
 pub(super) struct Entrance<'a> {
@@ -131,4 +148,283 @@ impl Tracer {
         }
         keys.into_iter().zip(join_all(inspections).await).collect()
     }
+
+    /// Replaces virtual IPs with backends in the packet capture of a client container. The load
+    /// balancer runs at the container's bridge port, so the capture cannot show its choice. `flows`
+    /// are the targets, each with the source port of its connection.
+    pub(super) async fn note_backends(
+        &self,
+        observations: &mut Observations,
+        client: Option<EndpointId>,
+        port: Port,
+        flows: Vec<(&Target<'_>, u16)>,
+    ) {
+        let mut captures = observations.endpoints.iter_mut();
+        let Some((_, capture)) = captures.find(|(id, _)| Some(*id) == client) else { return };
+        let protocol = match port.protocol {
+            Protocol::Tcp => publish::Protocol::Tcp,
+            Protocol::Udp => publish::Protocol::Udp,
+        };
+        for (target, source_port) in flows {
+            let Server::Service(view) = target.server else { continue };
+            let Some(seen) = capture.sightings.get_mut(&source_port) else { continue };
+            let (Some(from), Some(to)) = (seen.request_from, &mut seen.request_out) else {
+                continue;
+            };
+            let (network, ends) =
+                (view.service.network_id, (SocketAddr::new(from, source_port), *to));
+            let backend = self.overlay.service_backend(network, protocol, ends).await;
+            to.set_ip(backend.unwrap_or(to.ip()));
+        }
+    }
+
+    /// `text` is a node, an address, or a published service, which is traced through this node.
+    pub(super) async fn trace_from_outside(
+        &self,
+        (directory, hosts): (&Directory, &[Host]),
+        from: IpAddr,
+        (text, mut port): (&str, Port),
+    ) -> Answer<Trace> {
+        let own = hosts.first().ok_or_else(|| ControlError::unavailable("this node has left"))?;
+        let access = self.core.with_node(|node, _| AccessRecords::of(node)).await?;
+        let mut name = text.to_owned();
+        let address = if let Ok(address) = text.parse() {
+            address
+        } else if let Some(host) = hosts.iter().find(|host| host.name == text) {
+            address_for(host, from)
+        } else if let Some(mapping) = access.mapping_of(&dns_name(text), port) {
+            let bound = mapping.address.filter(|ip| !ip.is_unspecified());
+            (name, port.number) =
+                (bound.map_or(own.name.clone(), |ip| ip.to_string()), mapping.port);
+            bound.unwrap_or(address_for(own, from))
+        } else {
+            let error =
+                format!("`{text}` is neither a node nor a service that publishes this port");
+            return Err(ControlError::not_found(error).with_hint(HINT));
+        };
+        if address.is_ipv4() != from.is_ipv4() {
+            let error = format!("`{from}` and `{text}` have no IP version in common");
+            return Err(
+                ControlError::invalid(error).with_hint("specify the destination by address")
+            );
+        }
+        let client = describe(&End::Outside(from), &[]);
+        let target = targets::at(&[address], directory, &[], hosts).first().copied();
+        let target = target.unwrap_or(Target { address, server: Server::Outside });
+        let entrance = access.entrance(&target, port, directory);
+        let tested = match (access.explain(&client, &target, port), &entrance) {
+            (Some(closed), _) => vec![result(&target, Outcome::Refused, closed)],
+            (None, Some(entrance)) => self.inspect_backends(from, entrance).await?,
+            (None, None) => {
+                let mut tested = unpublished(&own.name, &target, port);
+                if let Server::Host(host) = target.server
+                    && let Some(hop) =
+                        self.predict_at_port((&host.name, &[from]), address, port).await
+                {
+                    tested.apply_policy(hop);
+                }
+                vec![tested]
+            }
+        };
+        let parts = Parts {
+            from: client,
+            destination: Destination { host: name, port: Some(port) },
+            name: None,
+            is_name_usable: true,
+            tested,
+            skipped: entrance.map_or(0, |one| one.skipped),
+        };
+        Ok(parts.summarise())
+    }
+
+    async fn inspect_backends(&self, from: IpAddr, entrance: &Entrance<'_>) -> Answer<Vec<Tested>> {
+        let roles = (entrance.backends.iter())
+            .map(|one| ((one.container.node, Some(one.container.endpoint)), Role::Server))
+            .collect();
+        let flows = Flows { port: entrance.port, source_ports: Vec::new() };
+        let watches = watches::requests(roles, flows, ExpectedProbes::default())?;
+        let (paths, observations) = self.watched(watches, self.host_paths(entrance.paths())).await;
+        let addresses: Vec<_> = entrance.backends.iter().map(|one| one.address).collect();
+        let to = (&*addresses, policy::port_of(Some(entrance.port)));
+        let denials =
+            self.predict_denials(entrance.network, (&entrance.host.name, &[from]), to).await;
+        let mut denials = denials.unwrap_or_default();
+        let results = entrance.backends.iter().map(|backend| {
+            let mut tested = entrance.inspect(backend, &paths, &observations);
+            if let Some(hop) = denials.remove(&backend.address) {
+                tested.apply_policy(hop);
+            }
+            tested
+        });
+        Ok(results.collect())
+    }
+}
+
+/// Returns the host's advertised address, unless only another one has the client's IP version.
+fn address_for(host: &Host, client: IpAddr) -> IpAddr {
+    let mut all = [&host.address].into_iter().chain(&host.other_addresses);
+    *all.find(|ip| ip.is_ipv4() == client.is_ipv4()).unwrap_or(&host.address)
+}
+
+/// Judges a destination that is not the published port of a Weft service.
+fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
+    let address = target.address;
+    if matches!(target.server, Server::Container { .. } | Server::Service(_)) {
+        let detail = format!("{address} is in a Weft network, which outside clients cannot reach");
+        return result(target, Outcome::Dropped, fault(host, "way in", detail, HINT.to_owned()));
+    }
+    let detail = format!(
+        "no Weft service publishes port {} at {address}, and other ports cannot be tested from an \
+         outside address",
+        port.number
+    );
+    let hint = "trace from another node, or connect from the real client";
+    let hop = fault(host, "way in", detail, hint.to_owned());
+    result(target, Outcome::NoReply, TraceHop { state: HopState::Unknown, ..hop })
+}
+
+fn result(target: &Target<'_>, outcome: Outcome, finding: TraceHop) -> Tested {
+    let (end, owner, hops) = (target.end(), Owner::Machine, Vec::new());
+    Tested { end, owner, outcome, finding, hops, round_trip_us: None, passes_full_size: false }
+}
+
+/// This node's view of exposed networks and published services.
+pub(super) struct AccessRecords {
+    node: NodeId,
+    exposed: BTreeSet<NetworkId>,
+    published: Vec<(NetworkId, String, PublishedService)>,
+    /// The ports of Swarm's routing mesh, with the live nodes that may run their tasks.
+    mesh: Vec<(Vec<Binding>, Vec<NodeId>)>,
+}
+
+impl AccessRecords {
+    pub(super) fn of(node: &Node) -> Self {
+        let networks = access::desired(node).networks;
+        let exposed =
+            networks.iter().filter(|(_, one)| one.is_exposed).map(|(id, _)| *id).collect();
+        let published = networks.into_iter().flat_map(|(id, one)| {
+            one.published.into_iter().map(move |(name, service)| (id, name, service))
+        });
+        let published = published.collect();
+        let services = access::swarm_services::all(node).into_iter();
+        let mesh =
+            services.filter(|(_, it)| !it.mesh_ports.is_empty()).map(|((network, _), it)| {
+                let mut nodes = node.db().attached(network);
+                nodes.retain(|id| node.db().member(*id).is_some_and(|one| one.state.is_live()));
+                (it.mesh_ports, nodes)
+            });
+        Self { node: node.id(), exposed, published, mesh: mesh.collect() }
+    }
+
+    /// Lists the nodes to which the routing mesh may forward a host's port.
+    pub(super) fn mesh_nodes(&self, port: Port) -> impl Iterator<Item = NodeId> {
+        let covers = move |it: &Binding| it.target_of(port_of(Some(port))).is_some();
+        let services = self.mesh.iter().filter(move |(ports, _)| ports.iter().any(covers));
+        services.flat_map(|(_, nodes)| nodes).copied()
+    }
+
+    /// Returns a trace step that names the access setting that blocks `client` from a target, such
+    /// as a network that is not exposed to the host. `client` runs on this node.
+    pub(super) fn explain(
+        &self,
+        client: &TraceEnd,
+        target: &Target<'_>,
+        port: Port,
+    ) -> Option<TraceHop> {
+        let (id, network) = match target.server {
+            Server::Host(host) => return self.explain_port(client, (host, target.address), port),
+            Server::Service(view) => (view.service.network_id, &view.service.network),
+            Server::Container { container, .. } if container.node != self.node => {
+                (container.network_id, &container.network)
+            }
+            Server::Container { .. } | Server::Outside => return None,
+        };
+        let host = client.host.as_deref().filter(|_| client.endpoint.is_none())?;
+        (!self.exposed.contains(&id)).then(|| {
+            let detail = format!("network `{network}` is not exposed to `{host}`");
+            fault(host, "expose", detail, format!("run `weft expose {network}` on `{host}`"))
+        })
+    }
+
+    /// Whether this host's programs can send to a container.
+    pub(super) fn reaches(&self, container: &ContainerResource) -> bool {
+        container.node == self.node || self.exposed.contains(&container.network_id)
+    }
+
+    /// Returns the published port of the service `name` that has `port` as its port or its target.
+    pub(super) fn mapping_of(&self, name: &str, port: Port) -> Option<PortMapping> {
+        let named = self.published.iter().filter(|(_, own, _)| own == name);
+        named.flat_map(|(.., service)| &service.publication.ports).copied().find(|one| {
+            [one.port, one.target].contains(&port.number)
+                && one.is_udp == (port.protocol == Protocol::Udp)
+        })
+    }
+
+    /// Describes the target if it is a service's published port.
+    pub(super) fn entrance<'a>(
+        &self,
+        target: &Target<'a>,
+        port: Port,
+        directory: &'a Directory,
+    ) -> Option<Entrance<'a>> {
+        let Server::Host(host) = target.server else { return None };
+        let ((network, _, service), number) = self.published_at(target.address, port)?;
+        let all = directory.containers.iter().map(|one| &one.container);
+        let containers = all.filter(|one| one.network_id == *network);
+        Some(Entrance::new(
+            (host, target.address),
+            (*network, service, Port { number, ..port }),
+            containers,
+        ))
+    }
+
+    /// Returns the service that a port of a host's address leads to, and the backends' port.
+    fn published_at(
+        &self,
+        address: IpAddr,
+        port: Port,
+    ) -> Option<(&(NetworkId, String, PublishedService), u16)> {
+        let covers =
+            |ip: IpAddr| ip == address || ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4();
+        let is_forwarded = address.is_ipv4() || !address.is_loopback();
+        self.published.iter().filter(|_| is_forwarded).find_map(|published| {
+            let mapping = published.2.publication.ports.iter().find(|one| {
+                (one.port, one.is_udp) == (port.number, port.protocol == Protocol::Udp)
+                    && one.address.is_none_or(covers)
+            })?;
+            Some((published, mapping.target))
+        })
+    }
+
+    fn explain_port(
+        &self,
+        client: &TraceEnd,
+        (host, address): (&Host, IpAddr),
+        port: Port,
+    ) -> Option<TraceHop> {
+        let ((_, name, service), _) = self.published_at(address, port)?;
+        let from = &service.publication.from;
+        let is_allowed = |ip: &_| from.iter().any(|prefix| prefix.contains(*ip));
+        // Check only hosts against the allowed source addresses. A container's address may be
+        // masqueraded before it reaches the published port.
+        let is_denied = !from.is_empty()
+            && client.endpoint.is_none()
+            && client.addresses.iter().any(|ip| ip.is_ipv4() == address.is_ipv4())
+            && !client.addresses.iter().any(is_allowed);
+        let cause = if service.slots(address.is_ipv6()).is_empty() {
+            "has no healthy backend".to_owned()
+        } else if is_denied {
+            let from: Vec<_> = from.iter().map(ToString::to_string).collect();
+            format!("accepts only clients from {}", from.join(", "))
+        } else {
+            return None;
+        };
+        let detail = format!("service `{name}` publishes port {}, but {cause}", port.number);
+        Some(fault(&host.name, "service", detail, format!("run `weft service inspect {name}`")))
+    }
+}
+
+pub(super) fn fault(host: &str, hop: &str, detail: String, hint: String) -> TraceHop {
+    let (host, hop) = (host.to_owned(), hop.to_owned());
+    TraceHop { host, hop, state: HopState::Fault, detail, hint: Some(hint) }
 }

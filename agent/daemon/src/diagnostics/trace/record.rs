@@ -14,9 +14,8 @@ use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{EndpointId, NodeId};
 use weft_collections::SortedMap;
 
-use super::access::fault;
-use super::client::Client;
-use super::published::{Backend, Entrance, HostPaths};
+use super::connection::Client;
+use super::published::{Backend, Entrance, HostPaths, fault};
 use super::targets::{self, Server, Target};
 
 /// The source port under which a host reports the connection that `docker-proxy` opened.

@@ -79,7 +79,7 @@ impl Tracer {
     pub(super) async fn trace_hosts(&self) -> Answer<Vec<Host>> {
         let mut all = self.core.with_node(|node, _| hosts(node)).await?;
         if let Some(own) = all.first_mut() {
-            own.other_addresses = super::container::host_addresses().await;
+            own.other_addresses = super::walk::host_addresses().await;
         }
         Ok(all)
     }

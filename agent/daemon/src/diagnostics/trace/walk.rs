@@ -1,6 +1,7 @@
 //! Sends a trace's probes from one container and observes their path. This needs no agent.
 //! [`weft_agent_diagnostics::trace::side`] evaluates the result.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::trace::side::{
-    ContainerState, HostObservation, Kernel, Lookup, Macs, Outside, PeerLocation, Underlay,
-    judge_with_macs,
+    ContainerState, HostObservation, Interface, Kernel, Lookup, Macs, Outside, PeerLocation,
+    Underlay, judge_with_macs,
 };
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
 use weft_api::control::{HopState, TraceHop};
@@ -17,13 +18,16 @@ use weft_api::{Definition, Mac};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::Handled;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::link::{self, Link};
 use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::{address, neigh, route};
 use weft_datapath::routing::uplink;
-use weft_node::endpoints::Endpoint;
+use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_planner::names;
 
-use super::access::fault;
-use super::container::{self, InterfaceId};
+use super::published::fault;
 
 /// Ping timing for a trace's first attempt.
 pub(super) const QUICK: PingTiming =
@@ -98,12 +102,12 @@ impl Walk {
         far: impl Future<Output = PeerLocation>,
         lookup: impl Future<Output = Option<Lookup>>,
     ) -> Side {
-        let (placed, opened) = (InterfaceId::of(&self.endpoint), container::open(&self.endpoint));
+        let (placed, opened) = (InterfaceId::of(&self.endpoint), open(&self.endpoint));
         let (before, mac) = match &opened {
-            Ok(namespace) => container::inspect(namespace, &placed, &self.to).await,
+            Ok(namespace) => inspect(namespace, &placed, &self.to).await,
             Err(inside) => (inside.clone(), None),
         };
-        let drops = container::qdisc_drops(opened.as_ref().ok(), &before).await;
+        let drops = qdisc_drops(opened.as_ref().ok(), &before).await;
         let sent = self.send(&context, opened.as_ref().ok(), &before);
         let (sent, far, lookup) = tokio::join!(sent, far, lookup);
         let mut seen = HostObservation {
@@ -121,7 +125,7 @@ impl Walk {
         };
         if let Ok(namespace) = &opened {
             // Inspect the container again, because the pings have filled its neighbour table.
-            seen.inside = container::inspect(namespace, &placed, &self.to).await.0;
+            seen.inside = inspect(namespace, &placed, &self.to).await.0;
         }
         if let PeerLocation::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay
@@ -157,7 +161,7 @@ impl Walk {
     ) -> Option<TraceHop> {
         let loses_large = sent.pings.iter().any(|ping| ping.time_us.is_some() && !ping.is_well());
         let before = drops_before.filter(|_| loses_large || sent.loss.is_some())?;
-        let drops = container::qdisc_drops(namespace, inside).await?.wrapping_sub(before);
+        let drops = qdisc_drops(namespace, inside).await?.wrapping_sub(before);
         let name = self.endpoint.called();
         let lost = if loses_large { "full-size pings" } else { "some pings" };
         let detail = format!("{lost} were lost, and the qdisc in `{name}` dropped {drops} packets");
@@ -194,11 +198,11 @@ impl Walk {
             ports: [super::policy::port_of(None)].into(),
             ..ExpectedProbes::default()
         };
-        if let Ok(namespace) = container::open(&self.endpoint) {
-            probes.clients.extend(container::addresses(&namespace).await);
+        if let Ok(namespace) = open(&self.endpoint) {
+            probes.clients.extend(addresses(&namespace).await);
         }
         if matches!(self.destination, Destination::Outside) {
-            probes.clients.extend(container::host_addresses().await);
+            probes.clients.extend(host_addresses().await);
         }
         probes
     }
@@ -345,4 +349,102 @@ fn source((from, identifier): (&Namespace, u16), to: &[IpAddr]) -> Option<Source
     let families = if to.iter().any(IpAddr::is_ipv6) { Families::Both } else { Families::V4 };
     let source = Source::open(from, families, identifier);
     source.inspect_err(|error| tracing::debug!(%error, "cannot open the ping sockets")).ok()
+}
+
+/// Identifies an endpoint's interface in its namespace.
+pub(super) struct InterfaceId {
+    pub(super) mac: Option<Mac>,
+    /// The interface's name, if Weft assigned it.
+    pub(super) ifname: Option<String>,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+impl InterfaceId {
+    pub(super) fn of(endpoint: &Endpoint) -> Self {
+        let sandbox = endpoint.sandbox.as_ref();
+        Self {
+            mac: endpoint.mac,
+            ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
+            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+        }
+    }
+}
+
+/// Lists the addresses of all interfaces, except loopback and IPv6 link-local addresses.
+pub(super) async fn addresses(namespace: &Namespace) -> BTreeSet<IpAddr> {
+    let all = async { address::list(&mut Connection::open(namespace).await?).await };
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let all = all.await.unwrap_or_default().into_iter().map(|(_, address)| address.ip());
+    all.filter(|ip| !ip.is_loopback() && !is_link_local(ip)).collect()
+}
+
+/// Lists this host's [`addresses`].
+pub(super) async fn host_addresses() -> BTreeSet<IpAddr> {
+    let Ok(host) = Namespace::current() else { return BTreeSet::new() };
+    addresses(&host).await
+}
+
+/// Inspects a namespace without changing it. Also returns the interface's MAC.
+pub(super) async fn inspect(
+    namespace: &Namespace,
+    placed: &InterfaceId,
+    to: &[IpAddr],
+) -> (ContainerState, Option<Mac>) {
+    match try_inspect(namespace, placed, to).await {
+        Ok(Some((interface, mac))) => (ContainerState::Interface(interface), mac),
+        Ok(None) => (ContainerState::Bare, None),
+        Err(error) => (ContainerState::Hidden(error.to_string()), None),
+    }
+}
+
+/// Returns the next hop to an address, if ARP or neighbour discovery for it got no reply.
+pub(super) async fn unresolved(namespace: &Namespace, to: IpAddr) -> Option<IpAddr> {
+    let mut connection = Connection::open(namespace).await.ok()?;
+    let way = route::route_to(&mut connection, to).await.ok()??;
+    let next = way.via.unwrap_or(to);
+    let neighbours = neigh::remembered(&mut connection, way.link).await.ok()?;
+    neighbours.iter().any(|one| one.ip == next && one.mac.is_none()).then_some(next)
+}
+
+/// Reads the drop counter of the root qdisc of a container's interface, if that is possible.
+pub(super) async fn qdisc_drops(namespace: Option<&Namespace>, of: &ContainerState) -> Option<u32> {
+    let ContainerState::Interface(interface) = of else { return None };
+    let mut connection = Connection::open(namespace?).await.ok()?;
+    Some(uplink::queue(&mut connection, interface.index).await.ok()?.drops)
+}
+
+/// Opens the namespace of a container.
+pub(super) fn open(endpoint: &Endpoint) -> Result<Namespace, ContainerState> {
+    let sandbox = endpoint.sandbox.as_ref().ok_or(ContainerState::Nowhere)?;
+    Namespace::open(Path::new(&sandbox.key)).map_err(|error| {
+        let is_gone =
+            matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
+        if is_gone { ContainerState::Gone } else { ContainerState::Hidden(error.to_string()) }
+    })
+}
+
+async fn try_inspect(
+    namespace: &Namespace,
+    placed: &InterfaceId,
+    to: &[IpAddr],
+) -> Result<Option<(Interface, Option<Mac>)>, NetlinkError> {
+    let mut connection = Connection::open(namespace).await?;
+    let links = link::list(&mut connection).await?;
+    let has_mac = |link: &&Link| placed.mac.is_some() && link.mac == placed.mac;
+    let has_name = |link: &&Link| Some(&link.name) == placed.ifname.as_ref();
+    let addresses = address::list(&mut connection).await?;
+    let has_address = |link: &&Link| {
+        addresses.iter().any(|(of, one)| *of == link.index && placed.addresses.contains(&one.ip()))
+    };
+    let found = links.iter().find(has_mac).or_else(|| links.iter().find(has_name));
+    let found = found.or_else(|| links.iter().find(has_address));
+    let Some(Link { index, name, up, mtu, mac, .. }) = found.cloned() else { return Ok(None) };
+    let own = addresses.into_iter().filter(|(link, _)| *link == index);
+    let mut ways = BTreeMap::new();
+    for ip in to {
+        ways.insert(*ip, route::route_to(&mut connection, *ip).await?);
+    }
+    let memory = neigh::remembered(&mut connection, index).await?;
+    let addresses = own.map(|(_, address)| address.ip()).collect();
+    Ok(Some((Interface { name, index, up, mtu, addresses, ways, memory }, mac)))
 }

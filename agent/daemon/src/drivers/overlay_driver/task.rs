@@ -1,15 +1,10 @@
 //! The task that owns the data path. It turns requests into kernel operations and repairs drift.
 
-mod engine_links;
 mod inspect;
-mod multihoming;
-mod peer_counters;
 mod ports;
 mod repair;
 mod sandboxes;
 mod schedule;
-mod status;
-mod unreachable;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -37,8 +32,8 @@ use super::{Reply, Request, plan_error};
 use crate::runtime::clock::sleep_until;
 use crate::runtime::journal::Journal;
 
-pub(super) use engine_links::Departure;
 pub(super) use inspect::InspectReply;
+pub(super) use repair::Departure;
 use sandboxes::{GracePeriod, Sandbox, inode};
 use schedule::{Schedule, Throttle};
 
@@ -90,7 +85,7 @@ pub struct OverlayTask {
     pub(super) is_repair_paused: bool,
     vanished: mpsc::Sender<Vanished>,
     pub(super) sync_state: SyncState,
-    pub(super) unreachable: unreachable::UnreachableHosts,
+    pub(super) unreachable: repair::UnreachableHosts,
     /// After an agent restart, keeps the kernel state that was read at startup until all endpoints
     /// have rejoined their sandboxes.
     restore_state: RestoreState,
@@ -192,7 +187,7 @@ impl OverlayTask {
             is_repair_paused: false,
             vanished,
             sync_state: SyncState::Partial,
-            unreachable: unreachable::UnreachableHosts::default(),
+            unreachable: repair::UnreachableHosts::default(),
             restore_state: RestoreState::Restoring(Box::default()),
             joined: SortedMap::new(),
             multihomed: None,
@@ -254,7 +249,7 @@ impl OverlayTask {
                         schedule.request(Instant::now() + delay);
                     }
                 }
-                () = engine_links::link_event(&mut self.link_events) => {
+                () = repair::link_event(&mut self.link_events) => {
                     self.filter_engine_links(Trigger::LinkEvent).await;
                 }
                 () = sleep_until(refresh.due()) => {

@@ -5,8 +5,6 @@ use weft_api::{Mac, NetworkId, NodeId, Stamp, Subnet, Vni};
 use weft_ipam::{Holding, Local, Space};
 use weft_node::endpoints::{PlacedBy, Sandbox};
 
-use super::faults::{InterfaceState, differences};
-use super::status::is_full;
 use super::*;
 
 fn known() -> Definition {

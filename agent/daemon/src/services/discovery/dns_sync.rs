@@ -1,4 +1,4 @@
-//! Sends DNS records, services and the list of sandboxes to the resolver process.
+//! Runs the resolver process, and sends it DNS records, services and the list of sandboxes.
 
 mod views;
 
@@ -9,9 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
+use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config;
 use weft_agent_client::views::{Severity, Topic};
@@ -27,8 +30,7 @@ use weft_node::services::Service;
 
 use self::views::{Joined, Views};
 use super::balancing::Progress;
-use super::endpoint_changes::{Change, EndpointChanges};
-use super::resolver_process::Resolver;
+use super::health_checks::{Change, EndpointChanges};
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::core::catalog::CatalogHandle;
@@ -36,6 +38,12 @@ use crate::endpoints::dns_state::DnsState;
 use crate::engine::EngineState;
 use crate::policies::enforcer::Enforcer;
 use crate::runtime::settings::Settings;
+
+/// The interval between liveness probes. A probe is an empty line, which the resolver echoes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A resolver is killed after this many intervals without progress. Intervals are counted instead
+/// of time, so that a pause of the agent or of the whole host does not count.
+const SILENT_INTERVALS_MAX: u32 = 5;
 
 /// The resolver's socket in the run directory. A new resolver process connects to the socket to
 /// take over from the running one.
@@ -313,5 +321,89 @@ impl Served {
         }
         self.catalog = catalog;
         updates
+    }
+}
+
+/// A resolver process that this agent started. It keeps running when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Resolver {
+    process: Child,
+    input: ChildStdin,
+    reports: Lines<BufReader<ChildStdout>>,
+    probes: Interval,
+    silent_intervals: u32,
+}
+
+impl Resolver {
+    /// Starts a resolver, which takes over from any resolver that listens on `socket`.
+    pub(crate) fn start(socket: &Path) -> io::Result<Self> {
+        let mut process = weft_agent_dns::command(socket).spawn()?;
+        let lost = || io::Error::other("the resolver has no stdin or stdout pipe");
+        let input = process.stdin.take().ok_or_else(lost)?;
+        let reports = BufReader::new(process.stdout.take().ok_or_else(lost)?).lines();
+        let mut probes = interval(PROBE_INTERVAL);
+        probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Self { process, input, reports, probes, silent_intervals: 0 })
+    }
+
+    /// Sends a batch of updates.
+    pub(crate) async fn send(&mut self, updates: &[Update]) -> io::Result<()> {
+        let mut text = Vec::new();
+        for one in updates {
+            serde_json::to_writer(&mut text, one)?;
+            text.push(b'\n');
+        }
+        let (mut rest, mut was_full) = (&text[..], false);
+        while !rest.is_empty() {
+            tokio::select! {
+                biased;
+                written = self.input.write(rest) => {
+                    rest = &rest[written?..];
+                    // Only a write to a pipe that was full shows that the resolver has read.
+                    if std::mem::replace(&mut was_full, true) {
+                        self.silent_intervals = 0;
+                    }
+                }
+                _ = self.probes.tick() => self.count_silence()?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the resolver's next report, and probes it meanwhile. This is cancel safe.
+    pub(crate) async fn report(&mut self) -> io::Result<Report> {
+        loop {
+            let line = tokio::select! {
+                biased;
+                line = self.reports.next_line() => line?,
+                _ = self.probes.tick() => {
+                    self.count_silence()?;
+                    // If the pipe is full, the next interval tries again.
+                    drop(self.input.write(b"\n").now_or_never());
+                    continue;
+                }
+            };
+            let Some(line) = line else {
+                let ended = self.process.wait().await?;
+                return Err(io::Error::other(format!("the process exited: {ended}")));
+            };
+            self.silent_intervals = 0;
+            if let Ok(report) = serde_json::from_str(&line) {
+                return Ok(report);
+            }
+        }
+    }
+
+    /// Kills a resolver that is stuck, which could not hand over its sockets, and then fails with
+    /// [`io::ErrorKind::TimedOut`].
+    fn count_silence(&mut self) -> io::Result<()> {
+        self.silent_intervals += 1;
+        if self.silent_intervals <= SILENT_INTERVALS_MAX {
+            return Ok(());
+        }
+        self.process.start_kill()?;
+        let seconds = (PROBE_INTERVAL * SILENT_INTERVALS_MAX).as_secs();
+        let error = format!("the process did not respond for {seconds} s");
+        Err(io::Error::new(io::ErrorKind::TimedOut, error))
     }
 }

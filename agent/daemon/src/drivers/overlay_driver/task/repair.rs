@@ -1,16 +1,23 @@
-//! Repairs differences (drift) between the kernel's state and the desired state.
+//! Repairs differences (drift) between the kernel's state and the desired state, including the
+//! policy filters on Docker's veths.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
-use weft_datapath::filters::Trigger;
+use weft_api::Mac;
+use weft_datapath::filters::{EngineSandboxes, Trigger};
 use weft_datapath::kernel::connection::response_count;
-use weft_datapath::watch::Notification;
+use weft_datapath::watch::{Changes, Notification};
 use weft_planner::{Drift, SyncState, names};
 
 use super::schedule::Scan;
-use super::{GracePeriod, OverlayTask, Sandbox, inode};
+use super::{GracePeriod, OverlayTask, RestoreState, Sandbox, inode};
 use crate::drivers::overlay_driver::status::kind_names;
+
+/// A closed veth opens again after this time, if the engine never deletes the endpoint.
+const CLOSED_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum interval between journal events for repairs of one kind.
 const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
@@ -23,6 +30,16 @@ const LINK_DELAY: Duration = Duration::from_millis(300);
 /// The name prefixes of an endpoint's interfaces: its bridge port (`names::port`), and the `ifb`
 /// device that limits its bandwidth (`names::shaper`).
 const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
+/// How long a peer's tables may take to sync after the peer becomes reachable again.
+const SYNC_DELAY: Duration = Duration::from_secs(10);
+
+/// A container that has left its network, and is about to lose its veth on `docker_gwbridge`.
+#[derive(Debug)]
+pub(crate) struct Departure {
+    pub(crate) mac: Mac,
+    pub(crate) sandbox_key: String,
+    pub(crate) since: Instant,
+}
 
 impl OverlayTask {
     /// Returns how soon to scan for drift after a kernel notification. Returns `None` for a link of
@@ -88,5 +105,58 @@ impl OverlayTask {
         self.note_conflicts();
         tracing::debug!(netlink_messages = response_count() - responses, "scan complete");
         Scan { took, networks: observed.namespaces.len() as u32, failed }
+    }
+
+    pub(super) async fn filter_engine_links(&mut self, trigger: Trigger) {
+        if !matches!(self.restore_state, RestoreState::Restored) {
+            return;
+        }
+        let joined = self.joined.iter().filter(|it| matches!(it.1.sandbox, Sandbox::Engine { .. }));
+        let endpoints = joined.map(|(id, it)| (it.network, *id, it.sandbox_key.as_str())).collect();
+        self.departures.retain(|_, it| it.since.elapsed() < CLOSED_MAX);
+        let closed = self.departures.values().map(|it| (it.mac, it.sandbox_key.as_str())).collect();
+        let sandboxes = EngineSandboxes { endpoints, closed, open: weft_agent_dns::open_namespace };
+        self.executor.sync_engine_links(&sandboxes, trigger).await;
+        if !self.executor.filters().follows_engine_links() {
+            self.link_events = None;
+        } else if self.link_events.is_none() {
+            // If the subscription fails, the periodic scan finds new veths.
+            self.link_events = Changes::of_links().ok();
+            self.executor.sync_engine_links(&sandboxes, Trigger::LinkEvent).await;
+        }
+    }
+}
+
+/// The hosts whose agents do not respond. This node may lack the records of their containers.
+#[derive(Debug, Default)]
+pub(in super::super) struct UnreachableHosts {
+    current: BTreeSet<IpAddr>,
+    returned: Vec<(IpAddr, Instant)>,
+}
+
+impl UnreachableHosts {
+    /// Replaces the set of unreachable hosts. A host that leaves the set has recovered if it is in
+    /// `alive`; otherwise it was removed from the cluster.
+    pub(in super::super) fn set(
+        &mut self,
+        unreachable: BTreeSet<IpAddr>,
+        alive: &BTreeSet<IpAddr>,
+    ) {
+        self.returned.retain(|(_, at)| at.elapsed() < SYNC_DELAY);
+        self.returned.extend(self.current.intersection(alive).map(|host| (*host, Instant::now())));
+        self.current = &unreachable - alive;
+    }
+
+    pub(super) fn all(&self) -> BTreeSet<IpAddr> {
+        let returned = self.returned.iter().filter(|(_, at)| at.elapsed() < SYNC_DELAY);
+        returned.map(|(host, _)| host).chain(&self.current).copied().collect()
+    }
+}
+
+/// Waits for a change of the host's links, or forever without a subscription.
+pub(super) async fn link_event(changes: &mut Option<Changes>) {
+    match changes {
+        Some(changes) => changes.next().await,
+        None => std::future::pending().await,
     }
 }

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
+use weft_agent_docker::engine::{ContainerNetwork, Containers};
 use weft_api::{Definition, EndpointId, NetworkId, Stamp};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
-use crate::services::discovery::endpoint_changes::Change;
-use weft_agent_docker::engine::{ContainerNetwork, Containers};
+use crate::services::discovery::health_checks::Change;
 
 /// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
