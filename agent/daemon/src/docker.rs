@@ -206,7 +206,7 @@ impl Plugin {
         }));
         let pools = Arc::new(cloned!(Pools {
             core, definitions, addresses, routing, networks, holds, deletions, state;
-            unused_s_max: unused_s_max
+            unused_s_max
         }));
         let endpoints = Arc::new(cloned!(EndpointDriver {
             tasks,
@@ -238,16 +238,16 @@ impl Plugin {
         });
         let background = Arc::new(cloned!(DockerTasks {
             core, state, engine, addresses, pools, deletions, provisioner;
-            names: names, reconciler: reconciler
+            names, reconciler
         }));
         let ipam = cloned!(IpamDriver {
             name, core, definitions, addresses, holds, pools, deletions, endpoints, state;
-            scope: scope
+            scope
         });
         Arc::new(cloned!(Self {
-            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds, state,
-            endpoints, pools, deletions, engine, provisioner, background;
-            scope: scope, ipam: ipam
+            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds,
+            state, endpoints, pools, deletions, engine, provisioner, background;
+            scope, ipam
         }))
     }
 
@@ -261,9 +261,9 @@ impl Plugin {
         } = self;
         let (scope, name) = (Scope::Global, SWARM_PLUGIN.to_owned());
         Arc::new(cloned!(Self {
-            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds, state,
-            endpoints, pools, deletions, engine, provisioner, background;
-            scope: scope, ipam: IpamDriver { scope, name: name.clone(), ..self.ipam.clone() }
+            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds,
+            state, endpoints, pools, deletions, engine, provisioner, background;
+            scope, ipam: IpamDriver { scope, name: name.clone(), ..self.ipam.clone() }
         }))
     }
 

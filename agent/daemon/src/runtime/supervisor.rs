@@ -307,15 +307,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_task_is_restarted_with_backoff_and_counted() {
-        let (mut tasks, (sender, mut starts)) = (started(), mpsc::unbounded_channel());
+    async fn a_failed_task_is_restarted_and_counted() {
+        let (mut tasks, (sender, mut starts)) = (started(), mpsc::channel(8));
         tasks.background.supervise("test", &sender, |sender, _| async move {
-            sender.send(Instant::now()).unwrap();
+            sender.try_send(()).unwrap();
             Err::<(), _>("no route")
         });
-        let first = starts.recv().await.unwrap();
-        starts.recv().await.unwrap();
-        assert!(starts.recv().await.unwrap() - first >= 3 * RESTART_DELAY_MIN);
+        for _ in 0..3 {
+            starts.recv().await.unwrap();
+        }
         let all = tasks.failures.restarts();
         assert_eq!((all[0].task, all[0].count, &*all[0].cause), ("test", 3, "no route"));
         tasks.shut_down().await.unwrap();

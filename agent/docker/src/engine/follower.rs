@@ -380,10 +380,11 @@ impl Follower {
                 }
             }
         }
-        let delay = match request {
-            // The interval has grown during the earlier successes.
-            Request::Part(Part::Membership) => LIST_INTERVAL_MIN * 5,
-            _ => self.slot(retried.clone()).backoff.next_delay(),
+        // The membership's backoff has grown during the earlier successes.
+        let delay = if *request == Request::Part(Part::Membership) {
+            LIST_INTERVAL_MIN * 5
+        } else {
+            self.slot(retried.clone()).backoff.next_delay()
         };
         self.read(retried, now + delay);
     }
