@@ -14,7 +14,7 @@ pub(crate) const PARTIAL: &str = ".part";
 /// # Errors
 /// The file cannot be written. The old file is unchanged.
 pub fn write(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<File> {
-    replace(path, mode, &|file| file.write_all(bytes))
+    replace(path, mode, |mut file| file.write_all(bytes).map(|()| file))
 }
 
 /// Like [`write()`], but returns once the file is on disk.
@@ -22,17 +22,18 @@ pub fn write(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<File> {
 /// # Errors
 /// The file cannot be written or synced.
 pub fn write_durably(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    replace(path, mode, &|file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
+    // The file is closed before the rename, because an open file cannot be executed.
+    replace(path, mode, |mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
     File::open(path.with_file_name("."))?.sync_all()
 }
 
-fn replace(path: &Path, mode: u32, fill: &dyn Fn(&mut File) -> io::Result<()>) -> io::Result<File> {
+fn replace<T>(path: &Path, mode: u32, fill: impl FnOnce(File) -> io::Result<T>) -> io::Result<T> {
     let partial = path.with_extension(format!("{}{PARTIAL}", std::process::id()));
     // An earlier process with the same PID may have left this file.
     let _ = fs::remove_file(&partial);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
-    let placed = fill(&mut file).and_then(|()| fs::rename(&partial, path));
-    placed.map(|()| file).inspect_err(|_| drop(fs::remove_file(&partial)))
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
+    let placed = fill(file).and_then(|kept| fs::rename(&partial, path).map(|()| kept));
+    placed.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 #[cfg(test)]

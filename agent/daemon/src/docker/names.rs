@@ -16,7 +16,7 @@ use crate::engine::EngineState;
 use crate::runtime::supervisor::RequestTasks;
 
 const CONCURRENT_MAX: usize = 16;
-/// How long endpoints that are busy with driver operations can delay a snapshot.
+/// How long an endpoint that is busy with a driver operation can delay a snapshot.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -54,18 +54,14 @@ impl NamePublisher {
         let Ok(all) = self.core.with_node(move |node, _| renames(node, &new, &old)).await else {
             return;
         };
-        let apply = |Rename { endpoint, names, labels }| {
-            let endpoints = self.engine_endpoints.clone();
-            async move {
-                if let Err(error) = endpoints.rename(&endpoint, names, labels).await {
-                    tracing::warn!(endpoint, %error, "cannot apply container names");
-                }
+        let apply = |Rename { endpoint, names, labels }| async move {
+            let (endpoints, id) = (self.engine_endpoints.clone(), endpoint.clone());
+            // The task continues after the timeout.
+            let renamed = self.tasks.run(async move { endpoints.rename(&id, names, labels).await });
+            if let Ok(Ok(Err(error))) = timeout(RENAME_TIMEOUT, renamed).await {
+                tracing::warn!(endpoint, %error, "cannot apply container names");
             }
         };
-        let renames: Vec<_> = all.into_iter().map(apply).collect();
-        // The task continues after the timeout.
-        let all =
-            self.tasks.run(stream::iter(renames).for_each_concurrent(CONCURRENT_MAX, |it| it));
-        drop(timeout(RENAME_TIMEOUT, all).await);
+        stream::iter(all).for_each_concurrent(CONCURRENT_MAX, apply).await;
     }
 }

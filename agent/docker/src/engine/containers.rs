@@ -75,9 +75,8 @@ pub struct Containers {
     by_endpoint: SortedMap<Arc<str>, Arc<str>>,
     /// When each container last received each signal. A signal can precede the inspection.
     signals: SortedMap<(String, i32), Instant>,
-    /// The containers that started or became healthy just before the agent connected, and have had
-    /// no signal since.
-    pub(super) recently_ready: SortedSet<String>,
+    /// The containers whose events show that they became ready, and have had no signal since.
+    pub(super) seen_ready: SortedSet<String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub is_loading: bool,
     /// The engine runs, but its API cannot be read.
@@ -192,8 +191,8 @@ impl Containers {
         Some(&self.of_endpoint(endpoint)?.details.as_ref()?.ports)
     }
 
-    pub(crate) fn is_recently_ready(&self, endpoint: &str) -> bool {
-        self.by_endpoint.get(endpoint).is_some_and(|id| self.recently_ready.contains(&**id))
+    pub(crate) fn was_seen_ready(&self, endpoint: &str) -> bool {
+        self.by_endpoint.get(endpoint).is_some_and(|id| self.seen_ready.contains(&**id))
     }
 
     /// Whether an endpoint's container has received its stop signal.

@@ -157,13 +157,14 @@ impl Follower {
             ("container", "start" | "die") => self.containers().forget_signals(&id),
             _ => {}
         }
-        if matches!(event.action.as_str(), "kill" | "die") {
-            self.containers().recently_ready.remove(&id);
+        match event.action.as_str() {
+            "start" | "health_status: healthy" => {
+                _ = self.containers().seen_ready.insert(id.clone())
+            }
+            "kill" | "die" | "destroy" => _ = self.containers().seen_ready.remove(&id),
+            _ => {}
         }
         if is_replayed {
-            if matches!(event.action.as_str(), "start" | "health_status: healthy") {
-                self.containers().recently_ready.insert(id);
-            }
             return;
         }
         match (event.kind.as_str(), event.action.as_str()) {
@@ -215,7 +216,7 @@ impl Follower {
     pub fn handle_disconnect(&mut self, now: Instant) {
         (self.is_subscribed, self.is_expected, self.loading) = (false, false, None);
         self.containers().forget_details();
-        self.containers().recently_ready.clear();
+        self.containers().seen_ready.clear();
         let reason = "Docker has closed its event stream".to_owned();
         self.schedule.clear();
         self.fail_session(Failure { kind: FailureKind::Stopped, reason }, now);

@@ -109,7 +109,7 @@ impl Readiness {
             let Some(endpoint) = node.endpoints().get(*id) else { return false };
             let is_new = endpoint.engine.as_ref().is_some_and(|it| {
                 let places = engine.containers.report(&it.engine_endpoint).unwrap_or_default();
-                engine.containers.is_recently_ready(&it.engine_endpoint)
+                engine.containers.was_seen_ready(&it.engine_endpoint)
                     || places.iter().any(|place| place.is_starting)
             });
             *history != History::Unknown || !is_new
