@@ -73,10 +73,12 @@ impl ServiceRecords {
         let differing: SortedSet<_> =
             outdated.map(|it| it.0).chain(removed).map(|it| it.0).collect();
         // The other manager may have read a later state than this engine's events have shown.
-        if let Some(at) = self.changed_at.filter(|_| !differing.is_empty())
+        // That also applies to the records of a network that this engine has not listed yet.
+        if let Some(at) = self.changed_at.filter(|_| wanted != *stored)
             && engine.services.since(at).is_none()
         {
-            return plan.steps.push(Step::Refresh(Part::Services, at));
+            let refresh = Step::Refresh(Part::Services, at);
+            return plan.steps.extend((!differing.is_empty()).then_some(refresh));
         }
         self.changed_at = None;
         for &network in &differing {

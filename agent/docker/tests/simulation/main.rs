@@ -40,6 +40,12 @@ fn every_seed_settles_without_a_violation() {
     assert!(failures.is_empty(), "{}\n\n{}", failures[0], summary.join("\n"));
 }
 
+/// In these seeds, one manager receives another's record before it has listed the network.
+#[test]
+fn a_manager_keeps_a_record_that_is_newer_than_its_lists() {
+    assert_eq!([1117, 1739].map(|seed| World::simulate(seed, None).err()), [None, None]);
+}
+
 #[test]
 fn one_seed_has_one_history() {
     assert_eq!(World::simulate(1, None), World::simulate(1, None));
