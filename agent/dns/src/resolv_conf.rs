@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use weft_agent_client::atomic_file;
 use weft_collections::SortedSet;
 
 use super::sockets::SERVER;
@@ -54,8 +55,7 @@ impl ResolvConf {
                     return None;
                 }
                 if there != text {
-                    let fresh = path.with_extension("new");
-                    fs::write(&fresh, &text).and_then(|()| fs::rename(&fresh, &path)).ok()?;
+                    atomic_file::write(&path, 0o666, text.as_bytes()).ok()?;
                 }
             }
         }
