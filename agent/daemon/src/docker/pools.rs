@@ -22,7 +22,7 @@ use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::drivers::overlay_driver::options::VXLAN_IDS;
 use crate::endpoints::docker::{Holds, only_built_in};
-use crate::host::HostRouting;
+use crate::host::{HostRouting, host_routes};
 use crate::networks::Networks;
 use crate::networks::addresses::Addresses;
 use crate::runtime::clock::now_s;
@@ -187,7 +187,9 @@ impl Pools {
         if wanted.pool.is_some() || wanted.swarm {
             return Ok(pool);
         }
-        let routes = crate::host::host_routes::read().await;
+        let routes = host_routes::try_read().await.map_err(|error| {
+            ControlError::unavailable(format!("cannot read this host's routes: {error}"))
+        })?;
         match routes.into_iter().find(|route| overlap(*route, pool)) {
             None => Ok(pool),
             Some(route) => Err(ControlError::conflict(format!(
