@@ -15,8 +15,8 @@ use weft_datapath::kernel::namespace::{Namespace, run_in};
 use super::plan::HostPlan;
 use super::topology::explain;
 
-/// Timeout for an agent to start responding.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for an agent to start responding. A restart in a busy emulated machine takes over 20 s.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Polling interval for the agent's socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of log lines that an error includes.
