@@ -77,8 +77,9 @@ pub fn names(engine: &Path, result: Result<(), String>) -> Check {
         Err(error) => Check::warn(
             name,
             format!("cannot read container names from the engine: {error}"),
-            "set `docker_engine` to the engine's own socket; an agent in a container needs it \
-             mounted (`-v /run/docker.sock:/run/docker.sock`)",
+            "check that `docker inspect` responds, and that `docker_engine` is the engine's own \
+             socket; an agent in a container needs it mounted \
+             (`-v /run/docker.sock:/run/docker.sock`)",
         ),
     }
 }

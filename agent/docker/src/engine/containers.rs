@@ -77,6 +77,8 @@ pub struct Containers {
     signals: SortedMap<(String, i32), Instant>,
     /// The containers whose events show that they became ready, and have had no signal since.
     pub(super) seen_ready: SortedSet<String>,
+    /// The ids of the containers whose last inspection failed, with the reasons.
+    pub failures: SortedMap<String, String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub is_loading: bool,
     /// The engine runs, but its API cannot be read.
@@ -86,6 +88,7 @@ pub struct Containers {
 impl Containers {
     /// Stores a container, or removes it.
     pub fn put(&mut self, id: &str, container: Option<Container>) {
+        self.failures.remove(id);
         let mut container = container.filter(|it| it.details.is_some() || !it.places.is_empty());
         if let Some(new) = container.as_mut().and_then(|it| it.details.as_mut()) {
             let old = self.all.get(id).and_then(|old| old.details.as_ref());
@@ -121,7 +124,7 @@ impl Containers {
     /// Removes the details of all containers, which may exit unnoticed from now on. Their names
     /// remain, because the containers may outlive the engine.
     pub(super) fn forget_details(&mut self) {
-        self.is_loading = false;
+        (self.is_loading, self.failures) = (false, SortedMap::new());
         for id in self.all.keys().cloned().collect::<Vec<_>>() {
             self.update(&id, |container| container.details = None);
         }

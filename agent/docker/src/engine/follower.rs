@@ -365,7 +365,10 @@ impl Follower {
             Request::Containers if self.snapshot.status != Status::Running => {
                 self.set_failed(failure);
             }
-            Request::Containers | Request::Container(_) => {}
+            Request::Containers => {}
+            Request::Container(id) => {
+                self.containers().failures.insert(id.clone(), failure.reason);
+            }
             Request::Service(_) => {
                 self.snapshot.fail(Part::Services, failure, at);
                 retried = Request::Part(Part::Services);

@@ -12,9 +12,9 @@ use weft_tests::testbed::eventually;
 
 #[derive(Default)]
 struct Proxy {
-    /// The event streams send a service event at each change.
+    /// The event streams send a service event and a container event at each change.
     events: watch::Sender<()>,
-    denies_services: AtomicBool,
+    denies_objects: AtomicBool,
     has_listed_services: AtomicBool,
     has_read_service: AtomicBool,
 }
@@ -27,9 +27,12 @@ impl Proxy {
         let (status, body) = match request.split([' ', '?']).nth(1)? {
             "/events" => return self.send_events(stream).await,
             "/info" => (200, json!({"Swarm": {"NodeID": "m1", "ControlAvailable": true}})),
-            "/services" | "/services/s1" if self.denies_services.load(Ordering::SeqCst) => {
+            "/services" | "/services/s1" | "/containers/c1/json"
+                if self.denies_objects.load(Ordering::SeqCst) =>
+            {
                 (403, json!({"message": "denied by the proxy"}))
             }
+            "/containers/c1/json" => (404, json!({"message": "No such container: c1"})),
             "/services" => {
                 self.has_listed_services.store(true, Ordering::SeqCst);
                 (200, json!([]))
@@ -48,9 +51,10 @@ impl Proxy {
     async fn send_events(&self, mut stream: UnixStream) -> Option<()> {
         let mut events = self.events.subscribe();
         stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.ok()?;
-        let event = json!({"Type": "service", "Action": "update", "Actor": {"ID": "s1"}});
+        let service = json!({"Type": "service", "Action": "update", "Actor": {"ID": "s1"}});
+        let container = json!({"Type": "container", "Action": "rename", "Actor": {"ID": "c1"}});
         while events.changed().await.is_ok() {
-            stream.write_all(format!("{event}\n").as_bytes()).await.ok()?;
+            stream.write_all(format!("{service}\n{container}\n").as_bytes()).await.ok()?;
         }
         None
     }
@@ -77,7 +81,12 @@ async fn services_are_read_after_closed_connections_and_doctor_reports_a_denial(
     })
     .await;
 
-    proxy.denies_services.store(true, Ordering::SeqCst);
+    proxy.denies_objects.store(true, Ordering::SeqCst);
     proxy.events.send_replace(());
     testbed.hosts[0].finds("swarm service", "denied by the proxy").await;
+    testbed.hosts[0].finds("docker names", "container `c1` failed").await;
+
+    proxy.denies_objects.store(false, Ordering::SeqCst);
+    proxy.events.send_replace(());
+    testbed.hosts[0].finds_well("docker names").await;
 }

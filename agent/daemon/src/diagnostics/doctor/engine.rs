@@ -52,7 +52,11 @@ impl Doctor {
             let read = async {
                 let ping = async { api.client().await?.ping().await };
                 ping.await.map_err(|error| error.to_string())?;
-                if matches!(self.engine.snapshot().status, Status::Unknown | Status::Running) {
+                let known = self.engine.snapshot();
+                if let Some((id, reason)) = known.containers.failures.iter().next() {
+                    return Err(format!("the inspection of container `{id:.12}` failed: {reason}"));
+                }
+                if matches!(known.status, Status::Unknown | Status::Running) {
                     return Ok(());
                 }
                 // The engine responds, so the agent should now be able to follow it.
