@@ -120,7 +120,7 @@ impl EngineApi {
     fn open_gate(&self) {
         // Connections that were closed earlier must not count as a later loss.
         self.pool.drop_closed_connections();
-        locked(&self.gate.gate).handle_activity();
+        locked(&self.gate.gate).handle_activity(|| listener::observe(self.socket()));
     }
 
     /// Passes an input to the follower, which keeps it even if [`Self::follow`] starts later.

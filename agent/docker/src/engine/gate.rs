@@ -32,7 +32,9 @@ pub struct Gate {
 
 impl Gate {
     /// Records something that a stopping engine never does, such as starting a container.
-    pub const fn handle_activity(&mut self) {
+    pub fn handle_activity(&mut self, observe: impl FnOnce() -> Listener) {
+        // The engine may begin to stop before the agent's first connection.
+        self.has_seen_engine = self.has_seen_engine || observe() == Listener::Engine;
         self.is_active = true;
     }
 

@@ -157,10 +157,10 @@ impl World {
     }
 
     pub(crate) fn note_activity(&mut self, host: usize) {
-        let now = self.now();
+        let (now, listener) = (self.now(), self.listener(host));
         let agent = self.agent(host);
         agent.connections.has_closed = false;
-        agent.gate.handle_activity();
+        agent.gate.handle_activity(|| listener);
         agent.follower.handle_activity(now);
         agent.wake(Task::Follow, now);
         agent.wake(Task::Reconcile, now);

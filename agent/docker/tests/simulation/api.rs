@@ -42,15 +42,17 @@ fn failure(kind: FailureKind) -> Failure {
 }
 
 impl World {
-    /// Opens a connection if the gate permits that.
-    pub(crate) fn open_connection(&mut self, host: usize) -> Result<(), Failure> {
-        let (now, engine) = (self.now(), &self.engines[host]);
-        let (phase, is_activated) = (engine.phase, engine.is_activated);
-        let listener = match (is_activated, phase) {
+    pub(crate) fn listener(&self, host: usize) -> Listener {
+        match (self.engines[host].is_activated, self.engines[host].phase) {
             (false, _) => Listener::Other,
             (true, Phase::Running) => Listener::Engine,
             (true, Phase::Stopping | Phase::Stopped) => Listener::Systemd,
-        };
+        }
+    }
+
+    /// Opens a connection if the gate permits that.
+    pub(crate) fn open_connection(&mut self, host: usize) -> Result<(), Failure> {
+        let (now, phase, listener) = (self.now(), self.engines[host].phase, self.listener(host));
         let agent = self.agent(host);
         if std::mem::take(&mut agent.connections.has_closed) {
             agent.gate.handle_loss(now);

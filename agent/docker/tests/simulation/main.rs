@@ -47,6 +47,11 @@ fn a_manager_keeps_a_record_that_is_newer_than_its_lists() {
 }
 
 #[test]
+fn an_engine_that_stops_before_the_first_connection_is_not_activated() {
+    assert_eq!([6058, 7708].map(|seed| World::simulate(seed, None).err()), [None, None]);
+}
+
+#[test]
 fn one_seed_has_one_history() {
     assert_eq!(World::simulate(1, None), World::simulate(1, None));
 }
