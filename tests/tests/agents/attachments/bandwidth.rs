@@ -1,7 +1,7 @@
 //! The bandwidth limits of an attachment.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 
 use weft_api::control::Bandwidth;
 use weft_overlay::netlink::Namespace;
@@ -10,16 +10,13 @@ use weft_tests::testbed::Kernel;
 
 use super::*;
 
-const PORT: u16 = 5001;
-
 /// Sends from one sandbox to another for one second; returns the received bits per second.
 async fn throughput(from: &Sandbox, to: &Sandbox, address: IpAddr) -> f64 {
-    let (listener, stream) = (
-        run_in(to.namespace(), || TcpListener::bind((address, PORT))).expect("the namespace"),
-        SocketAddr::new(address, PORT),
-    );
-    let listener = listener.expect("a port");
-    let stream = run_in(from.namespace(), || TcpStream::connect(stream)).expect("the namespace");
+    // A fixed port could be in use: another test's child holds the last listener until its exec.
+    let listener = run_in(to.namespace(), || TcpListener::bind((address, 0)));
+    let listener = listener.expect("the namespace").expect("a port");
+    let server = listener.local_addr().expect("its address");
+    let stream = run_in(from.namespace(), || TcpStream::connect(server)).expect("the namespace");
     let mut stream = stream.expect("a connection");
     let (mut accepted, _) = listener.accept().expect("the connection");
     let sending = tokio::task::spawn_blocking(move || {
