@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use super::distribution::Distribution;
 use super::docker::{Docker, Mode};
@@ -12,6 +13,8 @@ use super::program::{Ran, built, weft_binary};
 use super::release::Release;
 
 const REGISTRY_PORT: u16 = 5000;
+/// The engine compresses the plugin's large executable, which takes minutes on a busy machine.
+const SWARM_COMMAND_TIMEOUT: Duration = Duration::from_secs(360);
 /// The defaults file that a fresh installation of Weft's package adds beside the configuration.
 const DEFAULTS: &str = include_str!("../../../dist/weft.defaults.toml");
 
@@ -104,7 +107,8 @@ impl Docker {
         let installed = self.testbed.hosts[host].binary();
         let weft = if installed == weft_binary() { static_weft() } else { installed.to_owned() };
         let command = ["--ignore-environment", &config, text(&weft), "swarm"];
-        self.engines[host].cli.bounded("env", &[&command, arguments].concat())
+        let cli = self.engines[host].cli.with_timeout(SWARM_COMMAND_TIMEOUT);
+        cli.bounded("env", &[&command, arguments].concat())
     }
 
     /// Runs `weft swarm` on a host.
