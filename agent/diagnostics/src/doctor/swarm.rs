@@ -126,7 +126,8 @@ pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
              ({}); each of these addresses reaches the service's tasks",
             vips.join(", ")
         );
-        let hint = format!("to get one address again, scale `{name}` to 0 and back");
+        let hint =
+            format!("if this lasts after old tasks have stopped, scale `{name}` to 0 and back");
         (vips.len() > 1).then(|| Check::warn("swarm service", detail, hint))
     });
     checks.collect()
