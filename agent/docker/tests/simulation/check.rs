@@ -72,9 +72,9 @@ impl World {
         let mut matches = 0;
         for elapsed_s in (0..).step_by(2) {
             self.run(2000);
+            // An agent deletes an orphan only after a call has shown that the engine is active.
+            (0..self.engines.len()).for_each(|host| _ = self.plugin_call(host, "EndpointOperInfo"));
             let result = (0..self.engines.len()).try_for_each(|host| {
-                // An agent deletes an orphan only after a call has shown that the engine is active.
-                self.plugin_call(host, "EndpointOperInfo");
                 let node = self.node(host).ok_or(format!("host {host} has not joined"))?;
                 check(self, host, node).map_err(|what| format!("host {host} has {what}"))
             });
