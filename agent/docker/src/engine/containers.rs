@@ -75,7 +75,7 @@ pub struct Containers {
     by_endpoint: SortedMap<Arc<str>, Arc<str>>,
     /// When each container last received each signal. A signal can precede the inspection.
     signals: SortedMap<(String, i32), Instant>,
-    /// The containers whose events show that they became ready, and have had no signal since.
+    /// The containers whose events show a recent start or readiness, and have had no signal since.
     pub(super) seen_ready: SortedSet<String>,
     /// The ids of the containers whose last inspection failed, with the reasons.
     pub failures: SortedMap<String, String>,

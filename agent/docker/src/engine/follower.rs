@@ -157,10 +157,10 @@ impl Follower {
             ("container", "start" | "die") => self.containers().forget_signals(&id),
             _ => {}
         }
+        let container = attributes.remove("container").filter(|_| event.kind == "network");
         match event.action.as_str() {
-            "start" | "health_status: healthy" => {
-                _ = self.containers().seen_ready.insert(id.clone())
-            }
+            "connect" => self.containers().seen_ready.extend(container.clone()),
+            "start" | "health_status: healthy" => self.containers().seen_ready.extend([id.clone()]),
             "kill" | "die" | "destroy" => _ = self.containers().seen_ready.remove(&id),
             _ => {}
         }
@@ -176,12 +176,12 @@ impl Follower {
             ("container", "kill" | "create" | "update") => {}
             ("container", _) => self.read(Request::Container(id), now),
             ("network", "connect") => {
-                if let Some(container) = attributes.remove("container") {
+                if let Some(container) = container {
                     self.read(Request::Container(container), now);
                 }
             }
             ("network", "disconnect") => {
-                let container = attributes.remove("container").unwrap_or_default();
+                let container = container.unwrap_or_default();
                 self.discard_inspection(&container, now);
                 self.containers().disconnect(&container, &id);
             }

@@ -52,6 +52,11 @@ fn an_engine_that_stops_before_the_first_connection_is_not_activated() {
 }
 
 #[test]
+fn an_unlisted_task_that_starts_with_the_agent_serves_without_its_start_event() {
+    assert_eq!(World::simulate(13005, None).err(), None);
+}
+
+#[test]
 fn one_seed_has_one_history() {
     assert_eq!(World::simulate(1, None), World::simulate(1, None));
 }
