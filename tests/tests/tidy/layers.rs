@@ -11,8 +11,8 @@ const LAYERS: [&[&str]; 9] = [
     &["datapath"],
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
-    &["agent-client", "agent-dns"],
-    &["agent-docker", "agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
+    &["agent-client"],
+    &["agent-docker", "agent-dns", "agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
     &["agent-daemon", "agent-lab"],
     &["agent"],
 ];
