@@ -1,4 +1,4 @@
-//! The parts of a path trace from a local container ([`walk`](super::walk)) that need a running
+//! The parts of a path trace from a local container ([`walk`]) that need a running
 //! agent: the desired kernel state, the replicated tables and tunnel probes.
 //!
 //! The path from a host to a container is inspected too. Both hosts probe the tunnel with full-size
