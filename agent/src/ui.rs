@@ -1,8 +1,9 @@
 //! The server of the web UI: its static files and a read-only proxy for the agent's API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
@@ -12,6 +13,7 @@ use axum::{Json, Router};
 use futures_util::stream;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use tokio::time::timeout;
 use weft_agent_client::access::Access;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::policy::{CheckRequest, Policies};
@@ -30,6 +32,10 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::REFERRER_POLICY, "no-referrer"),
     (header::CACHE_CONTROL, "no-store"),
 ];
+
+/// How long a client may take to send a request's body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+const BODY_BYTES_MAX: usize = 2 << 20;
 
 /// The static files: path, media type and content.
 const FILES: &[(&str, &str, &str)] = &[
@@ -154,7 +160,12 @@ async fn with_token(State(page): Shared, request: Request, next: Next) -> Respon
     let given = given.and_then(|given| given.strip_prefix("Bearer "));
     // Compare digests, so that timing reveals nothing about the token.
     if given.is_some_and(|given| digest(given) == page.token) {
-        return next.run(request).await;
+        let (head, body) = request.into_parts();
+        return match timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await {
+            Ok(Ok(body)) => next.run(Request::from_parts(head, body.into())).await,
+            Ok(Err(_)) => StatusCode::PAYLOAD_TOO_LARGE.into_response(),
+            Err(_) => StatusCode::REQUEST_TIMEOUT.into_response(),
+        };
     }
     let error = ControlError::forbidden("this request needs the token that `weft ui` printed");
     Refusal::with_status(StatusCode::UNAUTHORIZED, error).into_response()

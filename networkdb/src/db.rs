@@ -14,7 +14,7 @@ mod streams;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use rand::{Rng, SeedableRng};
@@ -38,6 +38,7 @@ use crate::membership::identity::{Identity, NAME_MAX};
 use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Roster;
+use crate::membership::source_addresses::SourceAddresses;
 use crate::output::{Counters, JoinRefusal, Member, MemberState, Output, Reason, RestoreError};
 use crate::sync::{self, Sync, SyncConfig};
 use crate::times::DurationHistogram;
@@ -51,6 +52,9 @@ pub struct NetworkDb {
     dialer: Dialer,
     admission: Admission,
     fence: Fence,
+    sources: SourceAddresses,
+    /// See [`NetworkDb::learn_source_addresses`].
+    learns_sources: bool,
     /// Whether a join was requested since this process started.
     asked_to_join: bool,
     /// The address of the peer that reported that this node was removed with `weft forget`, or that
@@ -182,6 +186,8 @@ impl NetworkDb {
             dialer: Dialer::new(config.node, timing.greet_first, timing.greet_longest),
             admission: Admission::default(),
             fence: Fence::restore(&restored)?,
+            sources: SourceAddresses::restore(&restored)?,
+            learns_sources: false,
             asked_to_join: false,
             told_by: None,
             second_cluster: None,
@@ -346,6 +352,21 @@ impl NetworkDb {
     /// [`NetworkDb::standing`] still returns its state.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.membership.roster().get(node)
+    }
+
+    /// Learns and stores the addresses from which peers send, for [`Self::peer_addresses`].
+    #[doc(hidden)]
+    pub fn learn_source_addresses(&mut self, now: Instant) {
+        self.learns_sources = true;
+        self.settle(now);
+    }
+
+    /// Returns the advertised and learned addresses of all live and failed peers. `None` until a
+    /// node that has just been upgraded has had time to learn them.
+    #[doc(hidden)]
+    pub fn peer_addresses(&self) -> Option<BTreeSet<IpAddr>> {
+        let peers = self.members().filter(|it| it.id != self.config.node && !it.state.is_gone());
+        self.sources.is_complete().then(|| peers.flat_map(|peer| self.sources.of(peer)).collect())
     }
 
     /// Returns all nodes that ever left or were removed with `weft forget`, sorted by id.

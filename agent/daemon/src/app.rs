@@ -49,8 +49,8 @@ use crate::drivers::ipam_driver::{self, WeftIpam};
 use crate::drivers::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::drivers::plugins::{PluginTimeouts, Plugins};
 use crate::drivers::registry::Registry;
-use crate::host::bridge_guard;
 use crate::host::startup::{self, Membership};
+use crate::host::vxlan_guard::VxlanGuard;
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
 use crate::runtime::capacities;
 use crate::runtime::cloned::cloned;
@@ -104,6 +104,7 @@ pub struct App {
     docker: Option<(PluginServer, Arc<Plugin>)>,
     metrics: Option<MetricsServer>,
     readiness: Readiness,
+    guard: VxlanGuard,
 }
 
 impl App {
@@ -201,6 +202,11 @@ impl App {
             Plugins::new(config.plugins.clone(), own.cloned().collect(), PluginTimeouts::default());
         let registry = Arc::new(Registry::with_plugins(plugins));
         register(&registry, driver.clone(), WeftIpam::new(handle.clone()))?;
+        let guard = VxlanGuard {
+            core: handle.clone(),
+            overlay: driver.clone(),
+            is_members_only: limits.vxlan_members_only.unwrap_or(true),
+        };
         let controller = Controller::new(
             crate::runtime::settings::Settings {
                 name: config.name.clone(),
@@ -248,6 +254,7 @@ impl App {
             docker,
             metrics,
             readiness,
+            guard,
         })
     }
 
@@ -277,12 +284,15 @@ impl App {
         let (started, starting) = watch::channel(false);
         let control = Arc::new(api.clone());
         tasks.servers.essential("control API", |stop| self.server.run(control, starting, stop));
+        // No VXLAN device may receive packets before its port is guarded.
+        self.guard.update().await;
         if let Err(error) = restore(&controller).await {
             // Abort the start. Otherwise the reconciler would treat the endpoints that were not
             // restored as orphans, and delete their devices.
             tasks.abort().await;
             anyhow::bail!("cannot restore endpoints: {error}");
         }
+        tasks.background.supervise("VXLAN guard", &self.guard, |this, _| this.maintain());
         start_diagnostics(&api, &mut tasks.background);
         start_access(&api.access, self.catalog.clone(), &mut tasks.background).await;
         start_maintenance(&controller, self.catalog.clone(), &mut tasks.background).await;
@@ -368,15 +378,11 @@ async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
-    let Controller { core, overlay, access_changes: changes, .. } = controller;
+    let changes = &controller.access_changes;
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
     tasks.supervise("plugins", third_party, |this, _| this.release_unused());
     tasks.supervise("routes", routing, |this, _| this.maintain());
-    let parts = (core.clone(), overlay.clone());
-    tasks.supervise("bridge guard", &parts, |(core, overlay), _| {
-        bridge_guard::maintain(core, overlay)
-    });
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());

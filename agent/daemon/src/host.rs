@@ -1,11 +1,11 @@
 //! The host's side of the underlay: its address at startup, uplink, routes, firewall and WireGuard.
 
-pub(crate) mod bridge_guard;
 pub(crate) mod firewalld;
 pub mod host_routes;
 mod routing;
 pub mod startup;
 mod uplink;
+pub(crate) mod vxlan_guard;
 mod wireguard;
 
 pub(crate) use routing::HostRouting;

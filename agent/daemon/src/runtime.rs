@@ -4,6 +4,7 @@ pub(crate) mod boot;
 pub(crate) mod capacities;
 pub(crate) mod clock;
 pub(crate) mod cloned;
+pub(crate) mod connection_slots;
 pub(crate) mod errors;
 pub mod journal;
 pub(crate) mod locks;

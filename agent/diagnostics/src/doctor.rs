@@ -14,6 +14,7 @@ pub mod merge;
 pub mod policy;
 pub mod programs;
 pub mod quorum;
+pub mod rejected_senders;
 pub mod shortage;
 pub mod swarm;
 pub mod tasks;

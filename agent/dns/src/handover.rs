@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub(super) async fn take_over(
     socket: &Path,
     shared: &Shared,
 ) -> io::Result<(Takeover, HandoverListener)> {
-    let lock = File::create(socket.with_extension("lock"))?;
+    let lock = open_lock(&socket.with_extension("lock"))?;
     let own = socket.with_extension("new");
     let mut locking = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
     let in_time = timeout(LOCK_TIMEOUT, &mut locking).await;
@@ -76,6 +76,17 @@ pub(super) async fn take_over(
     let predecessor = fetch_snapshot(socket, shared).await;
     let (begun, socket) = (Instant::now(), socket.to_owned());
     Ok((Takeover { predecessor, was_lock_stuck, begun, own, socket, _lock }, handover))
+}
+
+/// Opens the lock file, which only its owner may open, because any reader can hold the lock.
+///
+/// A file that an earlier release left readable is replaced. Changing its mode would not close the
+/// descriptors that other users already have.
+fn open_lock(path: &Path) -> io::Result<File> {
+    if std::fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
+        std::fs::remove_file(path)?;
+    }
+    File::options().create(true).append(true).mode(0o600).open(path)
 }
 
 impl Takeover {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use rand::Rng;
-use weft_api::NodeId;
+use weft_api::{Boot, NodeId};
 
 use crate::db::leave::Leave;
 use crate::db::{NetworkDb, parts};
@@ -34,6 +34,10 @@ impl NetworkDb {
         }
         if let Some((sender, messages)) = self.open(from, bytes, now) {
             self.counters.datagrams_in += 1;
+            let (peer, source) = (self.member(sender), from.ip().to_canonical());
+            if peer.is_some_and(|peer| !self.sources.is_verified(peer, source)) {
+                self.request_stream(sender, now);
+            }
             for message in messages {
                 self.dispatch(sender, message, now);
             }
@@ -93,6 +97,19 @@ impl NetworkDb {
             rest = rest.get(used..).unwrap_or_default();
         }
         Some((sender, messages))
+    }
+
+    /// Asks a peer to open a stream, from which this node learns the peer's source address.
+    ///
+    /// The request is an empty datagram from a later run of this node. Every release drops such a
+    /// datagram, and dials the sender.
+    #[doc(hidden)]
+    pub fn request_stream(&mut self, node: NodeId, now: Instant) {
+        let peer = self.member(node).filter(|peer| self.learns_sources && !peer.state.is_gone());
+        let Some(to) = peer.map(|peer| (peer.addr, End { node, boot: peer.boot })) else { return };
+        if !self.is_fenced(node) && self.sources.take_request(node, now) {
+            self.seal(to, (Boot { counter: u64::MAX, nonce: 0 }, 0), &[]);
+        }
     }
 
     fn refuse<T>(&mut self, error: EnvelopeError) -> Option<T> {
@@ -245,21 +262,26 @@ impl NetworkDb {
         let (to, receiver) = (member.addr, End { node, boot: member.boot });
         for plaintext in plaintexts {
             let channel = self.channels.entry(node).or_default();
-            let mut nonce = [0; 24];
-            self.rng.fill_bytes(&mut nonce);
-            let header = Header {
-                cluster: self.config.cluster,
-                sender: End { node: self.config.node, boot: self.config.boot },
-                key_id: 0,
-                counter: channel.sent,
-                nonce,
-            };
+            let counter = channel.sent;
             channel.sent += 1;
-            let bytes = envelope::seal(self.keyring.ring(), header, receiver, &plaintext);
-            self.counters.datagrams_out += 1;
-            self.counters.datagram_bytes_out += bytes.len() as u64;
-            self.outputs.push_back(Output::Datagram { to, bytes });
+            self.seal((to, receiver), (self.config.boot, counter), &plaintext);
         }
         true
+    }
+
+    fn seal(
+        &mut self,
+        (to, receiver): (SocketAddr, End),
+        (boot, counter): (Boot, u64),
+        plaintext: &[u8],
+    ) {
+        let mut nonce = [0; 24];
+        self.rng.fill_bytes(&mut nonce);
+        let sender = End { node: self.config.node, boot };
+        let header = Header { cluster: self.config.cluster, sender, key_id: 0, counter, nonce };
+        let bytes = envelope::seal(self.keyring.ring(), header, receiver, plaintext);
+        self.counters.datagrams_out += 1;
+        self.counters.datagram_bytes_out += bytes.len() as u64;
+        self.outputs.push_back(Output::Datagram { to, bytes });
     }
 }

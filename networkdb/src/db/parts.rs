@@ -134,6 +134,10 @@ impl NetworkDb {
             }
         }
         self.check_ready();
+        if self.learns_sources {
+            let is_new = !self.sources.is_complete() && self.membership.roster().is_alone();
+            self.writes.extend(self.sources.poll_write((is_new, self.is_ready()), now));
+        }
     }
 
     fn route_membership(&mut self, output: membership::Output, now: Instant) {
@@ -173,6 +177,7 @@ impl NetworkDb {
             Change::Gone(_, gone) => {
                 self.dialer.drop_target(Target::Node(node));
                 let _ = self.streams.take_queue(node);
+                self.sources.remove(node);
                 let event = match gone {
                     Gone::Left => MemberEvent::Left(node),
                     Gone::Forgotten => {

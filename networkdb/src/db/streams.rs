@@ -26,9 +26,9 @@ impl NetworkDb {
             return;
         }
         match input {
-            StreamInput::Accepted { stream, from: _ } => {
+            StreamInput::Accepted { stream, from } => {
                 let most = self.config.limits.incoming_streams;
-                if !self.streams.accept(stream, most, now) {
+                if !self.streams.accept(stream, from.ip().to_canonical(), most, now) {
                     self.outputs.push_back(Output::Overflow(Bound::IncomingStreams));
                     self.outputs.push_back(Output::CloseStream { stream });
                 }
@@ -263,6 +263,11 @@ impl NetworkDb {
         let joins = members.is_empty() && self.membership.roster().get(node).is_none();
         members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
         self.membership.handle_records(node, members, now);
+        if let Some((peer, source)) =
+            self.membership.roster().get(node).zip(self.streams.source(stream))
+        {
+            self.sources.on_stream(peer, source);
+        }
         // Send the key ring first, because later messages may be encrypted with a key that the
         // dialling peer lacks.
         self.send_ring(stream);

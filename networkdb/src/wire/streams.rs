@@ -2,6 +2,7 @@
 //! demand and closed when idle.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
@@ -33,6 +34,8 @@ pub(crate) struct Stream {
     last: Instant,
     /// Opened with a key that is no longer primary, so it carries no new messages.
     stale: bool,
+    /// The address from which an accepted stream was opened.
+    source: Option<IpAddr>,
 }
 
 /// Frames that wait for a stream.
@@ -75,16 +78,19 @@ impl Streams {
     pub(crate) fn open(&mut self, phase: Phase, now: Instant) -> StreamId {
         self.opened += 1;
         let id = StreamId::opened(self.opened);
-        self.put(id, Stream { phase, last: now, stale: false });
+        self.put(id, Stream { phase, last: now, stale: false, source: None });
         id
     }
 
     /// Registers an accepted stream. Returns false if there are too many.
-    pub(crate) fn accept(&mut self, id: StreamId, most: usize, now: Instant) -> bool {
+    pub(crate) fn accept(&mut self, id: StreamId, from: IpAddr, most: usize, now: Instant) -> bool {
         if self.streams.len() >= most || self.streams.contains_key(&id) {
             return false;
         }
-        self.put(id, Stream { phase: Phase::Awaiting, last: now, stale: false });
+        self.put(
+            id,
+            Stream { phase: Phase::Awaiting, last: now, stale: false, source: Some(from) },
+        );
         true
     }
 
@@ -92,10 +98,14 @@ impl Streams {
         self.streams.get(&id).map(|stream| stream.phase)
     }
 
+    pub(crate) fn source(&self, id: StreamId) -> Option<IpAddr> {
+        self.streams.get(&id)?.source
+    }
+
     /// Sets a stream's phase.
     pub(crate) fn set(&mut self, id: StreamId, phase: Phase, now: Instant) {
-        if let Some(Stream { stale, .. }) = self.take(id) {
-            self.put(id, Stream { phase, last: now, stale });
+        if let Some(stream) = self.take(id) {
+            self.put(id, Stream { phase, last: now, ..stream });
         }
     }
 

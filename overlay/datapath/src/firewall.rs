@@ -26,9 +26,10 @@ pub(crate) mod peers;
 mod pool_index;
 mod published;
 mod reconcile;
-pub(crate) mod removed_hosts;
 mod retries;
 mod rule;
+#[doc(hidden)]
+pub mod senders;
 pub mod services;
 mod set;
 mod socket;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
-use super::{Host, weft_binary};
+use super::{Host, PATIENCE, weft_binary};
 
 /// A running `weft ui`.
 #[derive(Debug)]
@@ -36,11 +36,24 @@ impl Page {
 
     /// Sends a GET request with this `Host` header and token, and returns the raw response.
     pub fn asked(&self, path: &str, host: &str, token: &str) -> String {
-        let mut stream = TcpStream::connect(&self.at).expect("it listens");
-        let request = format!(
+        self.send(&format!(
             "GET {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
              Connection: close\r\n\r\n"
-        );
+        ))
+    }
+
+    /// Sends an authorised request that announces a body, but not the body. Returns the response.
+    pub fn post_without_body(&self) -> String {
+        self.send(&format!(
+            "POST /api/trace HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\
+             Content-Type: application/json\r\nContent-Length: 9\r\nConnection: close\r\n\r\n",
+            self.token
+        ))
+    }
+
+    fn send(&self, request: &str) -> String {
+        let mut stream = TcpStream::connect(&self.at).expect("it listens");
+        stream.set_read_timeout(Some(PATIENCE)).expect("an option");
         stream.write_all(request.as_bytes()).expect("asked");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("answered");

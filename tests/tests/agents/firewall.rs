@@ -6,6 +6,7 @@ mod fixture;
 mod forwarding;
 mod growth;
 mod isolation;
+mod members;
 mod removed_hosts;
 mod repair;
 mod routing;

@@ -1,13 +1,16 @@
 //! An unauthenticated host on the underlay: it cannot read or replay captured traffic, and its
 //! packets change no state.
 
+use std::fs::{File, Permissions};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 
 use weft_api::control::{ListFilter, MemberState, NetworkCreate};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::junk::{Junk, Kind};
+use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::tap::{Carrier, Tap, streams};
 use weft_tests::testbed::{GOSSIP_PORT, Host, Testbed, addresses, eventually, knows};
 
@@ -119,30 +122,85 @@ async fn captured_gossip_is_encrypted_and_cannot_be_replayed() {
     testbed.settled().await;
     assert_eq!(state(&testbed.hosts[0]).await, before);
     here.reaches(&addresses(&two)).await;
+    let accepted = testbed.hosts[0].nft("list set inet weft-guard members4").stdout;
+    let is_accepted = |host: usize| accepted.contains(&testbed.hosts[host].address().to_string());
+    assert!(is_accepted(joiner) && !is_accepted(outsider), "{accepted}");
+}
+
+/// Opens idle connections from a host's own address, as its containers and users can.
+fn idle_connections(from: &Host, to: SocketAddr, count: usize) -> Vec<TcpStream> {
+    let dial = || (0..count).map(|_| TcpStream::connect(to).expect("it listens")).collect();
+    tokio::task::block_in_place(|| run_in(&from.namespace, dial)).expect("the namespace")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_from_a_members_address_block_no_handshake_and_no_scrape() {
+    let mut testbed = Testbed::configured(1, "metrics = '0.0.0.0:9464'").await;
+    let joiner = testbed.add_host().await;
+    testbed.hosts[joiner].start(&[]);
+    testbed.hosts[joiner].answers().await;
+    let [seed, joiner] = &testbed.hosts[..] else { panic!("two hosts") };
+    let metrics = SocketAddr::new(seed.address(), 9464);
+    let _idle =
+        [(gossip(seed), 100), (metrics, 300)].map(|(to, n)| idle_connections(joiner, to, n));
+    let mut handshake = idle_connections(joiner, gossip(seed), 1).remove(0);
+    let mut scrape = idle_connections(joiner, metrics, 1).remove(0);
+    // The response to a hello of an unknown protocol version is one byte.
+    let hello = [b"WEFT\xff".as_slice(), &[0; 65]].concat();
+    let get = b"GET /metrics HTTP/1.0\r\n\r\n".to_vec();
+    for (stream, request, first) in [(&mut handshake, hello, 2), (&mut scrape, get, b'H')] {
+        let mut response = [0];
+        stream.set_read_timeout(Some(weft_tests::testbed::PATIENCE)).expect("an option");
+        stream.write_all(&request).expect("an open connection");
+        stream.read_exact(&mut response).expect("a response");
+        assert_eq!(response, [first]);
+    }
+    testbed.join(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_on_readable_files_do_not_delay_dns() {
+    let mut testbed = Testbed::cluster(1).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+    let _first = testbed.container(0, "first", "blue");
+    let directory = testbed.hosts[0].run_dir();
+    // Releases up to 0.4.0 created this file readable.
+    std::fs::set_permissions(directory.join("dns.lock"), Permissions::from_mode(0o644))
+        .expect("the resolver's lock file");
+    let readable = || {
+        let paths =
+            std::fs::read_dir(&directory).expect("a directory").flatten().map(|it| it.path());
+        paths.filter(|path| path.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o044 != 0))
+    };
+    let locks: Vec<_> = readable().map(|path| File::open(path).expect("a file")).collect();
+    locks.iter().for_each(|file| file.lock_shared().expect("a lock"));
+    testbed.hosts[0].stop();
+    testbed.hosts[0].start(&[]);
+    testbed.settled().await;
+    let second = testbed.container(0, "second", "blue");
+    eventually("the new name resolves", async || resolve(second.namespace(), "second")).await;
+    assert!(readable().all(|path| !path.ends_with("dns.lock")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invitation_in_place_of_a_path_is_not_printed() {
+    let testbed = Testbed::cluster(1).await;
+    let secret = "a".repeat(90);
+    for seeds in [&[][..], &["127.0.0.1"]] {
+        let flag = format!("--token-file=weft2-{secret}");
+        let ran = testbed.hosts[0].weft(&[&["join", &flag], seeds].concat());
+        assert!(ran.code != 0 && !ran.stderr.contains(&secret), "{ran:?}");
+    }
 }
 
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn idle_unauthenticated_connections_do_not_block_a_join() {
-        const SILENT: usize = 200;
-        let mut testbed = Testbed::cluster(1).await;
-        let outsider = testbed.add_host().await;
-        let to = gossip(&testbed.hosts[0]);
-        let dial = || -> Vec<TcpStream> {
-            (0..SILENT).map(|_| TcpStream::connect(to).expect("it listens")).collect()
-        };
-        let namespace = &testbed.hosts[outsider].namespace;
-        let silent =
-            tokio::task::block_in_place(|| run_in(namespace, dial)).expect("the namespace");
-        let joiner = testbed.add_host().await;
-        testbed.hosts[joiner].start(&[]);
-        testbed.hosts[joiner].answers().await;
-        testbed.join(joiner).await;
-        drop(silent);
-        let members = testbed.hosts[0].client.members().await.expect("members");
-        assert_eq!(members.len(), 2);
+    async fn the_web_ui_ends_a_request_whose_body_does_not_arrive() {
+        let testbed = Testbed::cluster(1).await;
+        let response = weft_tests::testbed::Page::of(&testbed.hosts[0]).post_without_body();
+        assert!(response.starts_with("HTTP/1.1 408"), "{response}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -37,7 +37,7 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
             meaning,
         })
         .chain(limit_settings(sources))
-        .chain([removal_setting(sources)])
+        .chain([removal_setting(sources), vxlan_filter_setting(sources)])
         .collect();
     Ok((config, settings))
 }
@@ -49,6 +49,13 @@ fn removal_setting(sources: &Sources) -> Setting {
         None => "this node is not disposable",
     };
     Setting { key, value: value.into(), source: sources.of(key), meaning: meaning.to_owned() }
+}
+
+fn vxlan_filter_setting(sources: &Sources) -> Setting {
+    let (key, value) = ("vxlan_members_only", sources.limits().vxlan_members_only.unwrap_or(true));
+    let senders = if value { "only from members" } else { "from all but removed hosts" };
+    let meaning = format!("VXLAN packets are accepted {senders}");
+    Setting { key, value: value.into(), source: sources.of(key), meaning }
 }
 
 fn limit_settings(sources: &Sources) -> [Setting; 3] {

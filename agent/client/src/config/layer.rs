@@ -72,7 +72,7 @@ macro_rules! layer {
 }
 
 layer! {
-    /// The eBPF maps' sizes and a time limit. [`Layer`] is released, and cannot gain fields.
+    /// The settings that [`Layer`] lacks. That type is released, and cannot gain fields.
     Limits;
     /// Open TCP connections in each connection table.
     max_connections: u32 = between::<12_288, 786_432>, "a number from 12288 to 786432";
@@ -83,6 +83,8 @@ layer! {
     /// How long this node may be unreachable before the cluster removes it, in seconds.
     forget_after_seconds: u32 = between::<10, { u32::MAX }>,
         "a number of seconds from 10 to 4294967295";
+    /// Accept VXLAN packets for Weft's networks only from members.
+    vxlan_members_only: bool = switch, "true or false";
 }
 
 layer! {

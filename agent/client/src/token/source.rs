@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
 use crate::text;
-use crate::token::{Credential, Token, TokenError};
+use crate::token::{Credential, Token, TokenError, may_be_token};
 
 /// Maximum number of bytes read from a token source.
 const SOURCE_BYTES_MAX: u64 = 4096;
@@ -54,6 +54,12 @@ fn read<T>(
     parse: impl FnOnce(&str) -> Result<T, Failure>,
 ) -> Result<(T, Option<String>), Failure> {
     let (bytes, name, warning) = match source {
+        TokenSource::File(path) if may_be_token(path.as_os_str()) => {
+            let error = "the token file's name is an invitation or a token, instead of a path";
+            return Err(Failure::usage(error).with_hint(
+                "pass the secret in a file or on standard input; other users may have seen it",
+            ));
+        }
         TokenSource::File(path) => {
             let name = format!("`{}`", path.display());
             let failed = |error: io::Error| {

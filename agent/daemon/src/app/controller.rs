@@ -233,7 +233,7 @@ impl Controller {
             peers: peers.clone(), waiters: Default::default()
         }));
         let prober = Arc::new(cloned!(self => Prober {
-            core, uplink, cluster, networks;
+            core, overlay, uplink, cluster, networks;
             peers: peers.clone(),
             tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port),
             started_at: UNIX_EPOCH.elapsed().unwrap_or_default()

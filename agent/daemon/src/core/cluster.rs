@@ -129,6 +129,7 @@ impl Core {
 
     fn run_node(&mut self, mut node: Node, identity: Identity, now: Instant) -> anyhow::Result<()> {
         node.with_db(now, NetworkDb::require_dial_back);
+        node.with_db(now, |db| db.learn_source_addresses(now));
         self.tunnel_keys = match identity.boot.counter {
             // On a node identity's first start, generate new WireGuard keys. Any stored keys may
             // belong to a previous identity of this host.

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weft_agent_diagnostics::doctor::encryption;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
+use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
-use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
+use weft_agent_diagnostics::tunnels::{Fault, Path, Peer, Tunnels, ends};
 use weft_api::control::{
     Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
     PingResource,
@@ -22,10 +22,12 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
 use weft_networkdb::MemberState as Standing;
+use weft_node::Node;
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::core::CoreHandle;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::Uplink;
 use crate::networks::Networks;
 use crate::peer_calls::{PeerCalls, Timeouts};
@@ -47,6 +49,7 @@ const START_GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Prober {
     pub(crate) core: CoreHandle,
+    pub(crate) overlay: OverlayDriver,
     pub(crate) uplink: Arc<Uplink>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) networks: Arc<Networks>,
@@ -144,6 +147,12 @@ impl Prober {
         }
         tried.shared_sort_by(|one, other| one.name.cmp(&other.name));
         let mut checks = tunnels::judge(&settings, &tried);
+        if checks[0].status != CheckStatus::Ok {
+            match self.overlay.rejected_senders().await {
+                Ok(sources) => rejected_senders::explain(&mut checks, &tried, &sources),
+                Err(error) => tracing::warn!(%error, "cannot read the rejected VXLAN senders"),
+            }
+        }
         let queue = [queue_before, self.uplink_queue().await];
         if let Some((detail, hint)) =
             tried.iter().find_map(|of| tunnels::congestion(&settings, of.outcome, queue))
@@ -208,7 +217,14 @@ impl Prober {
                 }
             }
         };
-        timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
+        let path = timeout_at(deadline, Box::pin(explored)).await;
+        if path == Ok(Path::Blocked(Fault::Silence)) {
+            // NAT may have given the peer a new source address, which the VXLAN filter rejects.
+            let ask =
+                move |node: &mut Node, now| node.with_db(now, |db| db.request_stream(id, now));
+            drop(self.core.with_node(ask).await);
+        }
+        path.map_or(Outcome::Late, Outcome::Path)
     }
 
     /// Reads the uplink's transmit queue. An unreadable queue counts as empty.

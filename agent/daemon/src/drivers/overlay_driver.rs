@@ -17,6 +17,7 @@ use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
 use weft_collections::SortedSet;
+use weft_datapath::firewall::senders::Senders;
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
 use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::op::Limits;
@@ -148,21 +149,18 @@ impl OverlayDriver {
         self.submit(move |task| task.planner.set_uplink_mtu(mtu)).await;
     }
 
-    /// Sets whether containers on the host's own bridges, such as `docker0`, are blocked from the
-    /// VXLAN port even while this host has no Weft endpoint.
-    pub(crate) async fn guard_bridges(&self, is_needed: bool) {
-        let guard: Run = if is_needed {
-            Box::new(|task| Box::pin(task.executor.keep_bridge_guard(&task.planner)))
-        } else {
-            Box::new(|task| Box::pin(task.executor.release_bridge_guard()))
-        };
+    /// Guards the VXLAN port, and accepts packets for `vnis` only from `senders`. With `None`, the
+    /// port is guarded only while this host has networks.
+    pub(crate) async fn guard_vxlan(&self, senders: Senders, vnis: Option<SortedSet<Vni>>) {
+        let guard: Run = Box::new(|task| Box::pin(task.guard_vxlan(senders, vnis)));
         // The task is gone when the agent stops.
         let _ = self.requests.send(Request::Run(guard)).await;
     }
 
-    /// Sets the hosts whose packets for these VNIs the next [`Self::guard_bridges`] blocks.
-    pub(crate) async fn set_removed_hosts(&self, hosts: BTreeSet<IpAddr>, vnis: SortedSet<Vni>) {
-        self.submit(move |task| task.executor.set_removed_hosts(hosts, vnis)).await;
+    /// Reads the sources of the tunnel probes that were recently rejected.
+    pub(crate) async fn rejected_senders(&self) -> Result<BTreeSet<IpAddr>, DriverError> {
+        let read = self.query(|task| Box::pin(task.executor.rejected_senders()));
+        read.await?.map_err(|error| netlink_error(&error).into())
     }
 
     /// Sets this node's keys for encrypted networks, and the members that have keys.

@@ -16,7 +16,7 @@ use weft_planner::op::{Origin, Vxlan};
 use super::{Executor, Netfilter};
 use crate::connections::Connections;
 use crate::firewall::guard::{self, HostGuard};
-use crate::firewall::removed_hosts::RemovedHosts;
+use crate::firewall::senders::{self, SenderFilter, Senders};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
 
@@ -34,10 +34,19 @@ impl Target {
 }
 
 impl Executor {
-    /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] blocks too.
+    /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] accepts.
     #[doc(hidden)]
-    pub fn set_removed_hosts(&mut self, hosts: BTreeSet<IpAddr>, vnis: SortedSet<Vni>) {
-        self.netfilter.removed = Some(RemovedHosts { hosts, vnis });
+    pub fn set_senders(&mut self, senders: Senders, vnis: SortedSet<Vni>) {
+        self.netfilter.senders = SenderFilter { senders, vnis };
+    }
+
+    /// Reads the sources of the tunnel probes that were recently rejected.
+    ///
+    /// # Errors
+    /// The kernel query fails.
+    #[doc(hidden)]
+    pub async fn rejected_senders(&mut self) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+        senders::rejected(self.connections.outside().await?.1).await
     }
 
     /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
@@ -73,7 +82,7 @@ impl Netfilter {
             None => self.remove_unused_bridge_guard(sockets).await,
         };
         if let Err(error) = restored {
-            tracing::warn!(%error, "cannot block bridged containers from the VXLAN port");
+            tracing::warn!(%error, "cannot guard the VXLAN port");
         }
     }
 
@@ -89,8 +98,8 @@ impl Netfilter {
         let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
         let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
         let uplink = uplink.map(|link| link.name.as_str());
-        let removed = self.removed.as_ref();
-        HostGuard { port: target.port, links: &names, uplink, removed }.apply(firewall).await
+        let senders = &self.senders;
+        HostGuard { port: target.port, links: &names, uplink, senders }.apply(firewall).await
     }
 
     pub(super) async fn remove_unused_bridge_guard(

@@ -8,7 +8,7 @@ use super::batch::Batch;
 use super::bridge_guard::Target;
 use crate::connections::Connections;
 use crate::firewall::guard::NetworkGuard;
-use crate::firewall::removed_hosts::RemovedHosts;
+use crate::firewall::senders::SenderFilter;
 use crate::firewall::{Firewall, untracked};
 use crate::kernel::error::NetlinkError;
 
@@ -19,7 +19,7 @@ pub(super) struct Netfilter {
     /// networks.
     pub(super) standing_guard: Option<Target>,
     pub(super) is_guard_released: bool,
-    pub(super) removed: Option<RemovedHosts>,
+    pub(super) senders: SenderFilter,
     /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
 }

@@ -20,12 +20,12 @@ use super::access::is_docker_bridge;
 use super::expression::{Expressions, Is, Meta, Side, UDP, Verdict};
 use super::message::Family;
 use super::reconcile::reconcile;
-use super::removed_hosts::{self, RemovedHosts};
+use super::senders::{self, SenderFilter};
 use super::table::{Hook, Table, TableId};
 use super::{EGRESS_GROUP, FORWARD_HOOK, Firewall, INPUT_HOOK, NetlinkError, installed};
 
 pub(crate) const TABLE: &str = "weft-guard";
-pub(super) const INPUT: &str = "input";
+const INPUT: &str = "input";
 const SOURCES: &str = "sources";
 const MULTIHOMED: &str = "multihomed";
 const VXLAN: &str = "vxlan";
@@ -90,26 +90,19 @@ impl NetworkGuard {
     }
 }
 
-/// The host's table, which blocks removed hosts, and the packets from containers on engines'
+/// The host's table, which blocks hosts that are not members, and the packets from containers on engines'
 /// bridges to the VXLAN port unless they are for another such container.
 pub(crate) struct HostGuard<'a> {
     pub(crate) port: u16,
     /// The names of the host's interfaces.
     pub(crate) links: &'a [&'a str],
     pub(crate) uplink: Option<&'a str>,
-    /// `None` until a restarted agent knows the removed hosts.
-    pub(crate) removed: Option<&'a RemovedHosts>,
+    pub(crate) senders: &'a SenderFilter,
 }
 
 impl HostGuard<'_> {
     pub(crate) async fn apply(&self, firewall: &mut Firewall) -> Result<(), NetlinkError> {
-        let table = self.table();
-        if self.removed.is_none()
-            && installed::read(firewall, &table.id).await?.chains.contains_key(removed_hosts::CHAIN)
-        {
-            return Ok(());
-        }
-        reconcile(firewall, &table).await.map(drop)
+        reconcile(firewall, &self.table()).await.map(drop)
     }
 
     fn table(&self) -> Table {
@@ -136,15 +129,17 @@ impl HostGuard<'_> {
         let to_bridge = direct.link_prefix(Meta::OutName, "br-").jump(TO_BRIDGES);
         table.rule(TO_BRIDGES, "weft to br-*", new().verdict(Verdict::Drop));
         table.rule("forward", "weft to bridges", to_bridge);
-        if let Some(removed) = self.removed {
-            removed.add_to(&mut table, self.port);
-        }
-        let comment = format!("{VXLAN_PORT}{}", self.port);
-        for (chain, number, target) in
-            [(INPUT, INPUT_HOOK, BY_INPUT), ("forward", FORWARD_HOOK, BY_OUTPUT)]
-        {
+        self.senders.add_to(&mut table);
+        table.rule(senders::CHAIN, "weft from bridges", new().jump(BY_INPUT));
+        // Releases 0.3.0 and 0.4.0 rewrite the input chain if its comments differ from theirs, so a
+        // rollback leaves no host blocked.
+        for (chain, number, comment, target) in [
+            (INPUT, INPUT_HOOK, "weft senders ", senders::CHAIN),
+            ("forward", FORWARD_HOOK, VXLAN_PORT, BY_OUTPUT),
+        ] {
+            let to_port = new().destination_port(UDP, self.port).jump(target);
             table.base_chain(chain, Hook::filter(number, 0));
-            table.rule(chain, &comment, new().destination_port(UDP, self.port).jump(target));
+            table.rule(chain, &format!("{comment}{}", self.port), to_port);
         }
         table
     }

@@ -27,8 +27,6 @@ const RETRIED_MS: u64 = 3000;
 const REFUSING_MS: u64 = 5000;
 /// `NFT_DYNSET_OP_ADD`, which keeps the expiry of an existing element.
 const ADD: u32 = 0;
-/// `NFT_DYNSET_OP_UPDATE`.
-const UPDATE: u32 = 1;
 
 /// Adds the chain [`RETRY`] and its sets.
 pub(super) fn add(table: &mut Table) {
@@ -38,10 +36,10 @@ pub(super) fn add(table: &mut Table) {
     }
     let key = [Field::address(Side::Source, family), Field::port(Side::Source)];
     let backend = || Expressions::default().transport(TCP).together(&key);
-    let write = |set, how| Attributes::default().text(1, set).number(3, how).number(4, REGISTER);
+    let add = Attributes::default().text(1, RETRIED).number(3, ADD).number(4, REGISTER);
     // If the set is full, the rule ends here, so the reset passes.
-    let noted = backend().push("dynset", write(REFUSING, UPDATE));
-    let first = backend().not_among(REFUSING).together(&key).push("dynset", write(RETRIED, ADD));
+    let noted = backend().update(REFUSING);
+    let first = backend().not_among(REFUSING).together(&key).push("dynset", add);
     table.rule(RETRY, "weft retry", first);
     table.rule(RETRY, "weft retry", noted.together(&key).among(RETRIED).verdict(Verdict::Drop));
 }

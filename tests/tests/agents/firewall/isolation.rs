@@ -88,6 +88,13 @@ async fn tunnel_to_green(fixture: &Fixture, from: &Namespace) {
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_cannot_send_into_another_network_by_vxlan() {
     let mut fixture = Fixture::new().await;
+    // The bridges must be blocked whichever address their packets have.
+    fixture.testbed.hosts[0].stop();
+    std::fs::write(fixture.testbed.path("open.toml"), "vxlan_members_only = false")
+        .expect("a file");
+    let config = fixture.testbed.path("open.toml").display().to_string();
+    fixture.testbed.hosts[0].start(&["--config", &config]);
+    fixture.testbed.hosts[0].is_one_of(1).await;
     let (green, lan) = ([fixture.green.addresses[0]], fixture.lan().addresses());
     let in_green = udp(fixture.green.sandbox.namespace(), "::", PORT);
     let other_host = udp(&fixture.lan().namespace, "::", VXLAN_PORT);

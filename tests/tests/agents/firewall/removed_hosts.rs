@@ -1,4 +1,4 @@
-//! Containers that keep running on the host of a forgotten node.
+//! Containers that keep running on the host of a forgotten node, while other hosts may send VXLAN.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use weft_tests::testbed::{Testbed, Underlay, addresses, eventually, knows};
 use super::fixture::{PORT, arrives, never_arrives, sh, stops, udp};
 
 async fn is_blocked_until_it_joins_again(underlay: Underlay) {
-    let mut testbed = Testbed::cluster_on(underlay, 2).await;
+    let mut testbed = Testbed::configured_on(underlay, 2, "vxlan_members_only = false").await;
+    let config = testbed.config();
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
     knows(&testbed.hosts[1].client, "blue").await;
     let (server, endpoint) = testbed.attach(0, "blue", "server").await;
@@ -25,8 +26,7 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     eventually("the node is forgotten", forget).await;
     stops(&sender, &to, &receiver).await;
     let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
-    let flush_set =
-        "nft flush set inet weft-guard removed4 || nft flush set inet weft-guard removed6";
+    let flush_set = "nft flush set inet weft-guard removed4 \\; flush set inet weft-guard removed6";
     let dormant = "nft add table inet weft-guard '{ flags dormant; }'";
     for change in [reload, "nft flush ruleset", flush_set, dormant] {
         sh(&host.namespace, change);
@@ -38,7 +38,7 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     let pause = ("removed", Duration::from_millis(1));
     let flood = Sender::start(client.namespace(), (to[0], PORT + 1).into(), pause);
     testbed.hosts[0].kill();
-    testbed.hosts[0].start(&[]);
+    testbed.hosts[0].start(&["--config", &config]);
     testbed.hosts[0].is_one_of(1).await;
     never_arrives(&sender, &to, &receiver).await;
     assert!(flood.end() > 0 && sink.count("removed") == 0);
@@ -55,7 +55,7 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     let other = [IpAddr::from([10, 99, 0, 1])];
     arrives(&udp(&removed.namespace, "::", 0), &other, &udp(&host.namespace, "::", PORT)).await;
 
-    testbed.hosts[1].start(&[]);
+    testbed.hosts[1].start(&["--config", &config]);
     testbed.hosts[0].is_one_of(2).await;
     testbed.settled().await;
     knows(&testbed.hosts[1].client, "blue").await;

@@ -1,12 +1,12 @@
 //! Runs one task per stream, which connects or accepts, performs the handshake and relays frames.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::InvitationId;
@@ -17,12 +17,11 @@ use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
 use super::noise::{self, NoiseError, Reader, Secrets, Writer};
 use super::redemption::{Hello, invitation_id};
-use crate::runtime::locks::locked;
+use crate::runtime::connection_slots::ConnectionSlots;
 
-/// Total limit. A silent client holds its slot until the handshake times out.
-const MAX: usize = 64;
-/// Limit per address, so that an unauthenticated sender's idle connections cannot block members.
-const PER_ADDRESS_MAX: usize = 8;
+/// Maximum number of concurrent handshakes. It is high, so that a flood of connections cannot
+/// replace a member's connection before the member's first message arrives.
+const HANDSHAKES_MAX: usize = 1024;
 
 /// Maximum number of frames queued for a slow peer before its stream is closed.
 ///
@@ -228,11 +227,14 @@ pub(crate) async fn listen_with(
     accepted: mpsc::Sender<Incoming>,
     issuer: Option<Arc<dyn Issuer>>,
 ) {
-    let limiter = Handshakes::new();
+    let slots = ConnectionSlots::new(HANDSHAKES_MAX);
     let mut handshakes = JoinSet::new();
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     loop {
-        let slot = limiter.slot().await;
+        // A replaced connection keeps its descriptor until its task has run.
+        if handshakes.len() > HANDSHAKES_MAX {
+            handshakes.join_next().await;
+        }
         let (mut tcp, from) = tokio::select! {
             caller = listener.accept() => match caller {
                 Ok(caller) => caller,
@@ -248,13 +250,6 @@ pub(crate) async fn listen_with(
         };
         backoff.reset();
         while handshakes.try_join_next().is_some() {}
-        let Some(permit) = limiter.admit(slot, from.ip()) else {
-            tracing::debug!(
-                %from,
-                "connection refused: too many concurrent handshakes from this address"
-            );
-            continue;
-        };
         let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
         let issuer = issuer.clone();
         let handshake = async move {
@@ -266,8 +261,7 @@ pub(crate) async fn listen_with(
             let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
             noise::respond(tcp, &hello, &secrets, on_foreign).await.map(Some)
         };
-        handshakes.spawn(async move {
-            let _permit = permit;
+        handshakes.spawn(slots.admit(from.ip(), async move {
             match noise::within(noise::HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(None) => {}
                 Ok(Some((reader, writer))) => {
@@ -276,7 +270,7 @@ pub(crate) async fn listen_with(
                 }
                 Err(error) => tracing::debug!(%from, %error, "incoming handshake failed"),
             }
-        });
+        }));
     }
 }
 
@@ -345,75 +339,4 @@ async fn relay(
         () = secrets.retired(key) => tracing::debug!(%stream, %key, "closing stream: key retired"),
     }
     events.send(StreamInput::Closed { stream }).await;
-}
-
-/// The handshake slots.
-#[derive(Debug, Clone)]
-pub(super) struct Handshakes {
-    slots: Arc<Semaphore>,
-    callers: Arc<Mutex<SortedMap<IpAddr, usize>>>,
-}
-
-impl Handshakes {
-    pub(super) fn new() -> Self {
-        Self { slots: Arc::new(Semaphore::new(MAX)), callers: Arc::default() }
-    }
-
-    /// Waits for a free slot, after which the next connection may be accepted.
-    pub(super) async fn slot(&self) -> OwnedSemaphorePermit {
-        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
-    }
-
-    /// Admits a handshake; `None` if its source address has too many in progress.
-    pub(super) fn admit(&self, slot: OwnedSemaphorePermit, caller: IpAddr) -> Option<Permit> {
-        let mut callers = locked(&self.callers);
-        let count = callers.entry(caller).or_default();
-        if *count >= PER_ADDRESS_MAX {
-            return None;
-        }
-        *count += 1;
-        Some(Permit { _slot: slot, caller, callers: self.callers.clone() })
-    }
-}
-
-/// An admitted handshake. Dropping it frees the slot.
-#[derive(Debug)]
-pub(super) struct Permit {
-    _slot: OwnedSemaphorePermit,
-    caller: IpAddr,
-    callers: Arc<Mutex<SortedMap<IpAddr, usize>>>,
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let mut callers = locked(&self.callers);
-        if let Some(count) = callers.get_mut(&self.caller) {
-            *count -= 1;
-            if *count == 0 {
-                callers.remove(&self.caller);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn slots_are_limited_per_address_and_released() {
-        let handshakes = Handshakes::new();
-        let [attacker, member] = [[10, 0, 0, 9], [10, 0, 0, 1]].map(IpAddr::from);
-        let mut permits = Vec::new();
-        for _ in 0..PER_ADDRESS_MAX {
-            permits.push(handshakes.admit(handshakes.slot().await, attacker).unwrap());
-        }
-        assert!(handshakes.admit(handshakes.slot().await, attacker).is_none());
-        assert!(handshakes.admit(handshakes.slot().await, member).is_some());
-        permits.pop();
-        assert!(handshakes.admit(handshakes.slot().await, attacker).is_some());
-        permits.clear();
-        assert!(handshakes.callers.lock().unwrap().is_empty());
-        assert_eq!(handshakes.slots.available_permits(), MAX);
-    }
 }

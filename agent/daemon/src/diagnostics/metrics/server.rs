@@ -23,8 +23,11 @@ use weft_datapath::watch::Changes;
 
 use super::Metrics;
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
+use crate::runtime::connection_slots::ConnectionSlots;
 
-/// Limits of the metrics listener. They are low because there are few scrapers, each with one
+/// Maximum number of TCP connections, which anyone may open.
+const TCP_CONNECTIONS_MAX: usize = 256;
+/// Limits of the Unix socket. They are low because there are few scrapers, each with one
 /// connection.
 const BOUNDS: Bounds = Bounds { connections: 64, drain: Duration::from_secs(1) };
 /// Keep-alive timeout. Prometheus scrapes at least once a minute.
@@ -83,10 +86,14 @@ impl MetricsServer {
             }
         };
         tracing::info!(%at, "metrics ready");
-        let serve = |(stream, _)| Some(answer(stream, router.clone(), stop.clone()));
+        let slots = ConnectionSlots::new(TCP_CONNECTIONS_MAX);
+        let serve = |(stream, from): (_, SocketAddr)| {
+            Some(slots.admit(from.ip(), answer(stream, router.clone(), stop.clone())))
+        };
+        let bounds = Bounds { connections: TCP_CONNECTIONS_MAX + 1, ..BOUNDS };
         let at = at.to_string();
         let accept = |context: &mut std::task::Context<'_>| listener.poll_accept(context);
-        drop(serve_each(&at, accept, BOUNDS, &stop, serve).await);
+        drop(serve_each(&at, accept, bounds, &stop, serve).await);
     }
 }
 

@@ -14,14 +14,15 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
-use weft_api::{EndpointId, NetworkId};
+use weft_api::{EndpointId, NetworkId, Vni};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::executor::Executor;
 use weft_datapath::filters::Trigger;
+use weft_datapath::firewall::senders::Senders;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::watch::Changes;
 use weft_planner::observed::Observed;
-use weft_planner::op::KernelOp;
+use weft_planner::op::{KernelOp, Origin};
 use weft_planner::{
     ContainerEnd, HandOver, PEER_TABLE, PlanError, Planner, Subject, SyncState, names,
 };
@@ -401,6 +402,26 @@ impl OverlayTask {
                 tracing::warn!(%error, "cannot check whether the endpoint's bridge port exists");
                 false
             }
+        }
+    }
+
+    pub(super) async fn guard_vxlan(&mut self, senders: Senders, vnis: Option<SortedSet<Vni>>) {
+        let (is_needed, mut vnis) = (vnis.is_some(), vnis.unwrap_or_default());
+        // A deleted network's devices stay while it has endpoints.
+        let built = self.planner.built_networks().flat_map(|network| network.devices());
+        let mut devices: Vec<_> = built.map(|(_, vxlan)| vxlan).collect();
+        if let RestoreState::Restoring(before) = &self.restore_state {
+            let found = before.namespaces.values().flat_map(|there| there.vxlans.values());
+            devices.extend(found.map(|device| &device.shape));
+        }
+        vnis.extend(devices.iter().filter(|it| it.origin == Origin::Host).map(|it| it.vni));
+        let is_used = is_needed || !vnis.is_empty();
+        self.executor.set_senders(senders, vnis);
+        if is_used {
+            self.executor.keep_bridge_guard(&self.planner).await;
+        }
+        if !is_needed {
+            self.executor.release_bridge_guard().await;
         }
     }
 

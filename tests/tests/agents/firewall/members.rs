@@ -1,0 +1,188 @@
+//! A node accepts VXLAN packets only from members, whichever source address NAT gives them.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
+use weft_tests::testbed::{Host, Testbed, Underlay, knows};
+
+use super::fixture::{PORT, arrives, never_arrives, sh, stops, udp};
+
+/// Lets `outsider` send into the first host's only network, without knowing a MAC address.
+async fn tunnel(testbed: &Testbed, outsider: usize, to: IpAddr) {
+    let kernel = testbed.hosts[0].kernel().await;
+    let mut devices = kernel.observed.namespaces.values().flat_map(|there| there.vxlans.values());
+    let (vni, host) = (devices.next().expect("a tunnel").shape.vni, testbed.hosts[0].address());
+    let script = format!(
+        "ip link add vx up type vxlan id {vni} remote {host} dstport 4789
+         ip address add 10.62.0.222/24 dev vx; ip neigh add {to} lladdr ff:ff:ff:ff:ff:ff dev vx"
+    );
+    sh(&testbed.hosts[outsider].namespace, &script);
+}
+
+async fn container(testbed: &Testbed, host: usize) -> Labelled {
+    knows(&testbed.hosts[host].client, "blue").await;
+    testbed.container(host, &format!("on-{host}"), "blue")
+}
+
+/// Starts the agent of a host that is not in the cluster, and joins it.
+async fn join(testbed: &mut Testbed, host: usize) {
+    testbed.hosts[host].start(&[]);
+    testbed.hosts[host].answers().await;
+    testbed.join(host).await;
+}
+
+fn create_network(testbed: &Testbed) {
+    let create = ["network", "create", "blue", "--internal", "--subnet", "10.62.0.0/24"];
+    testbed.hosts[0].weft(&create).done();
+}
+
+async fn outsider_is_blocked(underlay: Underlay) {
+    let mut testbed = Testbed::cluster_on(underlay, 1).await;
+    let outsider = testbed.add_host().await;
+    create_network(&testbed);
+    let server = container(&testbed, 0).await;
+    let to = [server.at(PORT).ip()];
+    tunnel(&testbed, outsider, to[0]).await;
+    let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
+    let receiver = udp(server.namespace(), "::", PORT);
+    never_arrives(&sender, &to, &receiver).await;
+    let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
+    for change in [reload, "nft flush ruleset"] {
+        sh(&testbed.hosts[0].namespace, change);
+        stops(&sender, &to, &receiver).await;
+    }
+
+    // The filter has no gap while the agent is down or starts.
+    let mut sink = Sink::on(server.namespace(), PORT + 1);
+    let pause = ("outsider", Duration::from_millis(1));
+    let flood = Sender::start(&testbed.hosts[outsider].namespace, server.at(PORT + 1), pause);
+    for end in [Host::kill, Host::stop] {
+        end(&mut testbed.hosts[0]);
+        never_arrives(&sender, &to, &receiver).await;
+        testbed.hosts[0].start(&[]);
+        testbed.settled().await;
+    }
+    assert!(flood.end() > 0 && sink.count("outsider") == 0);
+
+    // Another program's tunnel on the same port, such as Docker's overlay, works.
+    let [host, other] = &testbed.hosts[..] else { panic!("two hosts") };
+    for (number, local, remote) in [(1, host, other.address()), (2, other, host.address())] {
+        let script = format!(
+            "ip link add other up type vxlan id 4097 remote {remote} dstport 4789
+             ip address add 10.99.0.{number}/24 dev other"
+        );
+        sh(&local.namespace, &script);
+    }
+    arrives(&sender, &[IpAddr::from([10, 99, 0, 1])], &udp(&host.namespace, "::", PORT)).await;
+
+    let config = testbed.path("open.toml");
+    std::fs::write(&config, "vxlan_members_only = false").expect("a file");
+    testbed.hosts[0].stop();
+    testbed.hosts[0].start(&["--config", config.to_str().expect("a path")]);
+    arrives(&sender, &to, &receiver).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_is_not_a_member_cannot_send_into_a_network() {
+    outsider_is_blocked(Underlay::V4).await;
+}
+
+/// Gives a host's VXLAN packets and outgoing gossip connections other source addresses, which end
+/// in these octets. Its gossip datagrams keep the advertised address, as replies do behind NAT.
+fn translate(host: &Host, vxlan: u8, gossip: u8) -> Ipv4Addr {
+    let IpAddr::V4(own) = host.address() else { panic!("an IPv4 underlay") };
+    let [vxlan, gossip] =
+        [vxlan, gossip].map(|last| Ipv4Addr::from_bits(own.to_bits() & !0xff | u32::from(last)));
+    sh(&host.namespace, &format!("ip address replace {gossip}/32 dev lo"));
+    let table = format!(
+        "table ip translated; flush table ip translated; table ip translated {{
+           chain a {{ type filter hook postrouting priority 0; udp dport 4789 ip saddr set {vxlan}; }}
+           chain b {{ type nat hook postrouting priority 100; tcp dport 7950 snat to {gossip}; }}
+         }}"
+    );
+    sh(&host.namespace, &format!("echo '{table}' | nft --file -"));
+    vxlan
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_behind_nat_is_accepted_from_its_first_packet() {
+    let mut testbed = Testbed::cluster(2).await;
+    create_network(&testbed);
+    // The new member joins through the first host, so it has no reason to dial the second.
+    let server = container(&testbed, 1).await;
+    let mut sink = Sink::on(server.namespace(), PORT);
+    let new = testbed.add_host().await;
+    translate(&testbed.hosts[new], 200, 200);
+    join(&mut testbed, new).await;
+    let client = container(&testbed, new).await;
+    send(client.namespace(), server.at(PORT), "first");
+    sink.receives("first", 1).await;
+
+    // The address is stored, so it is accepted while the member's agent is down.
+    let to = [server.at(PORT).ip()];
+    testbed.hosts[new].kill();
+    testbed.hosts[1].kill();
+    sh(&testbed.hosts[1].namespace, "nft flush ruleset");
+    testbed.hosts[1].start(&[]);
+    testbed.settled().await;
+    client.sandbox.reaches(&to).await;
+    testbed.hosts[new].start(&[]);
+    testbed.settled().await;
+
+    let unknown = translate(&testbed.hosts[new], 201, 200);
+    testbed.hosts[1].finds("tunnel h3", &format!("rejects VXLAN packets from {unknown}")).await;
+    client.sandbox.reaches_none_of(&to).await;
+    translate(&testbed.hosts[new], 201, 201);
+    testbed.hosts[1].finds_well("tunnels").await;
+    client.sandbox.reaches(&to).await;
+}
+
+mod tier_ci {
+    use weft_tests::testbed::{Release, weft_binary};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_member_behind_nat_survives_an_upgrade_and_a_rollback_removes_the_filter() {
+        let (mut testbed, older) = (Testbed::new(Underlay::V4).await, Release::Last.binary());
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].install(&older);
+        }
+        translate(&testbed.hosts[1], 200, 200);
+        testbed.found(&[]).await;
+        let outsider = testbed.add_host().await;
+        create_network(&testbed);
+        let (server, client) = (container(&testbed, 0).await, container(&testbed, 1).await);
+        let to = [server.at(PORT).ip()];
+        tunnel(&testbed, outsider, to[0]).await;
+        let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
+        let receiver = udp(server.namespace(), "::", PORT);
+        arrives(&sender, &to, &receiver).await;
+        client.sandbox.reaches(&to).await;
+
+        let stream = client.sandbox.stream_to(to[0]);
+        for (program, is_filtered) in [(weft_binary(), true), (older, false)] {
+            testbed.hosts[0].stop();
+            testbed.hosts[0].install(&program);
+            testbed.hosts[0].start(&[]);
+            testbed.settled().await;
+            if is_filtered {
+                stops(&sender, &to, &receiver).await;
+            } else {
+                arrives(&sender, &to, &receiver).await;
+            }
+        }
+        stream.lost_nothing().await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_that_is_not_a_member_is_blocked_on_an_ipv6_underlay() {
+        outsider_is_blocked(Underlay::V6).await;
+    }
+}
