@@ -12,6 +12,7 @@ mod decide;
 mod gaps;
 mod labels;
 mod learn;
+mod overlap;
 mod perimeter;
 mod policy;
 mod ports;
@@ -43,6 +44,7 @@ pub use topology::{Identity, Member, Party, Topology, Zone};
 pub use {
     compile::{MESH_CLASS, MESH_MAC},
     gaps::Gaps,
+    overlap::adds_to,
     perimeter::{Binding, Perimeter, PublishedPort, Publisher},
     predict::{Prediction, Predictor},
     review::{run_tests, unmatched},

@@ -261,6 +261,16 @@ fn an_outdated_table_gives_a_departed_containers_address_no_rights() {
 }
 
 #[test]
+fn a_job_is_selected_by_its_compose_service() {
+    let labels = [("com.docker.compose.service", "my-app"), ("com.docker.compose.oneoff", "True")];
+    let selector = |name| topology().selector_of(&member(9, &[name], &labels)).unwrap().to_string();
+    for name in ["my-shop-my-app-run-95335d403f9e", "shop_my-app_run_95335d403f9e"] {
+        assert_eq!(selector(name), "label:com.docker.compose.service=my-app");
+    }
+    assert_eq!(selector("nightly-backup"), "name:nightly-backup");
+}
+
+#[test]
 fn a_pod_is_selected_together_with_its_namespace() {
     let selector = topology().selector_of(&member(9, &["api", "api.shop"], &[]));
     assert_eq!(selector, Some(Selector::Service("api.shop".to_owned())));

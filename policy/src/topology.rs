@@ -13,6 +13,7 @@ use crate::selector::Selector;
 /// The prefix of the DNS name that lists the tasks of a Swarm service.
 const TASKS: &str = "tasks.";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// What selectors know about a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,6 +228,10 @@ impl Topology {
     /// Weft service, or else its name. Returns `None` for an unidentified container.
     pub fn selector_of(&self, member: &Member) -> Option<Selector> {
         let Identity { names, labels } = member.identity.as_ref()?;
+        if let Some(service) = service_of_job(&member.name, labels) {
+            let (key, values) = (COMPOSE_SERVICE.to_owned(), [service.to_owned()].into());
+            return Some(Selector::Label { key, values });
+        }
         let mut all = names.iter().map(String::as_str);
         let swarm = all.clone().find_map(|name| name.strip_prefix(TASKS));
         let compose = || names.iter().map(String::as_str).find(|n| labels.has(COMPOSE_SERVICE, n));
@@ -239,4 +244,14 @@ impl Topology {
         let service = service.map(|name| Selector::Service(name.to_owned()));
         service.or_else(|| names.first().cloned().map(Selector::Name))
     }
+}
+
+/// Returns the Compose service of a container of `docker compose run`. That container lacks the
+/// service's DNS name, and each run has another name: `PROJECT-SERVICE-run-ID`, with `_` in
+/// Compose 1.
+fn service_of_job<'a>(name: &'a str, labels: &Labels) -> Option<&'a str> {
+    let (stem, _) = name.rsplit_once(['-', '_']).filter(|_| labels.has(COMPOSE_ONE_OFF, "True"))?;
+    let stem = stem.strip_suffix("run")?.strip_suffix(['-', '_'])?;
+    let mut suffixes = stem.match_indices(['-', '_']).map(|(at, _)| &stem[at + 1..]);
+    suffixes.find(|service| labels.has(COMPOSE_SERVICE, service))
 }

@@ -3,6 +3,7 @@
 
 mod editing;
 pub(crate) mod enforcer;
+mod learning;
 mod surveys;
 
 use std::borrow::Cow;
@@ -35,6 +36,7 @@ use crate::networks::check_network_name;
 use crate::runtime::settings::Settings;
 use editing::{check_name, ends_of, open_under, review_beside};
 use enforcer::{Enforced, Enforcer, backends_at, compiling};
+use learning::{LEARNED, describe_exited, describe_loss, replaced_by_learning};
 
 pub(crate) use surveys::Surveys;
 
@@ -237,7 +239,7 @@ impl Policies {
             Isolation { ingress: all(), egress: if request.egress { all() } else { Vec::new() } };
         let flows = items.into_iter().map(|it| (it.key.source, it.key.destination, it.key.port));
         // The filter does not record connections that are idle, or whose direction it cannot infer.
-        let survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
+        let mut survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
         let (interfaces, mut warnings) = self.supported_interfaces().await?;
         let has_bridge = survey.uses_bridge == Some(true) && !network.internal;
         if has_bridge && warnings.is_empty() && !current.scoped().any(ScopedPolicy::covers_all) {
@@ -247,6 +249,7 @@ impl Policies {
                 network.name
             ));
         }
+        warnings.append(&mut survey.lost_flows);
         let enforced = current.clone();
         let learned = compiling(move || {
             let (site, mut flows) = (&survey.site, Vec::from_iter(flows));
@@ -260,12 +263,15 @@ impl Policies {
                 let servers = backends.into_iter().chain([(server, port)]);
                 flows.extend(servers.map(|(server, port)| (client.clone(), server, port)));
             }
-            Ok(weft_policy::learn(isolate, &site.topology, flows))
+            let learned = weft_policy::learn(isolate, &site.topology, flows);
+            let exited = describe_exited(&learned, &site.topology);
+            Ok((learned, exited))
         });
-        let learned = learned.await?;
-        // With the audited policy's name, applying the result replaces that policy.
-        let audited = current.scoped().find(|policy| policy.mode == Mode::Audit);
-        let name = audited.map_or("learned", |policy| &policy.name).to_owned();
+        let (learned, exited) = learned.await?;
+        warnings.extend(exited);
+        let replaced = replaced_by_learning(current.scoped().collect());
+        warnings.extend(replaced.and_then(|old| describe_loss(old, &learned)));
+        let name = replaced.map_or(LEARNED, |policy| &policy.name).to_owned();
         let policy = Policy { name, network: network.name, ..learned };
         Ok(Learned { policy: ScopedPolicy { policy, interfaces }, warnings, missing })
     }

@@ -309,6 +309,9 @@ pub struct Survey {
     pub connections: Vec<Connections>,
     /// `None` from release 0.3.0.
     pub paths: Option<SurveyedPaths>,
+    /// How many seconds ago the node lost the network's recorded flows in a reboot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flows_lost_s: Option<u64>,
 }
 
 /// The ways in which connections reach and leave one node's containers.

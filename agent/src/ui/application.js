@@ -27,7 +27,10 @@ export const selectorsOf = ({ name, names, selector }) =>
   );
 
 /** @param {string} selector */
-export const nameIn = (selector) => selector.replace(/^(service|name):/, "");
+export const nameIn = (selector) =>
+  selector
+    .replace(/^(service|name):/, "")
+    .replace(/^label:com\.docker\.compose\.service=(.+)/, "$1 (run)");
 
 /**
  * Returns a function that finds the workload at one end of a flow, or adds one to `all`.

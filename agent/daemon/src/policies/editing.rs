@@ -16,7 +16,7 @@ use weft_node::policies::{self, waiting};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
     Gaps, Mode, POLICIES_MAX, Policy, PolicySet, Predictor, Protocol, Review, ScopedPolicy,
-    Selector, Site, TooLarge, Verdict, Via, Zone, run_tests,
+    Selector, Site, TooLarge, Verdict, Via, Zone, adds_to, run_tests,
 };
 
 use super::enforcer::{now_ms, selector_at};
@@ -163,6 +163,14 @@ pub(super) async fn review_beside(
     }
     let reviewed = compiling(move || {
         let mut review = run_tests((&policy, policy.interfaces), &others.iter().collect(), &site)?;
+        let adding = others.iter().filter(|other| adds_to(other, &policy, &site.topology));
+        review.warnings.extend(adding.map(|other| {
+            let Policy { name, network, .. } = &other.policy;
+            format!(
+                "policy `{name}` also allows traffic of the same containers, and stays in force; \
+                 if it is outdated, run `weft policy rm {name} --network {network}`"
+            )
+        }));
         let gaps = Gaps::find(&others.iter().chain([&policy]).collect(), &site)?;
         let described = describe_gaps(&gaps).into_iter();
         review.warnings.extend(described.map(|(detail, hint)| format!("{detail}; {hint}")));

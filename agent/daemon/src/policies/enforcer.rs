@@ -60,7 +60,11 @@ pub(crate) type Networks = SortedMap<NetworkId, Arc<Enforced>>;
 struct Applied {
     versions: Versions,
     networks: Networks,
+    flow_losses: FlowLosses,
 }
+
+/// When each network's recorded flows were lost in a reboot, in milliseconds since 1970.
+type FlowLosses = SortedMap<NetworkId, u64>;
 
 /// Enforces the network policies on this host.
 #[derive(Debug)]
@@ -85,6 +89,24 @@ struct State {
 }
 
 impl State {
+    /// `before` is `None` in the first update. If the previous agent has then left no table for a
+    /// network with a policy, a reboot has emptied the run directory.
+    fn update_flow_losses(&self, before: Option<FlowLosses>, networks: &Networks) -> FlowLosses {
+        let mut losses = before.clone().unwrap_or_else(|| self.cache.flow_losses());
+        for (id, network) in networks.iter().filter(|_| before.is_none()) {
+            let query = FlowQuery { network: Some(network.name.clone()), ..FlowQuery::default() };
+            let has_table = self.inherited.get(id).is_some_and(|it| it.table.is_some());
+            if !has_table && self.flows.select(&query).is_empty() {
+                losses.entry(*id).or_insert_with(now_ms);
+            }
+        }
+        losses.retain(|id, _| networks.contains_key(id));
+        if before.is_none_or(|before| before != losses) {
+            self.cache.store_flow_losses(&losses);
+        }
+        losses
+    }
+
     fn save_flows(&mut self, interval: Duration) {
         if let Some(flows) = self.flows.unsaved(interval) {
             self.cache.store_flows(&flows);
@@ -200,6 +222,12 @@ impl Enforcer {
         state.flows.select(query)
     }
 
+    /// Returns how many seconds ago a reboot ended an earlier record of a network's flows.
+    pub(crate) fn flows_lost_s(&self, network: NetworkId) -> Option<u64> {
+        let lost_ms = *self.applied.borrow().as_ref()?.flow_losses.get(&network)?;
+        Some(now_ms().saturating_sub(lost_ms) / 1000)
+    }
+
     /// Applies the current policies and containers, and returns once the kernel has them.
     pub(crate) async fn update(&self) {
         let mut state = self.state.lock().await;
@@ -237,8 +265,9 @@ impl Enforcer {
         if let Some(before) = &before {
             self.note_conflicts(&before.versions, &versions).await;
         }
+        let flow_losses = state.update_flow_losses(before.map(|it| it.flow_losses), &networks);
         self.applied.send_modify(|applied| {
-            *applied = Some(Applied { versions, networks: networks.clone() });
+            *applied = Some(Applied { versions, networks: networks.clone(), flow_losses });
             if is_changed {
                 self.resolver.note_change();
             }

@@ -55,6 +55,8 @@ pub(crate) struct ClusterSurvey {
     pub(crate) uses_bridge: Option<bool>,
     /// The nodes that cannot enforce policies.
     pub(crate) warnings: Vec<String>,
+    /// The nodes whose recorded flows are incomplete.
+    pub(crate) lost_flows: Vec<String>,
     pub(crate) connections: Vec<(Via, Connections)>,
     errors: Vec<(String, ControlError)>,
 }
@@ -230,6 +232,14 @@ impl Surveys {
                 )
             });
             all.warnings.extend(unprotected.clone());
+            all.lost_flows.extend(survey.flows_lost_s.map(|age_s| {
+                format!(
+                    "node `{name}` lost its recorded flows in a reboot {} h {} min ago, so rules \
+                     may be missing; repeat what the application has not done since",
+                    age_s / 3600,
+                    age_s / 60 % 60
+                )
+            }));
             members.extend(survey.members.into_iter().map(|member| (member.endpoint, member)));
             all.connections.extend(survey.connections.into_iter().map(|it| (Via::Network, it)));
             let Some(paths) = survey.paths else { continue };
@@ -320,6 +330,7 @@ impl Surveys {
                 self.overlay.check_policies().await?
             }
         };
+        survey.flows_lost_s = self.enforcer.flows_lost_s(network);
         survey.unavailable = status.unavailable;
         if survey.unavailable.is_some() {
             survey.members.iter_mut().for_each(|member| member.identity = None);

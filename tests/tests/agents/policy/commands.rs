@@ -131,6 +131,23 @@ async fn an_audit_needs_no_file_and_does_not_replace_the_learned_policy() {
     assert!(repeated.stderr.contains("policy `blue` stays in enforce mode"), "{repeated:?}");
     reporter::tcp(web.namespace(), db.at(PORT), PATIENCE).expect("the learned connection");
     assert!(reporter::tcp(intruder.namespace(), db.at(PORT), ATTEMPT).is_err());
+
+    // Learning again replaces the policy, so a deleted rule no longer admits traffic.
+    let learned = weft(host, "policy learn blue");
+    assert!(!learned.stderr.contains("warning"), "{learned:?}");
+    let (without_rules, _) = learned.stdout.split_once("allow:").expect("a rule");
+    host.enforce(without_rules);
+    assert!(reporter::tcp(web.namespace(), db.at(PORT), ATTEMPT).is_err());
+
+    let rule = |to| format!("isolate: none\nallow: [{{from: name:web, to: {to}}}]");
+    for (name, to) in [("old", "name:db"), ("external", "outside")] {
+        host.enforce(&format!("name: {name}\nnetwork: blue\n{}", rule(to)));
+    }
+    for flags in [&["--dry-run"][..], &[]] {
+        let warnings = host.apply_policy(without_rules, flags).stderr;
+        assert!(warnings.contains("policy `old` also allows traffic"), "{warnings}");
+        assert!(!warnings.contains("`external`"), "{warnings}");
+    }
 }
 
 mod tier_long {

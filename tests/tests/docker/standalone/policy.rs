@@ -1,5 +1,8 @@
 //! Network policies with Docker's labels, Compose services and options, and across a reboot.
 
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
 use weft_tests::testbed::policy::Sink;
 use weft_tests::testbed::{Docker, IMAGE, eventually};
 
@@ -81,6 +84,60 @@ mod tier_long {
             &format!("wget -qO- db/index.html && {}", query(address, "allowed")),
         );
         sink.receives("", 1).await;
+    }
+
+    /// Returns a project whose database has been started under an audit.
+    fn audited(docker: &Docker) -> PathBuf {
+        docker.engines[0].create_network("blue", &[]);
+        docker.testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
+        let serve = ["sh", "-c", "echo up >/index.html; httpd -f"];
+        let file = json!({
+            "version": "3.7",
+            "services": {"db": {"image": IMAGE, "command": serve}, "my-app": {"image": IMAGE}},
+            "networks": {"default": {"external": true, "name": "blue"}},
+        });
+        let directory = project(docker, 0, "my-shop", &file.to_string());
+        up(docker, 0, &directory);
+        directory
+    }
+
+    async fn run_job(docker: &Docker, directory: &Path) {
+        let job = ["run", "--rm", "-T", "my-app", "timeout", "3", "wget", "-qO-", "db/index.html"];
+        let run = || docker.engines[0].cli.compose(directory, &job);
+        eventually("the job reaches `db`", async || run().stdout.contains("up").then_some(()))
+            .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_learned_rule_admits_the_next_run_of_a_job() {
+        let docker = Docker::cluster(1).await;
+        let (directory, host) = (audited(&docker), &docker.testbed.hosts[0]);
+        run_job(&docker, &directory).await;
+        let fetch = ["wget", "-qO-", "db/index.html"];
+        let anonymous = ["run", "--rm", "--network=blue", "--name=once", IMAGE];
+        docker.engines[0].docker(&[&anonymous[..], &fetch].concat()).done();
+        let learned = host.weft(&["policy", "learn", "blue"]);
+        host.enforce(&learned.stdout);
+        run_job(&docker, &directory).await;
+        assert!(learned.stderr.contains("`name:once` has exited"), "{learned:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn learning_reports_a_reboot_but_no_restart_of_the_agent() {
+        let mut docker = Docker::cluster(1).await;
+        let directory = audited(&docker);
+        for has_rebooted in [false, true] {
+            if has_rebooted {
+                docker.reboot(0).await;
+                up(&docker, 0, &directory);
+            }
+            docker.testbed.hosts[0].stop();
+            docker.start_agent(0).await;
+            run_job(&docker, &directory).await;
+            let learned = docker.testbed.hosts[0].weft(&["policy", "learn", "blue"]);
+            let warns = learned.stderr.contains("node `h1` lost its recorded flows in a reboot");
+            assert!(learned.code == 0 && warns == has_rebooted, "{learned:?}");
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -13,8 +13,10 @@ use weft_agent_client::policy::Flow;
 use weft_api::NetworkId;
 use weft_collections::SortedMap;
 
-use super::Networks;
 use super::network::{Compiled, StoredInputs};
+use super::{FlowLosses, Networks};
+
+const FLOW_LOSSES: &str = "flow-losses.json";
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -81,6 +83,19 @@ impl Cache {
         let members: SortedMap<_, _> = members.collect();
         if !members.is_empty() {
             store(&self.tables.with_file_name("policy-members.json"), &members);
+        }
+    }
+
+    pub(super) fn flow_losses(&self) -> FlowLosses {
+        load(&self.flows.with_file_name(FLOW_LOSSES))
+    }
+
+    pub(super) fn store_flow_losses(&self, losses: &FlowLosses) {
+        let path = self.flows.with_file_name(FLOW_LOSSES);
+        if losses.is_empty() {
+            drop(fs::remove_file(path));
+        } else {
+            store(&path, losses);
         }
     }
 
