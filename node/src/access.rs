@@ -9,9 +9,11 @@ pub mod declarations;
 mod desired;
 mod entries;
 pub mod locality;
+pub mod lost_ports;
 #[doc(hidden)]
 pub mod port_conflicts;
 pub mod port_edits;
+pub mod requesters;
 #[doc(hidden)]
 pub mod stopping;
 pub mod swarm_services;
@@ -39,7 +41,7 @@ pub const BY_NAME: NetworkId = NetworkId::from_bytes([0xff; 16]);
 /// network's id, this byte, and the node's id.
 const EXPOSURE: u8 = b'h';
 /// The byte that marks a record as that of a published service. The record's key is the network's
-/// id, this byte, and the service's name.
+/// id, this byte, and a [`record_key`].
 const SERVICE: u8 = b's';
 const FACT_BYTES_MAX: usize = 16 << 10;
 
@@ -175,13 +177,41 @@ pub fn exposures(node: &Node) -> SortedMap<(NetworkId, NodeId), Exposure> {
     all.collect()
 }
 
-/// Lists the published services, by network and name.
+/// Returns the key of a service's record of published ports. Only labels use numbers above 1.
+pub fn record_key(service: &str, number: usize) -> String {
+    if number == 1 { service.to_owned() } else { format!("{service}:{number}") }
+}
+
+/// Returns the name of the service in a [`record_key`].
+pub fn service_of(key: &str) -> &str {
+    key.split_once(':').map_or(key, |(service, _)| service)
+}
+
+/// Lists the published ports, by network and [`record_key`].
 pub fn published(node: &Node) -> SortedMap<(NetworkId, String), Published> {
     let all = records::<Published>(node, SERVICE).filter_map(|(network, key, published)| {
         published.publication.check().ok()?;
         Some(((network, std::str::from_utf8(key).ok()?.to_owned()), published))
     });
     all.collect()
+}
+
+/// Combines the ports of each service's records, with the clients that any of them accepts.
+pub fn by_service(node: &Node) -> SortedMap<(NetworkId, String), Publication> {
+    let mut all = SortedMap::<_, Publication>::new();
+    for ((network, key), Published { publication, .. }) in published(node) {
+        let add = |sum: &mut Publication| {
+            sum.ports.extend(&publication.ports);
+            if sum.from.is_empty() || publication.from.is_empty() {
+                sum.from.clear();
+            } else {
+                sum.from.extend(&publication.from);
+            }
+        };
+        let key = (network, service_of(&key).to_owned());
+        all.entry(key).and_modify(add).or_insert(publication);
+    }
+    all
 }
 
 /// Exposes a network on this host, so that the host's programs can connect to the network's

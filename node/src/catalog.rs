@@ -56,10 +56,16 @@ pub struct Container {
     seq: u64,
     /// The record comes from a file of release 0.3.0, which has only the fields for policies, or
     /// only those for host access.
-    is_partial: bool,
+    pub(crate) is_partial: bool,
 }
 
 impl Container {
+    /// Whether the container has a DNS name, ignoring case.
+    #[doc(hidden)]
+    pub fn has_name(&self, name: &str) -> bool {
+        self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
+    }
+
     /// Returns the first DNS name, or else the endpoint's short id.
     pub fn display_name(&self, endpoint: EndpointId) -> String {
         self.names.first().cloned().unwrap_or_else(|| endpoint.short())

@@ -28,6 +28,15 @@ impl Labels {
         (digests.len() <= Self::MAX).then_some(Self(digests))
     }
 
+    /// Returns the digest of the label with this key, by which two containers' values are compared.
+    /// Ignores an image's label, which is stored together with its complement.
+    #[doc(hidden)]
+    pub fn digest_of(&self, key: &str) -> Option<u64> {
+        let first = key_digest(key);
+        let mut all = self.0.range(first..=first | u64::from(u32::MAX)).copied();
+        all.find(|digest| !self.0.contains(&!digest))
+    }
+
     /// Whether the label with this key has this value.
     pub fn has(&self, key: &str, value: &str) -> bool {
         self.0.contains(&digest(key, value))

@@ -207,7 +207,7 @@ impl App {
             overlay: driver.clone(),
             is_members_only: limits.vxlan_members_only.unwrap_or(true),
         };
-        let controller = Controller::new(
+        let mut controller = Controller::new(
             crate::runtime::settings::Settings {
                 name: config.name.clone(),
                 advertise: config.advertise_addr(),
@@ -229,6 +229,9 @@ impl App {
             driver,
             now,
         );
+        if let Some(MetricsAt::Address(at)) = &config.metrics {
+            controller.own_ports.metrics = Some(at.port());
+        }
         controller.enforcer.inherit(&catalog).await;
         let docker = config
             .docker

@@ -203,7 +203,8 @@ impl Networks {
         let (id, name) = (network.id, network.name.clone());
         self.core
             .with_node(move |node, _| {
-                if let Some((_, service)) = access::published(node).keys().find(|key| key.0 == id) {
+                if let Some((_, service)) = access::by_service(node).keys().find(|key| key.0 == id)
+                {
                     let error = format!("network `{name}` has the published service `{service}`");
                     let hint = format!("run `weft service rm {service} --network {name}` first");
                     return Err(ControlError::forbidden(error).with_hint(hint));

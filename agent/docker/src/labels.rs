@@ -7,6 +7,7 @@
 mod placement;
 mod plan;
 mod reader;
+mod records;
 mod reports;
 mod syntax;
 
@@ -29,6 +30,9 @@ use crate::swarm::unattached_labels;
 /// The minimum interval between rounds.
 pub const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How often nodes may refuse a deployment's ports before it stops trying. The container that it
+/// replaces may still hold a port through Docker.
+const REFUSALS_MAX: u8 = 3;
 /// The delay before a setting that another node has changed is restored. That node's declaration
 /// can arrive meanwhile.
 const RESTORE_DELAY: Duration = Duration::from_millis(1500);
@@ -44,6 +48,8 @@ struct Attempt {
     /// `None` while the goal is met.
     due: Option<Instant>,
     error: Option<ControlError>,
+    /// How often a node has refused the ports of the goal's deployment.
+    refusals: u8,
 }
 
 /// Tracks the containers that request a service's published ports.
@@ -89,6 +95,7 @@ impl Labels {
         let mut subjects = network_labels(&containers);
         subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
         self.reader.read(node, containers, now);
+        self.record_refusals(node, now);
         let read = self.reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
         let mut plan = Plan::new(node, &read, now);
         let unlabelled = engine.containers.endpoints_without([syntax::SERVICE, syntax::PUBLISH]);
@@ -106,9 +113,36 @@ impl Labels {
 
     /// Handles the result of applying a goal.
     pub fn handle_result(&mut self, goal: &Goal, result: Result<(), ControlError>, now: Instant) {
-        let mut all = self.attempts.get_mut(&goal.service).into_iter().flatten();
-        if let Some(attempt) = all.find(|one| one.goal.is_same(goal)) {
+        if let Some(attempt) = self.attempt(goal) {
             (attempt.error, attempt.due) = (result.err(), Some(now + RETRY_DELAY));
+        }
+    }
+
+    /// Handles a goal that failed because a program on some node uses one of its ports.
+    pub fn handle_refusal(&mut self, goal: &Goal, error: ControlError, now: Instant) {
+        self.handle_result(goal, Err(error), now);
+        if let Some(attempt) = self.attempt(goal).filter(|_| goal.refusal.is_none()) {
+            attempt.refusals = attempt.refusals.saturating_add(1);
+        }
+    }
+
+    fn attempt(&mut self, goal: &Goal) -> Option<&mut Attempt> {
+        self.attempts.get_mut(&goal.service)?.iter_mut().find(|one| one.goal.is_same(goal))
+    }
+
+    fn record_refusals(&mut self, node: &mut Node, now: Instant) {
+        for attempt in self.attempts.values_mut().flatten().filter(|it| it.refusals >= REFUSALS_MAX)
+        {
+            let Attempt { goal, error: Some(error), refusals, .. } = attempt else { continue };
+            let advice = error.hint.as_deref().unwrap_or("use another port");
+            let error = ControlError::conflict(format!(
+                "it was refused when it was deployed: {}",
+                error.error
+            ))
+            .with_hint(format!("{advice}; to try again, restart or redeploy the container"));
+            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error, now).is_ok()) {
+                *refusals = 0;
+            }
         }
     }
 
@@ -140,12 +174,14 @@ impl Labels {
         for goal in std::mem::take(&mut plan.goals) {
             let all = before.get_mut(&goal.service);
             let known = all.and_then(|all| all.extract_if(.., |it| it.goal.is_same(&goal)).next());
+            let same = known.as_ref().filter(|it| it.goal.deployment == goal.deployment);
+            let refusals = same.map_or(0, |it| it.refusals);
             let known = known.map(|it| (it.due.unwrap_or(now + RESTORE_DELAY), it.error));
             let (due, error) = known.unwrap_or((now, None));
             let due = (!goal.is_met).then_some(if goal.moves_from.is_some() { now } else { due });
             goals.extend(due.filter(|due| *due <= now).map(|_| goal.clone()));
             plan.deadlines.extend(due);
-            let attempt = Attempt { error: error.filter(|_| !goal.is_met), due, goal };
+            let attempt = Attempt { error: error.filter(|_| !goal.is_met), due, refusals, goal };
             self.attempts.entry(attempt.goal.service.clone()).or_default().push(attempt);
         }
         goals

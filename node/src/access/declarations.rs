@@ -13,6 +13,7 @@ use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, TableError};
 
 use super::entries::set_entry;
+use super::requesters::Origin;
 use super::{State, write};
 use crate::Node;
 
@@ -61,6 +62,10 @@ pub struct Declarer {
     pub is_local: bool,
     /// The container's node is reachable.
     pub is_reachable: bool,
+    /// What has deployed the container.
+    pub origin: Origin,
+    /// Rises whenever the declaration changes.
+    pub(super) rank: u64,
     /// The requested settings.
     pub declaration: Declaration,
 }
@@ -85,7 +90,10 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
         let container = node.catalog().container(network, endpoint)?;
         let (is_local, is_reachable) = (container.node == node.id(), container.is_reachable);
         let Value { declaration, was_healthy, rank } = value;
-        let declarer = Declarer { endpoint, is_local, is_reachable, declaration };
+        let Declaration { service, is_task, .. } = &declaration;
+        // A task's declaration can arrive before its names and labels.
+        let origin = if *is_task { Origin::Swarm } else { Origin::of(container, service) };
+        let declarer = Declarer { endpoint, is_local, is_reachable, origin, rank, declaration };
         Some(((is_reachable, was_healthy, rank, endpoint), declarer))
     });
     ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()

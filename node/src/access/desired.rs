@@ -4,14 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::{NetworkId, NodeId};
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
+use super::declarations::{self, Declarer};
 use super::port_conflicts::remove_losers;
-use super::{declarations, exposures, published};
-use crate::catalog::{Container, Network, select_backends};
+use super::requesters::Requesters;
+use super::{Published, exposures, lost_ports, published, service_of};
+use crate::catalog::{Container, select_backends};
 use crate::{Node, conflicts};
 
 /// Returns the forwarding state that the data path planner must set up on this host.
@@ -38,43 +40,64 @@ pub fn desired(node: &Node) -> Access {
         }
     }
     remove_losers(&mut services);
-    for ((network, name), published) in services {
-        let access = networks.entry(network).or_default();
+    for (key, record) in &services {
+        let access = networks.entry(key.0).or_default();
         access.hosts.clone_from(&peers);
-        let mut service = PublishedService::default();
-        service.publication = published.publication;
-        access.published.insert(name, service);
+        let (mut service, closed) =
+            (PublishedService::default(), lost_ports::closed(node, key, record));
+        service.publication.clone_from(&record.publication);
+        service.publication.ports.retain(|port| !closed.contains(port));
+        access.published.insert(key.1.clone(), service);
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
-        add_backends(node.id(), &node.catalog().network(*id), access);
-        skip_other_targets(node, *id, access);
+        add_backends(node, *id, &services, access);
     }
     let mut access = Access::default();
     (access.node, access.networks) = (node.id(), networks);
     access
 }
 
-fn add_backends(own: NodeId, network: &Network, access: &mut NetworkAccess) {
-    let backends = backends_by_virtual_ip(own, network);
+fn add_backends(
+    node: &Node,
+    id: NetworkId,
+    records: &SortedMap<(NetworkId, String), Published>,
+    access: &mut NetworkAccess,
+) {
+    let (network, declarers) = (node.catalog().network(id), declarations::of_network(node, id));
     let mut virtual_ips: SortedMap<String, BTreeSet<IpAddr>> = SortedMap::new();
     for service in network.services() {
         virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
-    for (_, Container { names, addresses, serves, .. }) in network.records() {
+    let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));
+    let mut named: SortedMap<String, Vec<(EndpointId, &Container)>> = names.collect();
+    for (endpoint, container @ Container { names, serves, .. }) in network.records() {
         for name in names {
-            if let Some(service) = access.published.get_mut(&name.to_ascii_lowercase()) {
-                service.containers.extend(addresses);
+            if let Some(all) = named.get_mut(&name.to_ascii_lowercase()) {
+                all.push((endpoint, container));
             }
         }
         if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
             virtual_ips.entry(service.to_ascii_lowercase()).or_default().extend(serves);
         }
     }
-    for (name, service) in &mut access.published {
+    for (key, service) in &mut access.published {
+        let (name, record) = (service_of(key), &records[&(id, key.clone())]);
+        let requesters = Requesters::of(node, (id, name), record, &declarers);
+        let mut allowed = Vec::new();
+        for &(endpoint, container) in &named[name] {
+            let is_allowed = requesters.as_ref().is_none_or(|it| it.contains(endpoint, container));
+            allowed.extend(is_allowed.then_some(container));
+            if is_allowed || requesters.as_ref().is_some_and(|it| it.may_be_replaced(container)) {
+                service.containers.extend(&container.addresses);
+            }
+        }
+        let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
+        skip_other_targets(node, (id, name), &declarers, service);
     }
     if access.is_exposed {
+        let backends = backends_by_virtual_ip(node.id(), network.records().map(|(_, one)| one));
         let addresses = |(ip, all): (_, BTreeMap<_, _>)| (ip, all.into_keys().collect());
         access.virtual_ips = backends.into_iter().map(addresses).collect();
     }
@@ -82,27 +105,29 @@ fn add_backends(own: NodeId, network: &Network, access: &mut NetworkAccess) {
 
 /// Removes the backends whose labels name none of the published target ports, unless no other
 /// backend is left. They exist while a deployment changes the port on which a server listens.
-fn skip_other_targets(node: &Node, network: NetworkId, access: &mut NetworkAccess) {
-    let declarers = declarations::of_network(node, network);
-    for (name, PublishedService { publication, backends, .. }) in &mut access.published {
-        let is_target = |port| publication.ports.iter().any(|one| one.target == port);
-        let others = declarers.iter().filter(|one| {
-            let own = one.declaration.publication.as_ref();
-            one.declaration.service == *name
-                && own.is_some_and(|own| !own.ports.iter().any(|port| is_target(port.target)))
-        });
-        let others = others.filter_map(|one| node.catalog().container(network, one.endpoint));
-        let skipped: SortedSet<_> = others.flat_map(|one| &one.addresses).collect();
-        if backends.keys().any(|ip| !skipped.contains(ip)) {
-            backends.retain(|ip, _| !skipped.contains(ip));
-        }
+fn skip_other_targets(
+    node: &Node,
+    (network, name): (NetworkId, &str),
+    declarers: &[Declarer],
+    PublishedService { publication, backends, .. }: &mut PublishedService,
+) {
+    let is_target = |port| publication.ports.iter().any(|one| one.target == port);
+    let others = declarers.iter().filter(|one| {
+        let own = one.declaration.publication.as_ref();
+        one.declaration.service == name
+            && own.is_some_and(|own| !own.ports.iter().any(|port| is_target(port.target)))
+    });
+    let others = others.filter_map(|one| node.catalog().container(network, one.endpoint));
+    let skipped: SortedSet<_> = others.flat_map(|one| &one.addresses).collect();
+    if backends.keys().any(|ip| !skipped.contains(ip)) {
+        backends.retain(|ip, _| !skipped.contains(ip));
     }
 }
 
 /// Returns the backends of each virtual IP, each with whether it runs on this host.
-fn backends_by_virtual_ip(
+fn backends_by_virtual_ip<'c>(
     own: NodeId,
-    network: &Network,
+    containers: impl Iterator<Item = &'c Container> + Clone,
 ) -> SortedMap<IpAddr, BTreeMap<IpAddr, bool>> {
     let addresses = |(virtual_ip, all): (IpAddr, Vec<&Container>)| {
         let backends = all.into_iter().filter_map(|one| {
@@ -111,5 +136,5 @@ fn backends_by_virtual_ip(
         });
         (virtual_ip, backends.collect())
     };
-    select_backends(network.records().map(|(_, one)| one)).into_iter().map(addresses).collect()
+    select_backends(containers).into_iter().map(addresses).collect()
 }

@@ -132,7 +132,8 @@ impl PerimeterSource {
         let pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
         let has_ipv6 = pools.into_iter().any(|subnet| subnet.pool.is_ipv6());
         let any = (!has_ipv6).then_some(IpAddr::from([0; 4]));
-        for ((_, name), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
+        for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
+            let name = access::service_of(key).to_owned();
             source.services.extend(it.publication.ports.iter().filter_map(|mapping| {
                 let protocol = if mapping.is_udp { Protocol::UDP } else { Protocol::TCP };
                 let (port, at) = (Port { protocol, number: mapping.port }, mapping.address.or(any));

@@ -44,7 +44,7 @@ use crate::runtime::cloned::cloned;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::ResourceLocks;
 use crate::runtime::supervisor::{RequestTasks, TaskFailures};
-use crate::services::access::{AccessSync, HostAccess};
+use crate::services::access::{AccessSync, HostAccess, OwnPorts};
 use crate::services::discovery::Services;
 
 pub use crate::app::restore::RestoreOutcome;
@@ -55,6 +55,7 @@ pub use crate::runtime::settings::Settings;
 pub struct Controller {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) own_ports: OwnPorts,
     pub(crate) overlay: OverlayDriver,
     pub(crate) journal: Journal,
     pub(crate) tasks: RequestTasks,
@@ -94,6 +95,7 @@ impl Controller {
         overlay: OverlayDriver,
         now: Instant,
     ) -> Self {
+        let own_ports = OwnPorts::new(&settings);
         let settings = Arc::new(settings);
         let journal = settings.journal.clone();
         let tasks = RequestTasks::default();
@@ -155,6 +157,7 @@ impl Controller {
         Self {
             core,
             settings,
+            own_ports,
             overlay,
             journal,
             tasks,
@@ -245,7 +248,7 @@ impl Controller {
         let engine = docker.as_ref().map(|plugin| plugin.engine.clone());
         let doctor = Arc::new(cloned!(self => Doctor {
             core, settings, overlay, dns, engine, definitions, uplink, wireguard, cluster, networks,
-            services, failures;
+            services, failures, own_ports;
             docker: docker.clone(), peers: peers.clone(), prober: prober.clone(),
             monitor: monitor.clone(), surveys: surveys.clone(),
             host_paths: Arc::new(HostPaths::new(engine.clone())), stalls: Default::default()
@@ -261,7 +264,7 @@ impl Controller {
             prober: prober.clone(), traffic: traffic.clone(), monitor
         }));
         let sync = Arc::new(cloned!(self => AccessSync {
-            core, settings, overlay, engine, access_changes;
+            core, settings, own_ports, overlay, engine, access_changes;
             state: Default::default()
         }));
         let access = Arc::new(cloned!(self => HostAccess {

@@ -115,11 +115,11 @@ impl Listings {
 
     pub(crate) async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
         let directory = self.directory(query.network).await?;
-        let mut published = self.core.with_node(|node, _| access::published(node)).await?;
+        let mut published = self.core.with_node(|node, _| access::by_service(node)).await?;
         let mut items = directory.services;
         for view in &mut items {
             let key = (view.service.network_id, view.service.name.to_ascii_lowercase());
-            view.published = published.remove(&key).map(|record| record.publication);
+            view.published = published.remove(&key);
         }
         Ok(Listing { items, unknown: directory.unknown })
     }

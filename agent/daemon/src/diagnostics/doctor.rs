@@ -49,6 +49,7 @@ use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
 use crate::runtime::settings::Settings;
 use crate::runtime::supervisor::TaskFailures;
+use crate::services::access::OwnPorts;
 use crate::services::discovery::{Services, monitored, without_pending_tasks};
 
 pub(super) use self::engine::ENGINE_TIMEOUT;
@@ -64,6 +65,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 128;
 pub(crate) struct Doctor {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) own_ports: OwnPorts,
     pub(crate) overlay: OverlayDriver,
     pub(crate) dns: Arc<DnsState>,
     pub(crate) engine: EngineState,
@@ -308,7 +310,8 @@ impl Doctor {
         let (is_used, refused) = state.await?;
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
-        let closed = self.core.with_node(|node, _| ports_without_family(node)).await?;
+        let own_ports = self.own_ports;
+        let closed = self.core.with_node(move |node, _| closed_ports(node, own_ports)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 }
@@ -423,11 +426,24 @@ fn host_name(node: &Node, address: IpAddr) -> String {
     members.next().map_or_else(|| address.to_string(), |member| member.name.clone())
 }
 
-/// Reports the published ports whose network lacks their IP family.
-fn ports_without_family(node: &Node) -> Vec<Check> {
+/// Reports the published ports that this node does not try to open.
+fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Check> {
     let mut checks = Vec::new();
-    for ((network, _), published) in access::published(node) {
-        let Some(network) = node.db().definition(network) else { continue };
+    for (key, published) in access::published(node) {
+        let Some(network) = node.db().definition(key.0) else { continue };
+        let lost = access::lost_ports::closed(node, &key, &published);
+        for port in &published.publication.ports {
+            let (cause, hint) = match own_ports.check(port) {
+                Err(error) => (error.error, error.hint.unwrap_or_default()),
+                Ok(()) if lost.contains(port) => (
+                    "another program had it first".to_owned(),
+                    "stop that program, and redeploy the container with the label".to_owned(),
+                ),
+                Ok(()) => continue,
+            };
+            let detail = format!("published port `{port}` is closed here: {cause}");
+            checks.push(Check::fail("host-access", detail, hint));
+        }
         let ports = published.publication.ports.iter();
         let closed = ports.filter_map(|port| doctor::access::missing_family(network, port));
         checks.extend(closed.map(|(detail, hint)| Check::warn("host-access", detail, hint)));

@@ -4,6 +4,7 @@
 //! labels of Docker containers request.
 
 mod labels;
+mod own_ports;
 mod sync;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::runtime::settings::Settings;
 use crate::services::discovery::Services;
 
 pub(crate) use labels::follow_labels;
+pub(crate) use own_ports::OwnPorts;
 pub(crate) use sync::AccessSync;
 
 const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
@@ -181,12 +183,13 @@ impl HostAccess {
         }
         let _publishing = self.publishing.lock().await;
         self.check_publication(&definition, &service.name, &publication).await?;
+        self.check_members(publication.ports.clone()).await?;
         let created = services.create_service_at(service, &addresses).await?;
         self.publish(&definition, &created.name, publication, None).await?;
         Ok(created)
     }
 
-    /// Checks that no other service has the ports, and that every live node can open them.
+    /// Checks that no other service has the ports.
     async fn check_publication(
         &self,
         network: &Definition,
@@ -201,7 +204,7 @@ impl HostAccess {
             others.find_map(|((network, name), other)| {
                 let mut taken = other.publication.ports.into_iter();
                 let port = taken.find(|taken| ports.iter().any(|port| port.overlaps(taken)))?;
-                Some((port, name, node.network_name(network)))
+                Some((port, access::service_of(&name).to_owned(), node.network_name(network)))
             })
         });
         if let Some((port, name, network)) = conflict.await? {
@@ -210,7 +213,13 @@ impl HostAccess {
                 format!("use another port, or run `weft service rm {name} --network {network}`");
             return Err(ControlError::conflict(error).with_hint(hint));
         }
-        self.check_members(publication.ports.clone()).await
+        Ok(())
+    }
+
+    /// Checks that this node can open these ports.
+    pub(crate) async fn check_own(&self, ports: Vec<PortMapping>) -> Answer<()> {
+        ports.iter().try_for_each(|port| self.sync.own_ports.check(port))?;
+        self.sync.overlay.check_access(ports).await
     }
 
     /// Checks that every live node can load the eBPF programs that route replies, and can open
@@ -234,6 +243,7 @@ impl HostAccess {
         let ports: Vec<String> = publication.ports.iter().map(ToString::to_string).collect();
         let published = Published { publication, labels_of };
         if self.services.set_published(network.id, name, Some(published)).await? {
+            let name = access::service_of(name);
             let text = format!("publishes service `{name}` on {}", ports.join(", "));
             self.journal.note_network(&network.name, &text);
         }

@@ -56,7 +56,7 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
         Check::warn(
             "compose project",
             format!("`{service}` resolves to projects {} in network `{network}`", quoted(projects)),
-            "give each project its own network: `network: ${COMPOSE_PROJECT_NAME}`",
+            "rename one of the services, or give each project its own network",
         )
     });
     repeated.chain(shared).collect()

@@ -69,11 +69,11 @@ fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
 }
 
 fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConflict {
-    let (network, name) = loser;
+    let (network, name) = (loser.0, access::service_of(&loser.1));
     let subject = format!("port {port} of service {name}");
     let text = format!(
         "is closed: service `{}` in `{}` keeps the port",
-        winner.1,
+        access::service_of(&winner.1),
         node.network_name(winner.0)
     );
     OpenConflict {

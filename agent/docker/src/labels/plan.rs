@@ -11,10 +11,13 @@ use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
-use weft_node::access::{self, Published, swarm_services};
+use weft_node::access::lost_ports::Deployment;
+use weft_node::access::requesters::{self, Requesters};
+use weft_node::access::{self, Published, service_of, swarm_services};
 use weft_node::services::Service;
 use weft_node::{Node, release};
 
+use super::records;
 use super::reports::{Cause, Problem};
 use super::syntax::{ADDRESS, PUBLISH, SERVICE};
 
@@ -32,7 +35,7 @@ pub enum Setting {
 /// A setting that this node applies, because its container's declaration has precedence.
 #[derive(Debug, Clone)]
 pub struct Goal {
-    /// The service's network and name.
+    /// The service's network, and its name or the [key](access::record_key) of its ports.
     pub service: ServiceKey,
     /// The container's endpoint.
     pub endpoint: EndpointId,
@@ -43,6 +46,10 @@ pub struct Goal {
     pub(super) is_met: bool,
     /// The network from which a Swarm service's ports move, after an update of its networks.
     pub moves_from: Option<NetworkId>,
+    /// The containers that request the ports, until those are published.
+    pub(super) deployment: Option<Deployment>,
+    /// Why a node has refused the ports. Only the ports that are already open may be published.
+    pub refusal: Option<ControlError>,
 }
 
 impl Goal {
@@ -69,7 +76,7 @@ pub(super) struct Plan {
     declared: SortedMap<ServiceKey, bool>,
 }
 
-/// One service's declarations, in their order of precedence.
+/// The declarations of one service or of one record of published ports, in their order of precedence.
 struct Group<'a> {
     node: &'a Node,
     key: &'a ServiceKey,
@@ -82,8 +89,10 @@ impl Plan {
         let misses_peers = node.db().members().any(|one| one.state == MemberState::Failed);
         let mut plan = Self::default();
         let published = access::published(node);
-        let mut groups: SortedMap<_, _> =
-            published.keys().map(|key| (key.clone(), Vec::new())).collect();
+        let mut groups: SortedMap<_, _> = published
+            .keys()
+            .map(|key| ((key.0, service_of(&key.1).to_owned()), Vec::new()))
+            .collect();
         for network in node.db().own_attachments() {
             for one in declarations::of_network(node, network) {
                 let key = (network, one.declaration.service.clone());
@@ -94,18 +103,27 @@ impl Plan {
         groups.retain(|key, _| node.db().definition(key.0).is_some());
         plan.syncing = groups.keys().map(|key| key.0).collect();
         plan.syncing.retain(|network| !declarations::are_current(node, *network, now));
+        let assigned = groups.iter().map(|(key, all)| records::assign(node, key, &published, all));
+        let assigned: SortedMap<_, _> = assigned.flatten().collect();
+        let mut missing = SortedSet::new();
         for (key, declarers) in &groups {
+            let group = Group { node, key, declarers };
+            if !plan.syncing.contains(&key.0) && !group.plan_service(&mut plan) {
+                missing.insert(key);
+            }
+        }
+        for (key, declarers) in &assigned {
             if plan.syncing.contains(&key.0) {
                 continue;
             }
             let (group, record) = (Group { node, key, declarers }, published.get(key));
-            if group.plan_service(&mut plan) {
+            if !missing.contains(&&(key.0, service_of(&key.1).to_owned())) {
                 group.plan_ports(record, &mut plan);
             }
-            if let Some(Published { publication, labels_of: Some(holder) }) = record {
-                let is_contended = misses_peers && is_contended(&groups, key, publication);
+            if let Some(record @ Published { publication, labels_of: Some(holder) }) = record {
+                let is_contended = misses_peers && is_contended(&assigned, key, publication);
                 let is_requested = group.requests(publication, *holder, read)
-                    || (group.is_unreachable() && !is_contended);
+                    || (group.is_unreachable(record) && !is_contended);
                 if misses_peers && !is_contended {
                     plan.uncertain.insert(key.clone());
                 }
@@ -179,13 +197,15 @@ impl Plan {
                     setting,
                     is_met,
                     moves_from: None,
+                    deployment: None,
+                    refusal: None,
                 });
             }
         }
     }
 }
 
-/// Returns whether a local container of another service requests one of a service's ports.
+/// Returns whether a local container of another record requests one of a record's ports.
 fn is_contended(
     groups: &SortedMap<ServiceKey, Vec<Declarer>>,
     key: &ServiceKey,
@@ -240,6 +260,8 @@ impl Group<'_> {
                 label: if addresses.is_empty() { label } else { ADDRESS },
                 is_met: has_port(port) && has_all(&addresses),
                 moves_from: None,
+                deployment: None,
+                refusal: None,
                 setting: Setting::Service(port, addresses),
             });
         }
@@ -261,6 +283,9 @@ impl Group<'_> {
         }
         if first.is_local && commanded.is_none() {
             let same = record.filter(|record| record.publication == *wanted);
+            let deployment = same
+                .is_none()
+                .then(|| Deployment::of(self.node, self.key.0, first, self.declarers));
             plan.goals.push(Goal {
                 service: self.key.clone(),
                 endpoint: first.endpoint,
@@ -268,6 +293,8 @@ impl Group<'_> {
                 setting: Setting::Ports(wanted.clone()),
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
                 moves_from: None,
+                refusal: deployment.as_ref().and_then(|it| it.refusal(self.node)),
+                deployment,
             });
         }
     }
@@ -280,10 +307,7 @@ impl Group<'_> {
         read: &BTreeSet<EndpointId>,
     ) -> bool {
         let mut reachable = self.declarers.iter().filter(|one| one.is_reachable);
-        let includes = |own: &Publication| {
-            own.from == ports.from && ports.ports.iter().all(|port| own.ports.contains(port))
-        };
-        if reachable.any(|one| one.declaration.publication.as_ref().is_some_and(includes)) {
+        if reachable.any(|one| requesters::requests(one, ports)) {
             return true;
         }
         // Release 0.3.0 writes no declarations, so only the holder's node knows its labels.
@@ -293,11 +317,13 @@ impl Group<'_> {
         container.is_some_and(|one| one.is_reachable || is_mixed()) && !read.contains(&holder)
     }
 
-    /// Whether the service has containers, and all of them are on unreachable nodes.
-    fn is_unreachable(&self) -> bool {
-        let network = self.node.catalog().network(self.key.0);
-        let has_name = |name: &String| name.eq_ignore_ascii_case(&self.key.1);
-        let mut others = network.records().filter(|(_, one)| one.names.iter().any(has_name));
+    /// Whether the record's ports have containers, and all of them are on unreachable nodes.
+    fn is_unreachable(&self, record: &Published) -> bool {
+        let (network, name) = (self.node.catalog().network(self.key.0), service_of(&self.key.1));
+        let requesters = Requesters::of(self.node, (self.key.0, name), record, self.declarers);
+        let mut others = network.records().filter(|(id, one)| {
+            one.has_name(name) && requesters.as_ref().is_some_and(|it| it.contains(*id, one))
+        });
         others.clone().next().is_some() && others.all(|(_, one)| !one.is_reachable)
     }
 

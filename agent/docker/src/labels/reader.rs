@@ -72,7 +72,8 @@ impl Reader {
             let (mut subject, mut declared) = evaluate(swarm_service.as_ref(), &container, &places);
             // Unknown `deploy.labels` may restrict the ports. Older managers never publish them.
             let opens_ports = |one: &Declaration| {
-                let mut open = published.iter().filter(|((_, name), _)| *name == one.service);
+                let mut open =
+                    published.iter().filter(|(key, _)| access::service_of(&key.1) == one.service);
                 one.is_task
                     && one.publication.is_some()
                     && !open.any(|(_, it)| Some(&it.publication) == one.publication.as_ref())

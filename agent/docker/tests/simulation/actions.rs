@@ -30,6 +30,10 @@ impl World {
     pub(crate) fn run_container(&mut self, host: usize) -> Option<Id> {
         let blue = self.engines[host].network("blue")?;
         let mut labels = BTreeMap::from([("tier".to_owned(), self.pick(0..3).to_string())]);
+        if labels["tier"] != "0" {
+            labels.insert("com.docker.compose.project".to_owned(), labels["tier"].clone());
+            labels.insert("com.docker.compose.service".to_owned(), "app".to_owned());
+        }
         if self.chance(0.5) {
             labels.insert("weft.service".to_owned(), "app".to_owned());
             labels.insert("weft.publish".to_owned(), format!("{}:80", self.pick(8000..8002)));

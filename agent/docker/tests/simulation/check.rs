@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use weft_api::NetworkId;
+use weft_api::access::PortMapping;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 use weft_node::policies::TopologySource;
@@ -177,9 +178,9 @@ impl World {
         Ok(())
     }
 
-    /// If a service's containers request different ports, any one of them may have precedence.
+    /// If a project's containers request different ports, any one of them may have precedence.
     fn check_ports(&self, node: &Node) -> Check {
-        let mut requested = BTreeMap::<&str, Vec<&String>>::new();
+        let mut requested = BTreeMap::<_, Vec<PortMapping>>::new();
         for container in self.engines.iter().flat_map(|engine| engine.running()) {
             let request = match (&container.task, &self.swarm) {
                 (Some(task), Some(swarm)) => {
@@ -187,19 +188,28 @@ impl World {
                 }
                 _ => ("app", container.labels.get("weft.publish")),
             };
-            if let (name, Some(ports)) = request {
-                requested.entry(name).or_default().push(ports);
+            if let (name, Some(port)) = request {
+                let project = container.labels.get("com.docker.compose.project");
+                requested.entry((name, project)).or_default().push(port.parse().expect("a port"));
             }
         }
         let published = access::published(node);
-        let names: BTreeSet<_> = published.keys().map(|key| key.1.as_str()).collect();
-        same("published ports for", &names, &requested.keys().copied().collect())?;
-        for ((_, name), record) in published.iter() {
-            let all = &requested[name.as_str()];
-            let is_open = |it: &&String| record.publication.ports == [it.parse().expect("a port")];
-            if !all.iter().any(is_open) {
-                return Err(format!("the published ports {record:?}, not one of {all:?}"));
-            }
+        let open = published.iter().flat_map(|((_, key), record)| {
+            record.publication.ports.iter().map(|port| (access::service_of(key), *port))
+        });
+        let open = Vec::from_iter(open);
+        let is_served = |((name, _), ports): (&(&str, _), &Vec<_>)| {
+            ports.iter().any(|port| open.contains(&(*name, *port)))
+        };
+        let is_requested = |(name, port): &(&str, _)| {
+            requested.iter().any(|(key, ports)| key.0 == *name && ports.contains(port))
+        };
+        if !requested.iter().all(is_served)
+            || !open.iter().all(is_requested)
+            || BTreeSet::from_iter(&open).len() < open.len()
+            || open.len() > requested.len()
+        {
+            return Err(format!("the published ports {published:?} for {requested:?}"));
         }
         Ok(())
     }

@@ -59,7 +59,7 @@ impl Handler for Handlers {
                 json(self.core.with_node(read).await)
             }
             Call::SharedEndpoints(name) => json(local_endpoints(&self.tracer, &name).await),
-            Call::CheckAccess(ports) => json(self.overlay.check_access(ports).await),
+            Call::CheckAccess(ports) => json(self.access.check_own(ports).await),
         }
     }
 

@@ -303,7 +303,9 @@ impl AccessRecords {
         let exposed =
             networks.iter().filter(|(_, one)| one.is_exposed).map(|(id, _)| *id).collect();
         let published = networks.into_iter().flat_map(|(id, one)| {
-            one.published.into_iter().map(move |(name, service)| (id, name, service))
+            one.published
+                .into_iter()
+                .map(move |(key, it)| (id, access::service_of(&key).to_owned(), it))
         });
         let published = published.collect();
         let services = access::swarm_services::all(node).into_iter();

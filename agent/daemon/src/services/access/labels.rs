@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::views::Topic;
 use weft_agent_docker::labels::{Goal, Labels, ROUND_INTERVAL_MIN, Setting};
-use weft_api::access::PortMapping;
+use weft_api::Definition;
+use weft_api::access::{PortMapping, Publication};
+use weft_api::control::ControlError;
 use weft_node::access;
 
 use super::HostAccess;
-use crate::control::Answer;
+use crate::control::{Answer, ErrorKind};
 use crate::runtime::clock::{now_s, sleep_until};
 
 /// Makes services and published ports follow the containers' labels, until the agent stops.
@@ -33,7 +35,10 @@ pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
             drop(host.services.set_published(*network, name, None).await);
         }
         for goal in &steps.goals {
-            labels.handle_result(goal, apply(&host, goal).await, Instant::now());
+            match apply(&host, goal).await {
+                Ok(Some(refusal)) => labels.handle_refusal(goal, refusal, Instant::now()),
+                result => labels.handle_result(goal, result.map(drop), Instant::now()),
+            }
         }
         let report = labels.report(Instant::now());
         for (severity, network, subject, text) in &report.events {
@@ -53,20 +58,25 @@ pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
     }
 }
 
-async fn apply(host: &HostAccess, goal: &Goal) -> Answer<()> {
+/// Returns a node's refusal if a program on that node uses one of the goal's ports.
+async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<ControlError>> {
     let Goal { service, endpoint, setting, .. } = goal;
     let name = &service.1;
-    let Some(network) = host.definitions.get(service.0).await? else { return Ok(()) };
+    let Some(network) = host.definitions.get(service.0).await? else { return Ok(None) };
     let publication = match setting {
         Setting::Service(port, addresses) => {
-            return host.services.apply_labels(&network, name, *port, addresses).await;
+            return host
+                .services
+                .apply_labels(&network, name, *port, addresses)
+                .await
+                .map(|()| None);
         }
         Setting::Ports(publication) => publication,
     };
     let _publishing = host.publishing.lock().await;
     let mut records = host.core.with_node(|node, _| access::published(node)).await?;
     let mut open = match records.remove(service) {
-        Some(record) if record.labels_of.is_none() => return Ok(()),
+        Some(record) if record.labels_of.is_none() => return Ok(None),
         record => record.map(|record| record.publication.ports).unwrap_or_default(),
     };
     if let Some(from) = goal.moves_from
@@ -82,14 +92,30 @@ async fn apply(host: &HostAccess, goal: &Goal) -> Answer<()> {
         let host_port = (new.address, new.port, new.is_udp);
         open.iter().any(|old| (old.address, old.port, old.is_udp) == host_port)
     };
-    let (mut possible, mut checked) = (publication.clone(), Ok(()));
+    let (mut possible, mut checked) = (publication.clone(), Ok(None));
     if !publication.ports.iter().all(is_open) {
-        checked = host.check_publication(&network, name, publication).await;
+        checked = check(host, &network, goal, publication).await;
     }
     // If a new port is unavailable, the open ones still get the new targets and options.
-    possible.ports.retain(|port| checked.is_ok() || is_open(port));
+    possible.ports.retain(|port| checked == Ok(None) || is_open(port));
     if !possible.ports.is_empty() {
         host.publish(&network, name, possible, Some(*endpoint)).await?;
     }
     checked
+}
+
+async fn check(
+    host: &HostAccess,
+    network: &Definition,
+    goal: &Goal,
+    publication: &Publication,
+) -> Answer<Option<ControlError>> {
+    if goal.refusal.is_some() {
+        return Ok(goal.refusal.clone());
+    }
+    host.check_publication(network, &goal.service.1, publication).await?;
+    match host.check_members(publication.ports.clone()).await {
+        Err(error) if error.kind == ErrorKind::Conflict => Ok(Some(error)),
+        checked => checked.map(|()| None),
+    }
 }

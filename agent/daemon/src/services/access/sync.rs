@@ -17,6 +17,7 @@ use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_node::{Node, access};
 use weft_planner::access::Access;
 
+use super::OwnPorts;
 use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
 use crate::core::{Core, CoreHandle};
@@ -45,6 +46,7 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct AccessSync {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) own_ports: OwnPorts,
     pub(crate) overlay: OverlayDriver,
     pub(crate) engine: EngineState,
     pub(crate) access_changes: watch::Sender<()>,
@@ -99,6 +101,7 @@ impl AccessSync {
             // Ignore the error: the data path reports failures in its status, and retries them in
             // its periodic scan.
             drop(self.apply().await);
+            self.close_busy_ports().await;
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let containers = self.engine.containers();
             let wanted = self.core.with_node(move |node, _| wanted(node, &access, &containers));
@@ -117,6 +120,19 @@ impl AccessSync {
             sleep(BATCH_DELAY).await;
             changed.mark_unchanged();
             catalog.mark_unchanged();
+        }
+    }
+
+    /// Keeps the data path from retrying the ports of labels that this host's programs use.
+    async fn close_busy_ports(&self) {
+        let status = self.overlay.access_status().await.unwrap_or_default();
+        let mut busy = status.busy_ports;
+        busy.retain(|port| !status.port_errors.contains_key(port));
+        if !busy.is_empty() {
+            let close = move |node: &mut _, now| access::lost_ports::close(node, &busy, now);
+            // The next round repeats a failed write.
+            drop(self.core.with_node(close).await);
+            drop(self.apply().await);
         }
     }
 
@@ -156,6 +172,9 @@ impl AccessSync {
         }
         let desired = self.core.with_core(|core, _| core.node().map(access::desired));
         let mut desired = desired.await?.unwrap_or_default();
+        for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
+            service.publication.ports.retain(|port| self.own_ports.check(port).is_ok());
+        }
         state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());
         if state.applied.as_ref() != Some(&desired) {
@@ -219,7 +238,8 @@ pub(super) fn wanted(
             routes.addresses.extend(subnet.and_then(|subnet| Some((address, subnet.gateway?))));
         }
         let names: SortedSet<_> = endpoint.hostnames().iter().map(|n| n.to_lowercase()).collect();
-        let services = network.published.iter().filter(|(name, _)| names.contains(*name));
+        let services =
+            network.published.iter().filter(|(key, _)| names.contains(access::service_of(key)));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
         // Some routing rules send UDP packets through this network if they are addressed to a host

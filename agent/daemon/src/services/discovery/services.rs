@@ -131,7 +131,12 @@ impl Services {
         let definition = self.definitions.resolve(network).await?;
         self.edit_settings(definition.id, name, |_| None).await?;
         self.write_locality(definition.id, name, None).await?;
-        let was_published = self.set_published(definition.id, name, None).await?;
+        let mut was_published = false;
+        for (id, key) in self.core.with_node(|node, _| access::published(node)).await?.keys() {
+            if *id == definition.id && access::service_of(key).eq_ignore_ascii_case(name) {
+                was_published |= self.set_published(*id, key, None).await?;
+            }
+        }
         if self.release(&definition, &name.to_ascii_lowercase(), |_| true).await? || was_published {
             self.journal
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));

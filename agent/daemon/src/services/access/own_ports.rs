@@ -1,0 +1,36 @@
+//! The ports of Weft itself. No service may publish them, even while Weft has not bound them.
+
+use weft_api::access::PortMapping;
+use weft_api::control::ControlError;
+
+use crate::control::Answer;
+use crate::runtime::settings::Settings;
+
+/// This node's ports.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OwnPorts {
+    gossip: u16,
+    vxlan: u16,
+    wireguard: u16,
+    pub(crate) metrics: Option<u16>,
+}
+
+impl OwnPorts {
+    pub(crate) const fn new(settings: &Settings) -> Self {
+        let (vxlan, wireguard) = (settings.vxlan_port, settings.wireguard_port);
+        Self { gossip: settings.advertise.port(), vxlan, wireguard, metrics: None }
+    }
+
+    /// Fails if Weft needs the host port of a mapping.
+    pub(crate) fn check(self, &PortMapping { port, is_udp, .. }: &PortMapping) -> Answer<()> {
+        let (purpose, setting) = match is_udp {
+            _ if port == self.gossip => ("gossip", "port"),
+            true if port == self.vxlan => ("VXLAN", "vxlan_port"),
+            true if port == self.wireguard => ("WireGuard", "wireguard_port"),
+            false if Some(port) == self.metrics => ("metrics", "metrics"),
+            true | false => return Ok(()),
+        };
+        let hint = format!("use another port, or change `{setting}` in the agent's configuration");
+        Err(ControlError::conflict(format!("port {port} is Weft's {purpose} port")).with_hint(hint))
+    }
+}

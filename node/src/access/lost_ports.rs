@@ -1,0 +1,114 @@
+//! The ports that labels have lost to a host's program (ADR 73). A label must not take such a port
+//! while the program restarts, so the records last until the next deployment.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+use weft_api::access::PortMapping;
+use weft_api::control::ControlError;
+use weft_api::{EndpointId, NetworkId};
+use weft_networkdb::FactError;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::declarations::Declarer;
+use super::requesters::Origin;
+use super::{Published, published, read, write};
+use crate::Node;
+
+/// The tag of a [`Refusal`]. Its key is the service's name and its containers' [`Origin`].
+const REFUSAL: u8 = b'u';
+/// The tag of [`Closed`]. Its key is the node's id and the key of the published ports.
+const CLOSED: u8 = b'c';
+
+/// A node has refused a label's ports, so they are published on no node.
+#[derive(Serialize, Deserialize)]
+struct Refusal {
+    deployment: u64,
+    error: ControlError,
+}
+
+/// Published ports that one node could not open.
+#[derive(Default, Serialize, Deserialize)]
+struct Closed {
+    labels_of: Option<EndpointId>,
+    ports: Vec<PortMapping>,
+}
+
+/// The containers of one origin that request ports for a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deployment {
+    network: NetworkId,
+    key: String,
+    /// Changes when one of the containers starts, exits or gets other labels.
+    digest: u64,
+}
+
+impl Deployment {
+    /// Returns the deployment of `first`, which is one of a service's `declarers`.
+    pub fn of(node: &Node, network: NetworkId, first: &Declarer, declarers: &[Declarer]) -> Self {
+        let (service, known) = (&first.declaration.service, node.catalog().network(network));
+        let ranks = declarers.iter().filter(|one| one.origin == first.origin).map(|one| one.rank);
+        let rank = ranks.max().unwrap_or_default();
+        let own = known
+            .records()
+            .filter(|(_, one)| one.has_name(service) && Origin::of(one, service) == first.origin);
+        let digest = own.fold(rank, |seed, (id, _)| xxh3_64_with_seed(id.as_bytes(), seed));
+        let key = match first.origin {
+            Origin::Compose(project, name) => format!("{service}:{project:x}:{name:x}"),
+            Origin::Swarm => format!("{service}:swarm"),
+            Origin::Other => service.clone(),
+        };
+        Self { network, key, digest }
+    }
+
+    /// Returns why a node has refused the ports of this deployment.
+    pub fn refusal(&self, node: &Node) -> Option<ControlError> {
+        let refusal: Refusal = read(node, (self.network, REFUSAL, self.key.as_bytes()))?;
+        (refusal.deployment == self.digest).then_some(refusal.error)
+    }
+
+    /// Records that a node has refused the ports.
+    ///
+    /// # Errors
+    /// The replicated database refused the record.
+    pub fn refuse(
+        &self,
+        node: &mut Node,
+        error: ControlError,
+        now: Instant,
+    ) -> Result<(), FactError> {
+        let refusal = Refusal { deployment: self.digest, error };
+        write(node, (self.network, REFUSAL, self.key.as_bytes()), Some(refusal), now)
+    }
+}
+
+fn own_key(node: &Node, key: &str) -> Vec<u8> {
+    [node.id().as_bytes(), key.as_bytes()].concat()
+}
+
+/// Returns the ports of a record that stay closed on this node, until another container's labels
+/// replace the record.
+pub fn closed(node: &Node, key: &(NetworkId, String), record: &Published) -> Vec<PortMapping> {
+    let stored = read::<Closed>(node, (key.0, CLOSED, &own_key(node, &key.1)));
+    let lost = stored.filter(|it| it.labels_of == record.labels_of).unwrap_or_default().ports;
+    let ports = record.publication.ports.iter().copied();
+    ports.filter(|port| lost.iter().any(|one| one.overlaps(port))).collect()
+}
+
+/// Records the ports of labels that this host's programs use.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn close(node: &mut Node, busy: &BTreeSet<PortMapping>, now: Instant) -> Result<(), FactError> {
+    for (key, record) in published(node).iter().filter(|(_, it)| it.labels_of.is_some()) {
+        let before = closed(node, key, record);
+        let mut ports = record.publication.ports.clone();
+        ports.retain(|port| busy.contains(port) || before.contains(port));
+        if ports != before {
+            let (own, labels_of) = (own_key(node, &key.1), record.labels_of);
+            write(node, (key.0, CLOSED, &own), Some(Closed { labels_of, ports }), now)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Selects the containers that the ports of a label may reach (ADR 73).
+
+use weft_api::access::Publication;
+use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedSet;
+use weft_names::service_of_task;
+use weft_policy::Labels;
+
+use super::Published;
+use super::declarations::Declarer;
+use crate::catalog::Container;
+use crate::{Node, release};
+
+const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
+const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+/// The labels that select the ports and their clients.
+const PORT_LABELS: [&str; 2] = ["weft.publish", "weft.publish.from"];
+
+/// What has deployed a container that has a service's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Origin {
+    /// The Swarm service of that name.
+    Swarm,
+    /// A Compose service: the digests of its project's label and of its own.
+    Compose(u64, u64),
+    /// Anything else, including `docker compose run`.
+    Other,
+}
+
+impl Origin {
+    /// Derives the origin from the container's labels, because any container can have any name.
+    pub fn of(container: &Container, service: &str) -> Self {
+        let Some(labels) = &container.labels else { return Self::Other };
+        let task_of =
+            service_of_task(&container.names).filter(|_| labels.digest_of(SWARM_SERVICE).is_some());
+        if let Some(name) = task_of {
+            return if name.eq_ignore_ascii_case(service) { Self::Swarm } else { Self::Other };
+        }
+        let digests = labels.digest_of(COMPOSE_PROJECT).zip(labels.digest_of(COMPOSE_SERVICE));
+        let digests = digests.filter(|_| !labels.has(COMPOSE_ONE_OFF, "True"));
+        digests.map_or(Self::Other, |(project, service)| Self::Compose(project, service))
+    }
+}
+
+/// Whether a container's labels request all of the published ports, for the same clients.
+pub fn requests(declarer: &Declarer, published: &Publication) -> bool {
+    declarer.declaration.publication.as_ref().is_some_and(|own| {
+        own.from == published.from && published.ports.iter().all(|port| own.ports.contains(port))
+    })
+}
+
+/// The containers that request a record's ports, and the others of their Compose or Swarm services.
+#[derive(Debug)]
+pub struct Requesters<'a> {
+    node: &'a Node,
+    network: NetworkId,
+    service: &'a str,
+    /// The container whose labels the record has.
+    holder: Option<&'a Container>,
+    endpoints: SortedSet<EndpointId>,
+    origins: SortedSet<Origin>,
+}
+
+impl<'a> Requesters<'a> {
+    /// Returns `None` for the ports of a command, which reach all containers with the name.
+    pub fn of(
+        node: &'a Node,
+        (network, service): (NetworkId, &'a str),
+        record: &Published,
+        declarers: &[Declarer],
+    ) -> Option<Self> {
+        let holder_id = record.labels_of?;
+        let holder = node.catalog().container(network, holder_id);
+        let own = declarers.iter().filter(|one| one.declaration.service == service);
+        let requesting = own.filter(|one| requests(one, &record.publication));
+        let all = requesting.map(|one| (one.endpoint, one.origin));
+        let all = all.chain(holder.map(|one| (holder_id, Origin::of(one, service))));
+        let (endpoints, mut origins): (SortedSet<_>, SortedSet<_>) = all.unzip();
+        origins.remove(&Origin::Other);
+        Some(Self { node, network, service, holder, endpoints, origins })
+    }
+
+    /// Whether the ports may reach a container that has the service's name.
+    pub fn contains(&self, id: EndpointId, container: &Container) -> bool {
+        self.endpoints.contains(&id)
+            || self.origins.contains(&Origin::of(container, self.service))
+            || container.is_partial
+            || (self.lacks_declaration(container) && self.has_holders_labels(container))
+    }
+
+    /// Whether a container may have connections from before the record's last change.
+    pub(super) fn may_be_replaced(&self, container: &Container) -> bool {
+        let origin = |one| Origin::of(one, self.service);
+        self.holder.is_some_and(|holder| origin(holder) == origin(container))
+    }
+
+    /// The stored catalog has no declarations, and release 0.3.0 writes none.
+    fn lacks_declaration(&self, container: &Container) -> bool {
+        let member = self.node.db().member(container.node);
+        self.node.tracker.is_restored(self.network, container.node)
+            || member.is_some_and(|it| it.id != self.node.id() && release::is_older(it.boot.nonce))
+    }
+
+    fn has_holders_labels(&self, container: &Container) -> bool {
+        let digests = |labels: &Labels| PORT_LABELS.map(|key| labels.digest_of(key));
+        let own = container.labels.as_ref().map(digests).filter(|[ports, _]| ports.is_some());
+        own.is_some() && own == self.holder.and_then(|it| it.labels.as_ref()).map(digests)
+    }
+}
