@@ -30,7 +30,10 @@ pub(super) fn describe_loss(old: &Policy, learned: &Policy) -> Option<String> {
     let lost = Vec::from_iter(parts.into_iter().filter(|it| it.0).map(|it| it.1)).join(" and ");
     let name = &old.name;
     (!lost.is_empty()).then(|| {
-        format!("the result replaces policy `{name}`, but lacks its {lost}; `weft policy inspect {name}` shows them")
+        format!(
+            "the result replaces policy `{name}`, but lacks its {lost}; \
+             `weft policy inspect {name}` shows them"
+        )
     })
 }
 

@@ -76,7 +76,7 @@ pub(super) struct Plan {
     declared: SortedMap<ServiceKey, bool>,
 }
 
-/// The declarations of one service or of one record of published ports, in their order of precedence.
+/// The declarations of one service or of one record of ports, in their order of precedence.
 struct Group<'a> {
     node: &'a Node,
     key: &'a ServiceKey,
