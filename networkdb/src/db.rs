@@ -354,19 +354,24 @@ impl NetworkDb {
         self.membership.roster().get(node)
     }
 
-    /// Learns and stores the addresses from which peers send, for [`Self::peer_addresses`].
+    /// Learns and stores the addresses from which peers send, for [`Self::source_addresses`].
     #[doc(hidden)]
     pub fn learn_source_addresses(&mut self, now: Instant) {
         self.learns_sources = true;
         self.settle(now);
     }
 
-    /// Returns the advertised and learned addresses of all live and failed peers. `None` until a
-    /// node that has just been upgraded has had time to learn them.
+    /// Returns the learned and the advertised addresses of a current or former member.
     #[doc(hidden)]
-    pub fn peer_addresses(&self) -> Option<BTreeSet<IpAddr>> {
-        let peers = self.members().filter(|it| it.id != self.config.node && !it.state.is_gone());
-        self.sources.is_complete().then(|| peers.flat_map(|peer| self.sources.of(peer)).collect())
+    pub fn source_addresses(&self, member: &Member) -> impl Iterator<Item = IpAddr> {
+        self.sources.of(member)
+    }
+
+    /// Returns `false` until a node that has just been upgraded has had time to learn its peers'
+    /// addresses.
+    #[doc(hidden)]
+    pub fn knows_source_addresses(&self) -> bool {
+        self.sources.is_complete()
     }
 
     /// Returns all nodes that ever left or were removed with `weft forget`, sorted by id.

@@ -18,6 +18,10 @@ use crate::wire::codec;
 use crate::wire::envelope::{self, End, EnvelopeError, Header, OVERHEAD};
 use crate::wire::replay::Window;
 
+/// The boot counter that marks an empty datagram as a request for a stream. Releases up to 0.4.0
+/// take it for a restart of the sender, so they dial the sender too.
+const STREAM_REQUEST: u64 = u64::MAX;
+
 /// The replay window and send counter for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
@@ -69,16 +73,25 @@ impl NetworkDb {
             Ok(plaintext) => plaintext,
             Err(error) => return self.refuse(error),
         };
-        if !self.knows(header.sender, from, now) {
+        let End { node: sender, mut boot } = header.sender;
+        let is_request = boot.counter == STREAM_REQUEST;
+        if is_request {
+            // Restore the real counter, so that the replay window applies.
+            boot.counter = self.member(sender).map_or(0, |peer| peer.boot.counter);
+        }
+        let is_stale = is_request && self.member(sender).is_none_or(|peer| peer.boot != boot);
+        if is_stale || !self.knows(End { node: sender, boot }, from, now) {
             self.counters.stale_boot += 1;
             self.dial(now);
             return None;
         }
-        let sender = header.sender.node;
         let channel = self.channels.entry(sender).or_default();
-        if !channel.window.take(header.sender.boot, header.counter) {
+        if !channel.window.take(boot, header.counter) {
             self.counters.replayed += 1;
             return None;
+        }
+        if is_request && !self.membership.roster().is_gone(sender) {
+            self.dialer.want(Target::Node(sender), now);
         }
         let mut messages = Vec::new();
         let mut rest = plaintext.as_slice();
@@ -100,15 +113,12 @@ impl NetworkDb {
     }
 
     /// Asks a peer to open a stream, from which this node learns the peer's source address.
-    ///
-    /// The request is an empty datagram from a later run of this node. Every release drops such a
-    /// datagram, and dials the sender.
     #[doc(hidden)]
     pub fn request_stream(&mut self, node: NodeId, now: Instant) {
         let peer = self.member(node).filter(|peer| self.learns_sources && !peer.state.is_gone());
         let Some(to) = peer.map(|peer| (peer.addr, End { node, boot: peer.boot })) else { return };
         if !self.is_fenced(node) && self.sources.take_request(node, now) {
-            self.seal(to, (Boot { counter: u64::MAX, nonce: 0 }, 0), &[]);
+            self.seal(to, Boot { counter: STREAM_REQUEST, ..self.config.boot }, &[]);
         }
     }
 
@@ -261,20 +271,15 @@ impl NetworkDb {
         let Some(member) = self.membership.roster().get(node) else { return true };
         let (to, receiver) = (member.addr, End { node, boot: member.boot });
         for plaintext in plaintexts {
-            let channel = self.channels.entry(node).or_default();
-            let counter = channel.sent;
-            channel.sent += 1;
-            self.seal((to, receiver), (self.config.boot, counter), &plaintext);
+            self.seal((to, receiver), self.config.boot, &plaintext);
         }
         true
     }
 
-    fn seal(
-        &mut self,
-        (to, receiver): (SocketAddr, End),
-        (boot, counter): (Boot, u64),
-        plaintext: &[u8],
-    ) {
+    fn seal(&mut self, (to, receiver): (SocketAddr, End), boot: Boot, plaintext: &[u8]) {
+        let channel = self.channels.entry(receiver.node).or_default();
+        let counter = channel.sent;
+        channel.sent += 1;
         let mut nonce = [0; 24];
         self.rng.fill_bytes(&mut nonce);
         let sender = End { node: self.config.node, boot };

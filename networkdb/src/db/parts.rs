@@ -177,7 +177,6 @@ impl NetworkDb {
             Change::Gone(_, gone) => {
                 self.dialer.drop_target(Target::Node(node));
                 let _ = self.streams.take_queue(node);
-                self.sources.remove(node);
                 let event = match gone {
                     Gone::Left => MemberEvent::Left(node),
                     Gone::Forgotten => {
@@ -200,6 +199,7 @@ impl NetworkDb {
             }
             Change::RecordDropped(_) => {
                 self.channels.remove(&node);
+                self.sources.remove(node);
                 return self.dialer.drop_target(Target::Forgotten(node));
             }
             Change::Own(_) => return,

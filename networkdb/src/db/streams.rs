@@ -276,6 +276,9 @@ impl NetworkDb {
             members: self.membership.list(),
         };
         self.put_frame(stream, &Message::Join(welcome));
+        if let Some(idle) = self.streams.surplus(node) {
+            self.drop_stream(idle, "too many streams", now);
+        }
         self.stream_is_up(stream, node, now);
         self.send_silent(node, now);
         self.settle(now);

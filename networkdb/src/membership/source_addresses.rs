@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use weft_api::{NodeId, Space, Write};
+use weft_api::{Boot, NodeId, Space, Write};
 use weft_collections::SortedMap;
 
 use crate::output::{Member, RestoreError};
@@ -29,6 +29,8 @@ struct Learned {
     node: NodeId,
     /// The peer's advertised address. The sources are void once the peer has moved.
     advertised: IpAddr,
+    /// The run of the peer's agent that used the sources.
+    boot: Boot,
     sources: Vec<IpAddr>,
 }
 
@@ -74,14 +76,18 @@ impl SourceAddresses {
         self.learned(peer).is_some() && self.of(peer).any(|known| known == source)
     }
 
-    /// Records the source of a stream on which the peer has identified itself.
+    /// Records the source of a stream on which the peer has identified itself. A restart of the peer
+    /// ends its earlier sources, which may belong to other machines by now.
     pub(crate) fn on_stream(&mut self, peer: &Member, source: IpAddr) {
-        if self.is_verified(peer, source) {
+        let (advertised, known) = (peer.addr.ip(), self.learned(peer));
+        let is_outdated = known.is_some_and(|it| it.boot != peer.boot && !it.sources.is_empty());
+        if self.is_verified(peer, source) && !is_outdated {
             return;
         }
-        let (advertised, all) = (peer.addr.ip(), [source].into_iter().chain(self.of(peer)));
+        let all = [source].into_iter().chain(self.of(peer).filter(|_| !is_outdated));
         let sources = all.filter(|it| *it != advertised).take(ADDRESSES_MAX).collect();
-        self.learned.insert(peer.id, Learned { node: peer.id, advertised, sources });
+        let learned = Learned { node: peer.id, advertised, boot: peer.boot, sources };
+        self.learned.insert(peer.id, learned);
         self.requests.remove(&peer.id);
         self.is_changed = true;
     }
@@ -98,7 +104,7 @@ impl SourceAddresses {
         true
     }
 
-    /// Drops the addresses of a node that is no longer a member.
+    /// Drops the addresses of a node that was removed long ago.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.requests.remove(&node);
         self.is_changed |= self.learned.remove(&node).is_some();
@@ -125,8 +131,6 @@ impl SourceAddresses {
 
 #[cfg(test)]
 mod tests {
-    use weft_api::Boot;
-
     use super::*;
     use crate::output::MemberState;
 
@@ -154,13 +158,16 @@ mod tests {
     }
 
     #[test]
-    fn learned_addresses_are_stored_and_limited_and_end_with_a_move_or_removal() {
+    fn learned_addresses_are_stored_and_limited_and_end_with_a_move_restart_or_removal() {
         let (mut sources, now) = (SourceAddresses::default(), Instant::now());
         (10..30).for_each(|last| sources.on_stream(&peer(1), ip(last)));
         let mut sources = restored(sources.poll_write((true, false), now).unwrap());
         assert!(sources.of(&peer(1)).eq((22..30).rev().chain([1]).map(ip)));
         assert!(sources.of(&peer(2)).eq([ip(2)]));
         assert_eq!(sources.poll_write((false, true), now), None);
+        let restarted = Member { boot: Boot { counter: 2, nonce: 0 }, ..peer(1) };
+        sources.on_stream(&restarted, ip(25));
+        assert!(sources.of(&restarted).eq([ip(25), ip(1)]));
         sources.remove(peer(1).id);
         assert!(restored(sources.poll_write((false, true), now).unwrap()).of(&peer(1)).eq([ip(1)]));
     }

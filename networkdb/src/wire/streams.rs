@@ -130,6 +130,15 @@ impl Streams {
         ids.find(|id| self.streams.get(id).is_some_and(fresh))
     }
 
+    /// Returns a stream to close if a peer has too many. Replayed datagrams can make a peer of
+    /// release 0.4.0 dial without end.
+    pub(crate) fn surplus(&self, node: NodeId) -> Option<StreamId> {
+        const PER_PEER_MAX: usize = 16;
+        let all = || self.peers.range((node, StreamId::FIRST)..=(node, StreamId::LAST));
+        all().nth(PER_PEER_MAX)?;
+        all().map(|(_, id)| *id).min_by_key(|id| self.streams.get(id).map(|stream| stream.last))
+    }
+
     /// Stops sending new messages on the existing streams. They are still read until they are idle.
     pub(crate) fn outdate(&mut self) {
         for stream in self.streams.values_mut() {

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
-use weft_agent_diagnostics::tunnels::{Fault, Path, Peer, Tunnels, ends};
+use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
     Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
     PingResource,
@@ -22,7 +22,6 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
 use weft_networkdb::MemberState as Standing;
-use weft_node::Node;
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
@@ -217,14 +216,7 @@ impl Prober {
                 }
             }
         };
-        let path = timeout_at(deadline, Box::pin(explored)).await;
-        if path == Ok(Path::Blocked(Fault::Silence)) {
-            // NAT may have given the peer a new source address, which the VXLAN filter rejects.
-            let ask =
-                move |node: &mut Node, now| node.with_db(now, |db| db.request_stream(id, now));
-            drop(self.core.with_node(ask).await);
-        }
-        path.map_or(Outcome::Late, Outcome::Path)
+        timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
     }
 
     /// Reads the uplink's transmit queue. An unreadable queue counts as empty.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_datapath::firewall::senders::Senders;
-use weft_networkdb::{MemberState, NetworkDb};
+use weft_networkdb::{Member, MemberState, NetworkDb};
 use weft_node::Node;
 
 use crate::core::{Core, CoreHandle};
@@ -36,7 +36,7 @@ impl VxlanGuard {
         }
     }
 
-    /// Queues the current rules before all later kernel operations. `None` if the agent is stopping.
+    /// Queues the current rules before all later kernel operations. `None` at shutdown.
     pub(crate) async fn update(&self) -> Option<Rules> {
         let is_members_only = self.is_members_only;
         let rules = self.core.with_core(move |core, _| Rules::of(core, is_members_only));
@@ -58,10 +58,14 @@ impl Rules {
     fn of(core: &Core, is_members_only: bool) -> Self {
         let db = core.node().map(Node::db);
         let senders = match db {
-            Some(db) if is_members_only => {
-                db.peer_addresses().map_or_else(|| all_but_forgotten(db), Senders::Members)
+            Some(db) if is_members_only && db.knows_source_addresses() => {
+                let own = core.identity().map(|identity| identity.node);
+                Senders::Members(addresses(db, |it| !it.state.is_gone() && Some(it.id) != own))
             }
-            Some(db) => all_but_forgotten(db),
+            Some(db) => {
+                let forgotten = addresses(db, |member| member.state == MemberState::Forgotten);
+                Senders::AllExcept(&forgotten - &addresses(db, |member| !member.state.is_gone()))
+            }
             None if is_members_only => Senders::Members(BTreeSet::new()),
             None => Senders::default(),
         };
@@ -72,15 +76,9 @@ impl Rules {
     }
 }
 
-/// Excludes the last addresses of forgotten nodes, unless a current member has the address.
-fn all_but_forgotten(db: &NetworkDb) -> Senders {
-    let forgotten = db.members().filter(|member| member.state == MemberState::Forgotten);
-    let mut removed: BTreeSet<IpAddr> = forgotten.map(|member| member.addr.ip()).collect();
-    for member in db.members().filter(|member| !member.state.is_gone()) {
-        removed.remove(&member.addr.ip());
-    }
-    removed.retain(|address| !address.is_unspecified());
-    Senders::AllExcept(removed)
+fn addresses(db: &NetworkDb, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
+    let all = db.members().filter(|it| is_wanted(it)).flat_map(|it| db.source_addresses(it));
+    all.filter(|address| !address.is_unspecified()).collect()
 }
 
 fn uses_host_vxlan(network: &Definition) -> bool {

@@ -11,8 +11,8 @@ use crate::tunnels::{Fault, Path};
 /// Maximum number of addresses in a message.
 const LISTED_MAX: usize = 4;
 
-/// Replaces the check of each peer whose replies did not arrive, if probes from `sources` were
-/// rejected meanwhile.
+/// Extends the check of each peer whose replies did not arrive, if probes from `sources` were
+/// rejected meanwhile. Anyone can send a probe, so the check keeps its other explanation.
 pub fn explain(checks: &mut [Check], tried: &[PeerProbe], sources: &BTreeSet<IpAddr>) {
     if sources.is_empty() {
         return;
@@ -23,15 +23,15 @@ pub fn explain(checks: &mut [Check], tried: &[PeerProbe], sources: &BTreeSet<IpA
     for PeerProbe { name, .. } in tried.iter().filter(is_silent) {
         let id = format!("tunnel {name}");
         let Some(check) = checks.iter_mut().find(|check| check.check == id) else { continue };
-        let detail = format!(
-            "no reply from `{name}` is accepted: this node rejects VXLAN packets from {}, which no \
-             member advertises or uses for gossip",
+        check.detail += &format!(
+            "; this node rejects VXLAN packets from {}, which no member advertises or uses for \
+             gossip",
             listed.join(", ")
         );
-        let hint = format!(
-            "if `{name}` is behind NAT, give its VXLAN and gossip traffic the same source address, \
-             or set `vxlan_members_only = false` on this host and restrict the port in a firewall"
-        );
-        *check = Check::fail(id, detail, hint);
+        check.hint = Some(format!(
+            "if that is a NAT address of `{name}`, give its gossip connections the same address, \
+             or set `vxlan_members_only = false` on this host; otherwise {}",
+            check.hint.as_deref().unwrap_or_default()
+        ));
     }
 }

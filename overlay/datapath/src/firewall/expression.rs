@@ -210,8 +210,7 @@ impl Expressions {
         self.push("lookup", lookup.number(5, INVERTED))
     }
 
-    /// Adds the last loaded value to a set, or renews it: `update @SET`. If the set is full, the rule
-    /// ends here.
+    /// Adds the last loaded value to a set, or renews it: `update @SET`. A full set ends the rule.
     pub(super) fn update(self, set: &str) -> Self {
         const UPDATE: u32 = 1;
         self.push(

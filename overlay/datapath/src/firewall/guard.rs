@@ -90,8 +90,8 @@ impl NetworkGuard {
     }
 }
 
-/// The host's table, which blocks hosts that are not members, and the packets from containers on engines'
-/// bridges to the VXLAN port unless they are for another such container.
+/// The host's table, which blocks hosts that are not members, and the packets from containers
+/// on engines' bridges to the VXLAN port unless they are for another such container.
 pub(crate) struct HostGuard<'a> {
     pub(crate) port: u16,
     /// The names of the host's interfaces.

@@ -64,7 +64,8 @@ impl SenderFilter {
         let (name, hosts) = match &self.senders {
             Senders::Members(hosts) => ("members", hosts),
             Senders::AllExcept(hosts) if hosts.is_empty() => return,
-            Senders::AllExcept(hosts) => ("removed", hosts),
+            // Release 0.4.0 uses the name `removed` for sets of another shape.
+            Senders::AllExcept(hosts) => ("forgotten", hosts),
         };
         let encode = |vni: u32| vni.to_be_bytes()[1..].to_vec();
         for (family, suffix) in FAMILIES {
@@ -79,6 +80,9 @@ impl SenderFilter {
                 Senders::AllExcept(_) => source(Expressions::default()).among(&name),
             };
             table.rule(CHAIN, &format!("weft {name}"), from.jump(NON_MEMBER));
+            if matches!(self.senders, Senders::AllExcept(_)) {
+                continue;
+            }
             let probe = source(Expressions::default().field(VNI, &encode(probe::VNI)));
             table.set(&rejected, Set::expiring(address, REJECTED_MS));
             table.rule(NON_MEMBER, &format!("weft {rejected}"), probe.update(&rejected));

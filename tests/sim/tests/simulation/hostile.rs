@@ -54,6 +54,25 @@ fn a_replayed_datagram_changes_nothing() {
 }
 
 #[test]
+fn a_request_for_a_stream_works_once() {
+    let (mut cluster, _) = tapped();
+    let (peer, before) = (cluster.node(0), cluster.db(0).counters().frames_out);
+    cluster.host_mut(1).trace = Some(Vec::new());
+    cluster.act(1, |db, now| {
+        db.learn_source_addresses(now);
+        db.request_stream(peer, now);
+    });
+    cluster.run(Duration::from_secs(1));
+    let trace = cluster.host_mut(1).trace.take().unwrap_or_default();
+    cluster.run(Duration::from_millis(5));
+    let after = cluster.db(0).counters().frames_out;
+    assert!(after > before);
+    trace.iter().for_each(|(_, bytes)| changes_nothing(&mut cluster, bytes));
+    cluster.run(Duration::from_secs(1));
+    assert_eq!(cluster.db(0).counters().frames_out, after);
+}
+
+#[test]
 fn every_truncated_datagram_changes_nothing() {
     let (mut cluster, datagrams) = tapped();
     let bytes = &datagrams[0];

@@ -37,8 +37,7 @@ fn create_network(testbed: &Testbed) {
     testbed.hosts[0].weft(&create).done();
 }
 
-async fn outsider_is_blocked(underlay: Underlay) {
-    let mut testbed = Testbed::cluster_on(underlay, 1).await;
+async fn outsider_is_blocked(mut testbed: Testbed) {
     let outsider = testbed.add_host().await;
     create_network(&testbed);
     let server = container(&testbed, 0).await;
@@ -85,7 +84,7 @@ async fn outsider_is_blocked(underlay: Underlay) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_is_not_a_member_cannot_send_into_a_network() {
-    outsider_is_blocked(Underlay::V4).await;
+    outsider_is_blocked(Testbed::cluster(1).await).await;
 }
 
 /// Gives a host's VXLAN packets and outgoing gossip connections other source addresses, which end
@@ -97,7 +96,8 @@ fn translate(host: &Host, vxlan: u8, gossip: u8) -> Ipv4Addr {
     sh(&host.namespace, &format!("ip address replace {gossip}/32 dev lo"));
     let table = format!(
         "table ip translated; flush table ip translated; table ip translated {{
-           chain a {{ type filter hook postrouting priority 0; udp dport 4789 ip saddr set {vxlan}; }}
+           chain a {{ type filter hook postrouting priority 0;
+             udp dport 4789 ip saddr set {vxlan}; }}
            chain b {{ type nat hook postrouting priority 100; tcp dport 7950 snat to {gossip}; }}
          }}"
     );
@@ -180,9 +180,19 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
+    use crate::port_filter::launcher_without_bpf;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_host_that_is_not_a_member_is_blocked_on_an_ipv6_underlay() {
-        outsider_is_blocked(Underlay::V6).await;
+        outsider_is_blocked(Testbed::cluster_on(Underlay::V6, 1).await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_that_is_not_a_member_is_blocked_without_ebpf() {
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        let (host, launcher) = (testbed.add_host().await, launcher_without_bpf(&testbed));
+        testbed.hosts[host].install(&launcher);
+        testbed.found(&[]).await;
+        outsider_is_blocked(testbed).await;
     }
 }

@@ -26,7 +26,8 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     eventually("the node is forgotten", forget).await;
     stops(&sender, &to, &receiver).await;
     let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
-    let flush_set = "nft flush set inet weft-guard removed4 \\; flush set inet weft-guard removed6";
+    let flush_set =
+        "nft flush set inet weft-guard forgotten4 \\; flush set inet weft-guard forgotten6";
     let dormant = "nft add table inet weft-guard '{ flags dormant; }'";
     for change in [reload, "nft flush ruleset", flush_set, dormant] {
         sh(&host.namespace, change);

@@ -118,6 +118,14 @@ impl Monitor {
             .and_then(|status| status.problem.as_ref().map(|_| status.is_narrow));
         let bytes = if is_full_size { size } else { SMALL_BYTES };
         let passes = self.prober.tunnels.ask(target.peer, bytes as usize).await.is_ok();
+        if !passes {
+            // NAT may have given the peer a new source address, which the VXLAN filter rejects.
+            let id = target.id;
+            let ask = self
+                .core
+                .with_node(move |node, now| node.with_db(now, |db| db.request_stream(id, now)));
+            drop(ask.await);
+        }
         let status = match (passes, known) {
             (true, Some(true)) if !is_full_size => return,
             (true, _) => Status::default(),
