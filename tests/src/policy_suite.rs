@@ -11,6 +11,7 @@ mod control;
 mod generator;
 mod learning;
 mod model;
+mod outsider;
 mod probes;
 mod report;
 mod scene;
@@ -102,6 +103,7 @@ impl<'a> Suite<'a> {
     /// connections. It also compares a dry run and some traces.
     pub async fn run(&self, seed: u64, report: &Report) {
         let (round, mut rng) = self.round(seed, report);
+        self.compare_senders(seed, report).await;
         round.close_connections().await;
         let mut open = round.compare_learning(&mut rng).await.unwrap_or_default();
         let first = &round.policies[..1];
