@@ -230,7 +230,7 @@ impl App {
             now,
         );
         if let Some(MetricsAt::Address(at)) = &config.metrics {
-            controller.own_ports.metrics = Some(at.port());
+            controller.own_ports.metrics = Some(*at);
         }
         controller.enforcer.inherit(&catalog).await;
         let docker = config

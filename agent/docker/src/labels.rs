@@ -136,7 +136,7 @@ impl Labels {
             let Attempt { goal, error: Some(error), refusals, .. } = attempt else { continue };
             let advice = error.hint.as_deref().unwrap_or("use another port");
             let error = ControlError::conflict(format!(
-                "it was refused when it was deployed: {}",
+                "a node refused the ports at the last deployment: {}",
                 error.error
             ))
             .with_hint(format!("{advice}; to try again, restart or redeploy the container"));

@@ -9,7 +9,6 @@ use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::FactError;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::declarations::Declarer;
 use super::requesters::Origin;
@@ -24,7 +23,8 @@ const CLOSED: u8 = b'c';
 /// A node has refused a label's ports, so they are published on no node.
 #[derive(Serialize, Deserialize)]
 struct Refusal {
-    deployment: u64,
+    /// The highest rank of the declarations that were refused.
+    rank: u64,
     error: ControlError,
 }
 
@@ -40,32 +40,28 @@ struct Closed {
 pub struct Deployment {
     network: NetworkId,
     key: String,
-    /// Changes when one of the containers starts, exits or gets other labels.
-    digest: u64,
+    /// Rises when one of the containers starts or gets other labels, but not when one exits.
+    rank: u64,
 }
 
 impl Deployment {
     /// Returns the deployment of `first`, which is one of a service's `declarers`.
-    pub fn of(node: &Node, network: NetworkId, first: &Declarer, declarers: &[Declarer]) -> Self {
-        let (service, known) = (&first.declaration.service, node.catalog().network(network));
+    pub fn of(network: NetworkId, first: &Declarer, declarers: &[Declarer]) -> Self {
+        let service = &first.declaration.service;
         let ranks = declarers.iter().filter(|one| one.origin == first.origin).map(|one| one.rank);
         let rank = ranks.max().unwrap_or_default();
-        let own = known
-            .records()
-            .filter(|(_, one)| one.has_name(service) && Origin::of(one, service) == first.origin);
-        let digest = own.fold(rank, |seed, (id, _)| xxh3_64_with_seed(id.as_bytes(), seed));
         let key = match first.origin {
             Origin::Compose(project, name) => format!("{service}:{project:x}:{name:x}"),
             Origin::Swarm => format!("{service}:swarm"),
             Origin::Other => service.clone(),
         };
-        Self { network, key, digest }
+        Self { network, key, rank }
     }
 
     /// Returns why a node has refused the ports of this deployment.
     pub fn refusal(&self, node: &Node) -> Option<ControlError> {
         let refusal: Refusal = read(node, (self.network, REFUSAL, self.key.as_bytes()))?;
-        (refusal.deployment == self.digest).then_some(refusal.error)
+        (self.rank <= refusal.rank).then_some(refusal.error)
     }
 
     /// Records that a node has refused the ports.
@@ -78,7 +74,7 @@ impl Deployment {
         error: ControlError,
         now: Instant,
     ) -> Result<(), FactError> {
-        let refusal = Refusal { deployment: self.digest, error };
+        let refusal = Refusal { rank: self.rank, error };
         write(node, (self.network, REFUSAL, self.key.as_bytes()), Some(refusal), now)
     }
 }
@@ -96,7 +92,8 @@ pub fn closed(node: &Node, key: &(NetworkId, String), record: &Published) -> Vec
     ports.filter(|port| lost.iter().any(|one| one.overlaps(port))).collect()
 }
 
-/// Records the ports of labels that this host's programs use.
+/// Records the ports of labels that this host's programs use, and deletes the records that a
+/// redeployment has ended.
 ///
 /// # Errors
 /// The replicated database refused a record.
@@ -105,9 +102,11 @@ pub fn close(node: &mut Node, busy: &BTreeSet<PortMapping>, now: Instant) -> Res
         let before = closed(node, key, record);
         let mut ports = record.publication.ports.clone();
         ports.retain(|port| busy.contains(port) || before.contains(port));
-        if ports != before {
-            let (own, labels_of) = (own_key(node, &key.1), record.labels_of);
-            write(node, (key.0, CLOSED, &own), Some(Closed { labels_of, ports }), now)?;
+        let (own, labels_of) = (own_key(node, &key.1), record.labels_of);
+        let stored = read::<Closed>(node, (key.0, CLOSED, &own));
+        if ports != before || stored.is_some_and(|it| it.labels_of != labels_of) {
+            let closed = (!ports.is_empty()).then_some(Closed { labels_of, ports });
+            write(node, (key.0, CLOSED, &own), closed, now)?;
         }
     }
     Ok(())

@@ -39,7 +39,8 @@ impl Origin {
             return if name.eq_ignore_ascii_case(service) { Self::Swarm } else { Self::Other };
         }
         let digests = labels.digest_of(COMPOSE_PROJECT).zip(labels.digest_of(COMPOSE_SERVICE));
-        let digests = digests.filter(|_| !labels.has(COMPOSE_ONE_OFF, "True"));
+        // An image that Compose has built has the other two labels, but not this one.
+        let digests = digests.filter(|_| labels.has(COMPOSE_ONE_OFF, "False"));
         digests.map_or(Self::Other, |(project, service)| Self::Compose(project, service))
     }
 }
@@ -75,6 +76,12 @@ impl<'a> Requesters<'a> {
         let holder = node.catalog().container(network, holder_id);
         let own = declarers.iter().filter(|one| one.declaration.service == service);
         let requesting = own.filter(|one| requests(one, &record.publication));
+        // Another project's label that requests more than the record has is refused as a whole.
+        let origin = holder.map(|one| Origin::of(one, service));
+        let requesting = requesting.filter(|one| {
+            origin.is_none_or(|origin| origin == one.origin)
+                || one.declaration.publication.as_ref() == Some(&record.publication)
+        });
         let all = requesting.map(|one| (one.endpoint, one.origin));
         let all = all.chain(holder.map(|one| (holder_id, Origin::of(one, service))));
         let (endpoints, mut origins): (SortedSet<_>, SortedSet<_>) = all.unzip();

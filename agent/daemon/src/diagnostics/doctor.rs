@@ -437,7 +437,10 @@ fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Check> {
                 Err(error) => (error.error, error.hint.unwrap_or_default()),
                 Ok(()) if lost.contains(port) => (
                     "another program had it first".to_owned(),
-                    "stop that program, and redeploy the container with the label".to_owned(),
+                    format!(
+                        "find that program with `ss -lntup`, stop it, and redeploy `{}`",
+                        access::service_of(&key.1)
+                    ),
                 ),
                 Ok(()) => continue,
             };

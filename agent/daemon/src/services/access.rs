@@ -3,6 +3,7 @@
 //! [`AccessSync`] applies the records to this host. [`follow_labels`] writes the records that the
 //! labels of Docker containers request.
 
+mod host_servers;
 mod labels;
 mod own_ports;
 mod sync;
@@ -204,13 +205,17 @@ impl HostAccess {
             others.find_map(|((network, name), other)| {
                 let mut taken = other.publication.ports.into_iter();
                 let port = taken.find(|taken| ports.iter().any(|port| port.overlaps(taken)))?;
-                Some((port, access::service_of(&name).to_owned(), node.network_name(network)))
+                let name = access::service_of(&name).to_owned();
+                Some((port, name, node.network_name(network), other.labels_of.is_some()))
             })
         });
-        if let Some((port, name, network)) = conflict.await? {
+        if let Some((port, name, network, is_of_label)) = conflict.await? {
             let error = format!("service `{name}` in `{network}` already publishes `{port}`");
-            let hint =
-                format!("use another port, or run `weft service rm {name} --network {network}`");
+            let hint = if is_of_label {
+                format!("use another port, or change the label of `{name}` that requests it")
+            } else {
+                format!("use another port, or run `weft service rm {name} --network {network}`")
+            };
             return Err(ControlError::conflict(error).with_hint(hint));
         }
         Ok(())

@@ -283,9 +283,8 @@ impl Group<'_> {
         }
         if first.is_local && commanded.is_none() {
             let same = record.filter(|record| record.publication == *wanted);
-            let deployment = same
-                .is_none()
-                .then(|| Deployment::of(self.node, self.key.0, first, self.declarers));
+            let deployment =
+                same.is_none().then(|| Deployment::of(self.key.0, first, self.declarers));
             plan.goals.push(Goal {
                 service: self.key.clone(),
                 endpoint: first.endpoint,

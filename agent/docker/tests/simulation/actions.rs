@@ -33,6 +33,7 @@ impl World {
         if labels["tier"] != "0" {
             labels.insert("com.docker.compose.project".to_owned(), labels["tier"].clone());
             labels.insert("com.docker.compose.service".to_owned(), "app".to_owned());
+            labels.insert("com.docker.compose.oneoff".to_owned(), "False".to_owned());
         }
         if self.chance(0.5) {
             labels.insert("weft.service".to_owned(), "app".to_owned());

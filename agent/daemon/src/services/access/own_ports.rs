@@ -1,5 +1,7 @@
 //! The ports of Weft itself. No service may publish them, even while Weft has not bound them.
 
+use std::net::SocketAddr;
+
 use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 
@@ -12,7 +14,7 @@ pub(crate) struct OwnPorts {
     gossip: u16,
     vxlan: u16,
     wireguard: u16,
-    pub(crate) metrics: Option<u16>,
+    pub(crate) metrics: Option<SocketAddr>,
 }
 
 impl OwnPorts {
@@ -22,12 +24,17 @@ impl OwnPorts {
     }
 
     /// Fails if Weft needs the host port of a mapping.
-    pub(crate) fn check(self, &PortMapping { port, is_udp, .. }: &PortMapping) -> Answer<()> {
+    pub(crate) fn check(self, mapping: &PortMapping) -> Answer<()> {
+        let PortMapping { port, is_udp, .. } = *mapping;
+        let is_metrics = self.metrics.is_some_and(|at| {
+            let address = Some(at.ip()).filter(|ip| !ip.is_unspecified());
+            mapping.overlaps(&PortMapping { address, port: at.port(), target: 0, is_udp: false })
+        });
         let (purpose, setting) = match is_udp {
             _ if port == self.gossip => ("gossip", "port"),
             true if port == self.vxlan => ("VXLAN", "vxlan_port"),
             true if port == self.wireguard => ("WireGuard", "wireguard_port"),
-            false if Some(port) == self.metrics => ("metrics", "metrics"),
+            false if is_metrics => ("metrics", "metrics"),
             true | false => return Ok(()),
         };
         let hint = format!("use another port, or change `{setting}` in the agent's configuration");

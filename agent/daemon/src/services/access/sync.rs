@@ -18,6 +18,7 @@ use weft_node::{Node, access};
 use weft_planner::access::Access;
 
 use super::OwnPorts;
+use super::host_servers::has_server;
 use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
 use crate::core::{Core, CoreHandle};
@@ -127,11 +128,12 @@ impl AccessSync {
     async fn close_busy_ports(&self) {
         let status = self.overlay.access_status().await.unwrap_or_default();
         let mut busy = status.busy_ports;
-        busy.retain(|port| !status.port_errors.contains_key(port));
-        if !busy.is_empty() {
-            let close = move |node: &mut _, now| access::lost_ports::close(node, &busy, now);
-            // The next round repeats a failed write.
-            drop(self.core.with_node(close).await);
+        busy.retain(|port| !status.port_errors.contains_key(port) && has_server(port));
+        let is_any_busy = !busy.is_empty();
+        let close = move |node: &mut _, now| access::lost_ports::close(node, &busy, now);
+        // The next round repeats a failed write.
+        drop(self.core.with_node(close).await);
+        if is_any_busy {
             drop(self.apply().await);
         }
     }
