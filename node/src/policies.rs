@@ -20,6 +20,8 @@ use self::record::Record;
 use crate::Node;
 use crate::access::BY_NAME;
 
+#[doc(hidden)]
+pub use identity::EngineLabels;
 pub(crate) use identity::labels_of;
 pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;

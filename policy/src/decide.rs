@@ -61,10 +61,15 @@ pub(crate) fn decide_in(
         },
     };
     let ends = [("client", from), ("server", to)];
-    if verdict != Verdict::Allowed
-        && let Some((end, _)) = ends.iter().find(|(_, party)| party.is_unidentified())
-    {
-        reason += &format!("; the names and labels of the {end} are unknown");
+    if verdict != Verdict::Allowed {
+        let mut rules = policies.all().flat_map(|policy| &policy.allow);
+        if let Some((end, _)) = ends.iter().find(|(_, party)| party.is_unidentified()) {
+            reason += &format!("; the names and labels of the {end} are unknown");
+        } else if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_labels()) {
+            reason += &format!("; the `deploy.labels` of the {end} are unknown");
+        } else if rules.any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
+            reason += "; image labels and host names do not count in allow rules";
+        }
     }
     Decision { verdict, reason }
 }

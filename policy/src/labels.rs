@@ -1,5 +1,9 @@
 //! Container labels as digests. Labels can hold secrets, so their text never leaves the host.
+//!
+//! Further digests mark what grants nothing (ADR 72). No selector matches them, so earlier releases
+//! store and forward them unchanged.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -8,8 +12,13 @@ use serde::{Deserialize, Serialize};
 use weft_collections::SortedSet;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::topology::Match;
+
 /// The length of one digest in the text form.
 const DIGITS: usize = 16;
+/// The keys of the markers. A selector's key cannot contain a space.
+const HOST_NAME: &str = "host name";
+const INCOMPLETE: &str = "unknown labels";
 
 /// A container's labels. Each digest has 32 bits for the key, then 32 bits for key and value. The
 /// digests are replicated, so the hash function must never change.
@@ -34,7 +43,7 @@ impl Labels {
     pub fn digest_of(&self, key: &str) -> Option<u64> {
         let first = key_digest(key);
         let mut all = self.0.range(first..=first | u64::from(u32::MAX)).copied();
-        all.find(|digest| !self.0.contains(&!digest))
+        all.find(|digest| self.match_digest(*digest) == Match::Yes)
     }
 
     /// Whether the label with this key has this value.
@@ -42,9 +51,72 @@ impl Labels {
         self.0.contains(&digest(key, value))
     }
 
-    pub(crate) fn has_key(&self, key: &str) -> bool {
+    /// Returns the digests of an image's labels, and of a DNS name that is only a host name. A
+    /// digest's complement marks it as untrusted. Two complements mark each other, so a chosen
+    /// label cannot produce a trusted digest.
+    #[doc(hidden)]
+    pub fn untrusted<'a>(
+        labels: impl IntoIterator<Item = (&'a str, &'a str)>,
+        host_name: Option<&str>,
+    ) -> Self {
+        let labels = labels.into_iter().map(|(key, value)| digest(key, value));
+        let host_name = host_name.map(|name| digest(HOST_NAME, name));
+        Self(labels.flat_map(|digest| [digest, !digest]).chain(host_name).collect())
+    }
+
+    /// Returns the marker for a container that may have any further label.
+    #[doc(hidden)]
+    pub fn incomplete() -> Self {
+        Self(SortedSet::from([digest(INCOMPLETE, "")]))
+    }
+
+    /// Whether these labels have the marker of [`Self::incomplete`].
+    #[doc(hidden)]
+    pub fn is_incomplete(&self) -> bool {
+        self.has(INCOMPLETE, "")
+    }
+
+    /// Adds trusted labels. Returns `None` for more than [`Self::MAX`] digests.
+    #[doc(hidden)]
+    pub fn with(mut self, trusted: &Self) -> Option<Self> {
+        self.0.retain(|digest| !trusted.0.contains(&!digest));
+        self.0.extend(trusted.0.iter().copied());
+        (self.0.len() <= Self::MAX).then_some(self)
+    }
+
+    /// Like [`Self::with`], for the labels that were unknown.
+    #[doc(hidden)]
+    pub fn completed(mut self, trusted: &Self) -> Option<Self> {
+        self.0.remove(&digest(INCOMPLETE, ""));
+        self.with(trusted)
+    }
+
+    /// Like [`Self::has`], but ignores an image's labels.
+    #[doc(hidden)]
+    pub fn has_trusted(&self, key: &str, value: &str) -> bool {
+        self.match_digest(digest(key, value)) == Match::Yes
+    }
+
+    /// Whether the container has this DNS name only as its host name.
+    pub(crate) fn is_host_name(&self, name: &str) -> bool {
+        self.has(HOST_NAME, name)
+    }
+
+    /// Matches the known labels. No values stand for any value.
+    pub(crate) fn matches(&self, key: &str, values: &BTreeSet<String>) -> Match {
         let first = key_digest(key);
-        self.0.range(first..=first | u64::from(u32::MAX)).next().is_some()
+        let own = self.0.range(first..=first | u64::from(u32::MAX)).copied();
+        let is_selected =
+            |own: &u64| values.is_empty() || values.iter().any(|value| digest(key, value) == *own);
+        own.filter(is_selected).map(|own| self.match_digest(own)).max().unwrap_or(Match::No)
+    }
+
+    fn match_digest(&self, digest: u64) -> Match {
+        match (self.0.contains(&digest), self.0.contains(&!digest)) {
+            (false, _) => Match::No,
+            (true, true) => Match::Maybe,
+            (true, false) => Match::Yes,
+        }
     }
 
     /// Returns the digests under which selectors find these labels: with and without the value.
@@ -98,10 +170,23 @@ mod tests {
     #[test]
     fn digests_match_their_labels_and_never_change() {
         let labels = Labels::of([("role", "db"), ("backup", "")]).unwrap();
-        assert!(labels.has("role", "db") && labels.has("backup", "") && labels.has_key("role"));
-        assert!(!labels.has("role", "web") && !labels.has("backup", "db") && !labels.has_key("db"));
+        assert!(labels.has("role", "db") && labels.has("backup", ""));
+        assert!(!labels.has("role", "web") && !labels.has("backup", "db"));
+        let any_value = |key| labels.matches(key, &BTreeSet::new());
+        assert_eq!(["role", "db"].map(any_value), [Match::Yes, Match::No]);
         assert_eq!(labels.to_string(), "10d66c6819c853f09899248eaac5646f");
         assert_eq!(labels.to_string().parse(), Ok(labels));
         assert!("abc".parse::<Labels>().is_err());
+    }
+
+    #[test]
+    fn an_images_label_stays_untrusted_in_the_text_form_until_the_operator_sets_it() {
+        let text = Labels::untrusted([("role", "db"), ("env", "prod")], Some("api")).to_string();
+        let labels: Labels = text.parse().unwrap();
+        // Release 0.4.0 finds the label with `has`, so its deny rules still match.
+        assert!(labels.has("role", "db") && !labels.has_trusted("role", "db"));
+        let labels = labels.with(&Labels::of([("role", "db")]).unwrap()).unwrap();
+        assert!(labels.has_trusted("role", "db") && !labels.has_trusted("env", "prod"));
+        assert!(labels.is_host_name("api"));
     }
 }

@@ -30,12 +30,14 @@ const SELECTORS: [&str; 17] = [
     "fd00::/8",
 ];
 const PORTS: [&str; 7] = ["80", "1-1023", "79-81", "5432", "53/udp", "udp", "icmp"];
-const ADDRESSES: [&str; 12] = [
+const ADDRESSES: [&str; 14] = [
     "10.1.0.2",
     "10.1.0.3",
     "10.1.0.4",
     "fd01::4",
     "10.1.0.5",
+    "10.1.0.6",
+    "10.1.0.7",
     "10.1.0.99",
     "10.1.0.1",
     "192.0.2.1",
@@ -58,7 +60,14 @@ fn member(number: u8, names: &[&str], labels: &[(&str, &str)]) -> Member {
     }
 }
 
+fn with_labels(mut member: Member, labels: Labels) -> Member {
+    let identity = member.identity.as_mut().unwrap();
+    identity.labels = labels.with(&identity.labels).unwrap();
+    member
+}
+
 fn topology() -> Topology {
+    let pulled = Labels::untrusted([("env", "prod")], Some("web"));
     Topology {
         pools: vec!["10.1.0.0/24".parse().unwrap(), "fd01::/64".parse().unwrap()],
         hosts: [[10, 1, 0, 1].into(), [192, 0, 2, 1].into()].into(),
@@ -67,6 +76,8 @@ fn topology() -> Topology {
             member(3, &["web-2", "web"], &[("env", "test")]),
             member(4, &["db"], &[]),
             member(5, &[], &[]),
+            with_labels(member(6, &["pulled", "web"], &[]), pulled),
+            with_labels(member(7, &["task"], &[("env", "test")]), Labels::incomplete()),
         ],
         ..Topology::default()
     }
@@ -159,6 +170,42 @@ fn an_unidentified_container_matches_deny_rules_and_no_allow_rule() {
         let passes = clients.map(|it| verdict(&[policy], it, "10.1.0.4", "80") == Verdict::Allowed);
         assert_eq!(passes, [true, false, false, false]);
     }
+}
+
+#[test]
+fn image_labels_host_names_and_unknown_labels_restrict_but_never_allow() {
+    let cases =
+        [("label:env=prod", 6), ("label:env", 6), ("service:web", 6), ("label:env=prod", 7)];
+    for (selector, number) in cases {
+        let rule = json!({"from": [selector], "to": ["all"]});
+        let except = json!({"from": ["all"], "except_from": [selector], "to": ["all"]});
+        for fields in [
+            json!({"isolate": {"ingress": ["all"]}, "allow": [rule]}),
+            json!({"isolate": {"ingress": ["all"]}, "allow": [except]}),
+            json!({"isolate": {"egress": [selector]}}),
+            json!({"deny": [rule]}),
+            json!({"deny": [except]}),
+        ] {
+            let found =
+                verdict(&[&policy(fields.clone())], &format!("10.1.0.{number}"), "10.1.0.4", "80");
+            assert_eq!(found, Verdict::Denied, "{fields}");
+        }
+    }
+    let unrelated = policy(json!({"deny": [{"from": ["label:env=test"], "to": ["all"]}]}));
+    assert_eq!(verdict(&[&unrelated], "10.1.0.6", "10.1.0.4", "80"), Verdict::Allowed);
+}
+
+#[test]
+fn a_learned_selector_is_never_a_host_name_or_an_images_label() {
+    let topology = Topology { services: ["web".to_owned()].into(), ..topology() };
+    for name in ["web", "tasks.web", "pulled.web"] {
+        let labels = Labels::untrusted([("com.docker.compose.service", name)], Some(name));
+        let member = with_labels(member(9, &["pulled", name], &[]), labels);
+        assert_eq!(topology.selector_of(&member).unwrap().to_string(), "name:pulled");
+    }
+    let job = [("com.docker.compose.service", "web"), ("com.docker.compose.oneoff", "True")];
+    let job = with_labels(member(9, &["shop-web-run-1"], &[]), Labels::untrusted(job, None));
+    assert_eq!(topology.selector_of(&job).unwrap().to_string(), "name:shop-web-run-1");
 }
 
 #[test]

@@ -33,6 +33,25 @@ impl Identity {
         let names = self.names.iter().filter(|name| !name.starts_with('.'));
         names.clone().cloned().chain(names.filter_map(move |name| Some(name.clone() + suffix?)))
     }
+
+    /// Matches a selector with the known names and labels. An image's label and a host name only
+    /// match with `Maybe`.
+    pub(crate) fn matches(&self, selector: &Selector) -> Match {
+        if let Selector::Label { key, values } = selector {
+            return self.labels.matches(key, values);
+        }
+        let Selector::Service(name) = selector else {
+            let is_named = matches!(selector, Selector::Name(it) if self.names.first() == Some(it));
+            return if is_named { Match::Yes } else { Match::No };
+        };
+        let suffix = self.names.iter().find(|name| name.starts_with('.'));
+        let short = suffix.and_then(|suffix| name.strip_suffix(suffix.as_str()));
+        let own = self.names.iter().filter(|own| !own.starts_with('.'));
+        let own = own.filter(|own| *own == name || Some(own.as_str()) == short);
+        let found =
+            own.map(|own| if self.labels.is_host_name(own) { Match::Maybe } else { Match::Yes });
+        found.max().unwrap_or(Match::No)
+    }
 }
 
 /// A container in the network.
@@ -94,6 +113,11 @@ impl Party {
         self.zone == Zone::Container && self.identity.is_none()
     }
 
+    /// Whether the party is a task whose service's labels are unknown.
+    pub(crate) fn has_unknown_labels(&self) -> bool {
+        self.identity.as_ref().is_some_and(|identity| identity.labels.is_incomplete())
+    }
+
     pub(crate) fn host_address(&self) -> Option<IpAddr> {
         self.ranges.first().filter(|_| self.zone == Zone::Host).map(IpNetwork::ip)
     }
@@ -110,24 +134,19 @@ impl Party {
 
     pub(crate) fn matches(&self, selector: &Selector) -> Match {
         let is = |holds| if holds { Match::Yes } else { Match::No };
-        let by_identity = |test: &dyn Fn(&Identity) -> bool| match &self.identity {
-            Some(identity) => is(test(identity)),
-            None if self.zone == Zone::Container => Match::Maybe,
-            None => Match::No,
-        };
         match selector {
             Selector::All => Match::Yes,
             Selector::Containers => is(self.zone == Zone::Container),
             Selector::Host => is(self.zone == Zone::Host),
             Selector::Outside => is(self.zone == Zone::Outside),
-            Selector::Name(name) => by_identity(&|own| own.names.first() == Some(name)),
-            Selector::Service(name) => {
-                by_identity(&|own| own.service_names().any(|it| it == *name))
+            Selector::Label { .. } if self.has_unknown_labels() => {
+                let known = self.identity.as_ref().map(|identity| identity.matches(selector));
+                known.unwrap_or(Match::No).max(Match::Maybe)
             }
-            Selector::Label { key, values } => by_identity(&|Identity { labels, .. }| {
-                labels.has_key(key)
-                    && (values.is_empty() || values.iter().any(|value| labels.has(key, value)))
-            }),
+            Selector::Name(_) | Selector::Service(_) | Selector::Label { .. } => {
+                let unknown = is(self.zone == Zone::Container).min(Match::Maybe);
+                self.identity.as_ref().map_or(unknown, |identity| identity.matches(selector))
+            }
             Selector::Cidr(range) if self.is_exact => {
                 is(self.ranges.iter().any(|own| covers(*range, *own)))
             }
@@ -164,6 +183,13 @@ impl Topology {
     /// Returns the container with this address.
     pub fn member_at(&self, address: IpAddr) -> Option<&Member> {
         self.members.iter().find(|member| member.addresses.contains(&address))
+    }
+
+    /// Whether a selector matches some container by an image's label or by a host name.
+    #[doc(hidden)]
+    pub fn has_untrusted_match(&self, selector: &Selector) -> bool {
+        let mut identities = self.members.iter().filter_map(|member| member.identity.as_ref());
+        identities.any(|identity| identity.matches(selector) == Match::Maybe)
     }
 
     /// Returns the party with this address.
@@ -232,9 +258,12 @@ impl Topology {
             let (key, values) = (COMPOSE_SERVICE.to_owned(), [service.to_owned()].into());
             return Some(Selector::Label { key, values });
         }
+        // No allow rule matches a host name.
+        let names = Vec::from_iter(names.iter().filter(|it| !labels.is_host_name(it)).cloned());
         let mut all = names.iter().map(String::as_str);
         let swarm = all.clone().find_map(|name| name.strip_prefix(TASKS));
-        let compose = || names.iter().map(String::as_str).find(|n| labels.has(COMPOSE_SERVICE, n));
+        let compose =
+            || names.iter().map(String::as_str).find(|n| labels.has_trusted(COMPOSE_SERVICE, n));
         let service = swarm.or_else(compose).or_else(|| all.find(|n| self.services.contains(*n)));
         // Pods of different Kubernetes namespaces differ only in their qualified names.
         let is_qualified = |name: &&String| {
@@ -253,5 +282,5 @@ fn service_of_job<'a>(name: &'a str, labels: &Labels) -> Option<&'a str> {
     let (stem, _) = name.rsplit_once(['-', '_']).filter(|_| labels.has(COMPOSE_ONE_OFF, "True"))?;
     let stem = stem.strip_suffix("run")?.strip_suffix(['-', '_'])?;
     let mut suffixes = stem.match_indices(['-', '_']).map(|(at, _)| &stem[at + 1..]);
-    suffixes.find(|service| labels.has(COMPOSE_SERVICE, service))
+    suffixes.find(|service| labels.has_trusted(COMPOSE_SERVICE, service))
 }

@@ -27,7 +27,7 @@ use serde_json::json;
 
 pub use attached::agrees;
 pub use report::Report;
-pub use scene::{Kind, PORTS, Party, PathKind, Role, Scene, Service, Via};
+pub use scene::{Identity, Kind, PORTS, Party, PathKind, Role, Scene, Service, Via};
 
 use crate::testbed::Host;
 use model::{Model, Policy};
@@ -66,10 +66,11 @@ impl<'a> Suite<'a> {
         servers.stop().await;
         let servers = Servers::start(&scene);
         eprintln!("network {} has {} paths between:", scene.network, paths.len());
-        for Party { name, kind, host, addresses, service, env, mapped_port, .. } in &scene.parties {
+        for party in &scene.parties {
+            let Party { name, kind, host, addresses, service, env, mapped_port, .. } = party;
             let (host, more) = (&hosts[*host].name, json!([service, env, mapped_port]));
             let addresses: Vec<_> = addresses.iter().map(|it| it.0).collect();
-            eprintln!("  {name}: {kind:?} at {host} {addresses:?} {more}");
+            eprintln!("  {name}: {kind:?} at {host} {addresses:?} {more} {:?}", party.identity);
         }
         Self { hosts, scene, servers, paths }
     }

@@ -52,11 +52,11 @@ use crate::drivers::registry::Registry;
 use crate::host::startup::{self, Membership};
 use crate::host::vxlan_guard::VxlanGuard;
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
-use crate::runtime::capacities;
 use crate::runtime::cloned::cloned;
 use crate::runtime::journal::{Journal, JournalWriter};
 use crate::runtime::readiness::Readiness;
 use crate::runtime::supervisor::{Supervisor, TaskGroup};
+use crate::runtime::{capacities, image_trust};
 use crate::services::access::{HostAccess, follow_labels};
 use crate::services::discovery::{Balancing, DnsSync, HealthChecker};
 
@@ -144,6 +144,9 @@ impl App {
         let runtime = describe(&config);
         runtime.save(&config.socket);
         let is_new = !runtime.state.exists();
+        if is_new {
+            image_trust::distrust_by_default(&config.data_dir)?;
+        }
         let store = state_guard::open(&runtime.state, &config.run_dir)?;
         if is_new {
             capacities::scale_defaults(&config.data_dir);
@@ -233,11 +236,12 @@ impl App {
             controller.own_ports.metrics = Some(*at);
         }
         controller.enforcer.inherit(&catalog).await;
+        let trust = image_trust::select(limits.trust_image_labels, &config.data_dir);
         let docker = config
             .docker
             .as_ref()
             .zip(plugin_server)
-            .map(|(docker, server)| (server, controller.new_plugin(docker)));
+            .map(|(docker, server)| (server, controller.new_plugin(docker, trust)));
         Ok(Self {
             config,
             core,

@@ -46,7 +46,8 @@ impl Controller {
 impl Plugin {
     /// Creates the plugin for one engine.
     pub fn new(controller: Arc<Controller>, config: &config::Docker) -> Arc<Self> {
-        controller.new_plugin(config)
+        let trust = crate::runtime::image_trust::select(None, &controller.settings.data_dir);
+        controller.new_plugin(config, trust)
     }
 
     /// Tracks the engine's containers and Swarm until `stop`.

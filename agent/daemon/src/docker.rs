@@ -43,6 +43,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use weft_agent_client::config;
 use weft_agent_client::docker_names::{SWARM_PLUGIN, is_swarm_network};
+use weft_agent_docker::engine::ImageTrust;
 use weft_agent_docker::orphans::Orphans;
 use weft_agent_docker::provisioning::Drivers;
 use weft_api::control::ControlError;
@@ -178,7 +179,11 @@ impl State {
 
 impl Plugin {
     /// Creates the plugin for one engine.
-    pub(crate) fn with_handles(handles: Handles, config: &config::Docker) -> Arc<Self> {
+    pub(crate) fn with_handles(
+        handles: Handles,
+        config: &config::Docker,
+        trust: ImageTrust,
+    ) -> Arc<Self> {
         let Handles { core, journal, tasks, calls, access_changes, dns, engine_state, .. } =
             handles;
         let Handles { definitions, addresses, routing, networks, engine_endpoints, holds, .. } =
@@ -186,7 +191,7 @@ impl Plugin {
         let (scope, name, unused_s_max) = (config.scope, &config.name, config.unused.as_secs());
         let is_global = scope == Scope::Global;
         let state = Arc::new(State { is_global, ..State::default() });
-        let engine = Arc::new(EngineApi::new(&config.engine));
+        let engine = Arc::new(EngineApi::new(&config.engine, trust));
         let recovery = Arc::new(cloned!(Recovery { engine, journal, state, name }));
         let swarm = if is_global { name } else { SWARM_PLUGIN }.to_owned();
         let provisioner = Arc::new(cloned!(Provisioner {

@@ -13,7 +13,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
 use weft_agent_client::engine::{ConnectionGate, Engine, EngineError};
 use weft_agent_docker::engine::{
-    Containers, Failure, Follower, Gate, Listener, Part, Request, Response, Snapshot, Status,
+    Containers, Failure, Follower, Gate, ImageTrust, Listener, Part, Request, Response, Snapshot,
+    Status,
 };
 
 use crate::runtime::clock::sleep_until;
@@ -55,6 +56,7 @@ pub(crate) struct EngineApi {
     follower: Mutex<Follower>,
     wake: Notify,
     snapshots: watch::Sender<Snapshot>,
+    trust: ImageTrust,
 }
 
 #[derive(Debug)]
@@ -75,7 +77,7 @@ impl ConnectionGate for SocketGate {
 }
 
 impl EngineApi {
-    pub(crate) fn new(socket: &Path) -> Self {
+    pub(crate) fn new(socket: &Path, trust: ImageTrust) -> Self {
         let gate = Arc::new(SocketGate { socket: socket.to_owned(), gate: Mutex::default() });
         let (negotiated, follower, wake, snapshots) = Default::default();
         Self {
@@ -85,6 +87,7 @@ impl EngineApi {
             follower,
             wake,
             snapshots,
+            trust,
         }
     }
 
@@ -149,7 +152,7 @@ impl EngineApi {
     /// `serves_dns` looks for the engine's DNS server in its containers. That shows that an idle
     /// engine runs if the agent cannot see its PID file.
     pub(crate) async fn follow<'a>(&self, serves_dns: &(dyn Fn() -> BoxFuture<'a, bool> + Sync)) {
-        let (reader, mut requests) = (Reader::default(), FuturesUnordered::new());
+        let (reader, mut requests) = (Reader::new(self.trust), FuturesUnordered::new());
         let mut events: Option<Events> = None;
         loop {
             let due = {

@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod cloned;
 pub(crate) mod connection_slots;
 pub(crate) mod errors;
+pub(crate) mod image_trust;
 pub mod journal;
 pub(crate) mod locks;
 pub mod panics;

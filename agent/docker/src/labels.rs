@@ -93,6 +93,7 @@ impl Labels {
     pub fn decide(&mut self, node: &mut Node, engine: &Snapshot, now: Instant) -> Steps {
         let mut containers = engine.containers.labelled();
         let mut subjects = network_labels(&containers);
+        subjects.extend(containers.iter().filter_map(image_labels));
         subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
         self.reader.read(node, containers, now);
         self.record_refusals(node, now);
@@ -236,6 +237,17 @@ fn one_off((container, _): reader::Inspected) -> Subject {
     // Each run has a new container name, which would cause a new event.
     let name = format!("a one-off container of {name}");
     Subject { noun: "container", name, network: None, labels, problems }
+}
+
+/// Reports the `weft.*` labels that a container has from its image.
+fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
+    let labels = Some(container.image_labels.clone()).filter(|labels| !labels.is_empty())?;
+    let error = ControlError::invalid("the image has the same label, or cannot be read").with_hint(
+        "set the label on the container and not in its image, or set `trust_image_labels = true`",
+    );
+    let problems = labels.keys().map(|key| Problem::of_error(key, Cause::Syntax, error.clone()));
+    let (name, problems) = (container.name.clone(), problems.collect());
+    Some(Subject { noun: "container", name, network: None, labels, problems })
 }
 
 /// Reports the `weft.*` labels of the containers' networks.

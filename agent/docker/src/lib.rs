@@ -8,6 +8,7 @@
 
 pub mod coordinator;
 pub mod engine;
+pub mod identity;
 pub mod labels;
 pub mod names;
 pub mod orphans;

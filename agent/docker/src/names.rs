@@ -4,8 +4,10 @@ use std::cell::LazyCell;
 
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, task_names};
+use weft_node::policies::EngineLabels;
 
 use crate::engine::Containers;
+use crate::identity::labels_of;
 
 /// An endpoint's new identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,10 +17,10 @@ pub struct Rename {
     /// The DNS names, with the service's aliases if the container is a task.
     pub names: Vec<String>,
     /// The container's labels.
-    pub labels: Vec<(String, String)>,
+    pub labels: EngineLabels,
 }
 
-/// Lists the endpoints whose container is new or has other names than in `earlier`.
+/// Lists the endpoints whose container is new or has other names or labels than in `earlier`.
 ///
 /// Apply them before DNS gets the new containers, so that policies know a container before its
 /// first query is answered.
@@ -26,6 +28,7 @@ pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Ve
     let records = LazyCell::new(|| swarm_services::all(node));
     let mut all = Vec::new();
     for (container, old) in containers.changed_since(earlier) {
+        let old = old.filter(|old| old.image == container.image);
         for place in &container.places {
             let mut known = old.iter().flat_map(|old| &old.places);
             let is_known = known.any(|it| it.endpoint == place.endpoint && it.names == place.names);
@@ -37,8 +40,8 @@ pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Ve
                 Some(_) => task_names(&records, &place.service_id, endpoint, place.names.clone()),
                 None => place.names.clone(),
             };
-            let (endpoint, labels) = (place.endpoint.clone(), container.labels.clone());
-            all.push(Rename { endpoint, names, labels });
+            let labels = labels_of((node, &records), endpoint.network, container, place);
+            all.push(Rename { endpoint: place.endpoint.clone(), names, labels });
         }
     }
     all

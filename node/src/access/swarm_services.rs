@@ -13,7 +13,7 @@ use weft_api::NetworkId;
 use weft_collections::{SharedSort, SortedMap};
 use weft_names::{TASKS, service_of_task};
 use weft_networkdb::FactError;
-use weft_policy::Binding;
+use weft_policy::{Binding, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{read, records, write};
@@ -43,6 +43,8 @@ pub struct SwarmService {
     pub replicas: u64,
     /// The `weft.*` keys of `deploy.labels`.
     pub labels: BTreeMap<String, String>,
+    /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0.
+    pub label_digests: Option<Labels>,
     /// The ports in the routing mesh.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mesh_ports: Vec<Binding>,

@@ -15,6 +15,19 @@ use crate::endpoints::Endpoint;
 const LABEL_OPTION: &str = "weft.label.";
 /// The endpoint option that stores the digests of the labels that a container engine reported.
 const ENGINE_LABELS: &str = "weft.endpoint.label_digests";
+/// The endpoint option that stores the digests of a task's `deploy.labels`.
+const SERVICE_LABELS: &str = "weft.endpoint.service_label_digests";
+
+/// The labels of an engine's container.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EngineLabels {
+    /// `None` if the container has too many labels.
+    pub container: Option<Labels>,
+    /// The labels of a task's service. `None` keeps the last ones, because a task outlives the
+    /// record of its removed service.
+    pub service: Option<Labels>,
+}
 
 fn option_labels(endpoint: &Endpoint) -> impl Iterator<Item = (&str, &str)> {
     let options = endpoint.options.iter();
@@ -23,23 +36,35 @@ fn option_labels(endpoint: &Endpoint) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns `None` while an engine has not reported the container, or if it has too many labels.
 pub(crate) fn labels_of(endpoint: &Endpoint) -> Option<Labels> {
-    match endpoint.engine {
-        Some(_) => endpoint.options.get(ENGINE_LABELS)?.parse().ok(),
-        None => Labels::of(option_labels(endpoint)),
+    if endpoint.engine.is_none() {
+        return Labels::of(option_labels(endpoint));
+    }
+    let own: Labels = endpoint.options.get(ENGINE_LABELS)?.parse().ok()?;
+    match endpoint.options.get(SERVICE_LABELS) {
+        Some(service) => own.completed(&service.parse().ok()?),
+        None => Some(own),
     }
 }
 
 impl Node {
     /// Sets the labels that an engine reported for an endpoint's container. They are stored and
-    /// published with the container's names, so rename the endpoint next.
+    /// published with the container's names, so rename the endpoint next if this returns true.
     #[doc(hidden)]
-    pub fn set_labels(&mut self, id: EndpointId, labels: &[(String, String)]) {
-        let Some(life) = self.endpoints.life_mut(id) else { return };
-        let reported = labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let digests = Labels::of(reported.chain(option_labels(&life.endpoint)));
-        let options = &mut life.endpoint.options;
+    pub fn set_labels(&mut self, id: EndpointId, labels: EngineLabels) -> bool {
+        let Some(endpoint) = self.endpoints.life(id).map(|it| &it.endpoint) else { return false };
+        let given = Labels::of(option_labels(endpoint));
+        let own = labels.container.zip(given).and_then(|(own, given)| own.with(&given));
+        let mut options = endpoint.options.clone();
         options.remove(ENGINE_LABELS);
-        options.extend(digests.map(|all| (ENGINE_LABELS.to_owned(), all.to_string())));
+        for (key, digests) in [(ENGINE_LABELS, own), (SERVICE_LABELS, labels.service)] {
+            options.extend(digests.map(|all| (key.to_owned(), all.to_string())));
+        }
+        // Mutable access counts as a change of the node, which would start another round.
+        let is_changed = options != endpoint.options;
+        if is_changed && let Some(life) = self.endpoints.life_mut(id) {
+            life.endpoint.options = options;
+        }
+        is_changed
     }
 
     /// Records that this host cannot enforce policies, so that its peers distrust its containers.

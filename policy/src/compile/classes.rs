@@ -15,6 +15,7 @@ use crate::topology::{Identity, Match, Party, Zone};
 #[derive(Default)]
 struct Index<'a> {
     numbers: SortedMap<&'a Selector, usize>,
+    selectors: Vec<&'a Selector>,
     by_label: SortedMap<u64, Vec<usize>>,
     /// The prefix lengths of the CIDRs.
     lengths: SortedSet<u8>,
@@ -26,6 +27,7 @@ impl<'a> Index<'a> {
         let all: SortedSet<_> = policies.iter().flat_map(|policy| policy.selectors()).collect();
         for (number, selector) in all.into_iter().enumerate() {
             index.numbers.insert(selector, number);
+            index.selectors.push(selector);
             if let Selector::Cidr(range) = selector {
                 index.lengths.insert(range.prefix());
             } else if let Selector::Label { key, values } = selector {
@@ -38,8 +40,8 @@ impl<'a> Index<'a> {
         index
     }
 
-    /// Returns the numbers of the selectors that certainly match a party.
-    fn certain(&self, party: &Party) -> SortedSet<usize> {
+    /// Returns the numbers of the selectors that match what is known about a party.
+    fn known(&self, party: &Party) -> SortedSet<usize> {
         let zone = match party.zone {
             Zone::Container => Selector::Containers,
             Zone::Host => Selector::Host,
@@ -69,8 +71,8 @@ pub(super) struct Classes<'a> {
     ids: Vec<u64>,
     /// By selector number, the classes that the selector certainly matches.
     certain: Vec<Vec<u64>>,
-    /// The classes of unidentified containers, each with one of its parties.
-    unidentified: Vec<(u64, &'a Party)>,
+    /// The classes that some selectors match with `Maybe`, each with one of its parties.
+    uncertain: Vec<(u64, &'a Party)>,
     /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
     secondary: Vec<(u64, &'a Party, Party)>,
 }
@@ -83,31 +85,42 @@ impl<'a> Classes<'a> {
     ) -> Self {
         let index = Index::new(policies);
         let certain = vec![Vec::new(); index.numbers.len()];
-        let (classes, ids, unidentified, secondary) = Default::default();
-        let mut all = Self { index, classes, ids, certain, unidentified, secondary };
+        let (classes, ids, uncertain, secondary) = Default::default();
+        let mut all = Self { index, classes, ids, certain, uncertain, secondary };
         parties.iter().for_each(|party| all.add(party, perimeter));
         all
     }
 
     fn add(&mut self, party: &'a Party, perimeter: &Perimeter) {
-        let numbers = self.index.certain(party);
+        let (untrusted, numbers): (Vec<_>, Vec<_>) =
+            self.index.known(party).into_iter().partition(|number| {
+                let selector = self.index.selectors[*number];
+                party.identity.as_ref().is_some_and(|it| it.matches(selector) == Match::Maybe)
+            });
+        let has_unknown_labels = party.has_unknown_labels();
         let mut hash = Xxh3::new();
         hash.update(&[party.zone as u8, party.is_unidentified().into(), party.is_exact.into()]);
         numbers.iter().for_each(|number| hash.update(&(*number as u64).to_le_bytes()));
+        untrusted.iter().for_each(|number| hash.update(&(!*number as u64).to_le_bytes()));
+        if has_unknown_labels {
+            hash.update(b"unknown labels");
+        }
         hash.update(&perimeter.distinction(party));
         let id = hash.digest() | 1 << 63;
         self.ids.push(id);
         if self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 }).is_none() {
             numbers.iter().for_each(|number| self.certain[*number].push(id));
-            self.unidentified.extend(party.is_unidentified().then_some((id, party)));
+            let is_uncertain =
+                party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
+            self.uncertain.extend(is_uncertain.then_some((id, party)));
             self.secondary.extend(perimeter.former(party).map(|former| (id, party, former)));
         }
     }
 
     /// Returns the classes whose match with a selector is at least `needed`.
     fn matching(&self, selector: &Selector, needed: Match) -> impl Iterator<Item = u64> {
-        let unidentified = if needed == Match::Maybe { &self.unidentified[..] } else { &[] };
-        let possible = unidentified.iter().filter(|(_, it)| it.matches(selector) == Match::Maybe);
+        let uncertain = if needed == Match::Maybe { &self.uncertain[..] } else { &[] };
+        let possible = uncertain.iter().filter(|(_, it)| it.matches(selector) == Match::Maybe);
         let certain = self.certain[self.index.numbers[selector]].iter().copied();
         certain.chain(possible.map(|(id, _)| *id))
     }

@@ -12,11 +12,14 @@ use super::model::{Isolation, Mode, Policy, Rule};
 use super::scene::{Party, Path, Scene};
 
 /// The selectors that can match several containers.
-pub(super) const GROUPS: [&str; 7] = [
+pub(super) const GROUPS: [&str; 10] = [
     "all",
     "containers",
     "service:web",
     "service:db",
+    "service:api",
+    "label:com.docker.compose.project=blog",
+    "label:com.docker.swarm.service.name=api",
     "label:env",
     "label:env=prod",
     "label:env in (test,dev)",

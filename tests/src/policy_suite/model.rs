@@ -113,15 +113,30 @@ impl Scene {
             | (("outside", _), End::Outside(_)) => true,
             (("name", name), End::Container(it)) => self.parties[it].name == name,
             (("service", name), End::Container(it)) => {
-                self.parties[it].name == name || self.parties[it].service == Some(name)
+                let party = &self.parties[it];
+                party.name == name
+                    || [party.service, party.identity.swarm_service].contains(&Some(name))
             }
-            (("label", test), End::Container(it)) => self.parties[it].env.is_some_and(|value| {
-                test == "env" || test.split(['=', '(', ',', ')']).any(|word| word == value)
-            }),
+            (("label", test), End::Container(it)) => {
+                let env = self.parties[it].env.map(|value| format!("env={value}"));
+                env.iter().chain(&self.parties[it].identity.labels).any(|it| has_label(test, it))
+            }
             (("containers" | "host" | "outside" | "name" | "service" | "label", _), _) => false,
             (_, End::Container(it)) => self.parties[it].global_addresses().any(contains),
             (_, End::Host(ip) | End::Outside(ip)) => contains(ip),
         }
+    }
+
+    /// The section "Image labels and host names": whether a selector matches where that restricts.
+    fn may_match(&self, selector: &str, end: End) -> bool {
+        let End::Container(it) = end else { return self.matches(selector, end) };
+        let identity = &self.parties[it].identity;
+        self.matches(selector, end)
+            || match selector.split_once(':') {
+                Some(("service", name)) => identity.host_name == Some(name),
+                Some(("label", test)) => identity.image_labels.iter().any(|it| has_label(test, it)),
+                _ => false,
+            }
     }
 
     /// Returns what release 0.3.0 took this end for. Hosts advertise their first address.
@@ -165,10 +180,12 @@ impl Scene {
 
     pub(super) fn flow_key(&self, path: &Path, leg: Leg) -> FlowKey {
         let name = |end| match end {
-            End::Container(it) => match self.parties[it].service {
-                Some(service) => format!("service:{service}"),
-                None => format!("name:{}", self.parties[it].name),
-            },
+            End::Container(it) => {
+                match self.parties[it].service.or(self.parties[it].identity.swarm_service) {
+                    Some(service) => format!("service:{service}"),
+                    None => format!("name:{}", self.parties[it].name),
+                }
+            }
             End::Host(_) => "host".to_owned(),
             End::Outside(ip) => ip.to_string(),
         };
@@ -180,6 +197,13 @@ impl Scene {
         let legs = path.servers.iter().flat_map(|server| self.legs(path, *server));
         legs.map(|leg| self.flow_key(path, leg)).collect()
     }
+}
+
+/// Whether the text after `label:` matches a label of the form `KEY=VALUE`.
+fn has_label(test: &str, label: &str) -> bool {
+    let (key, value) = label.split_once('=').expect("a label");
+    let mut words = test.split(['=', ' ', '(', ',', ')']);
+    test == key || (words.next() == Some(key) && words.any(|word| word == value))
 }
 
 /// The section "Ports".
@@ -217,23 +241,31 @@ impl<'a> Model<'a> {
 
     /// The sections "Verdicts" and "Interfaces".
     fn denies(&self, policies: &[&Policy], leg: Leg) -> bool {
-        let any = |list: &[String], end| list.iter().any(|it| self.scene.matches(it, end));
-        let matches = |rules: &[Rule], [from, to]: [End; 2]| {
+        let sure = |list: &[String], end| list.iter().any(|it| self.scene.matches(it, end));
+        let any = |list: &[String], end| list.iter().any(|it| self.scene.may_match(it, end));
+        let matches = |rules: &[Rule], [from, to]: [End; 2], is_allow: bool| {
+            let selects = |selected: &[String], excepted: &[String], end| {
+                if is_allow {
+                    sure(selected, end) && !any(excepted, end)
+                } else {
+                    any(selected, end) && !sure(excepted, end)
+                }
+            };
             rules.iter().any(|rule| {
-                (any(&rule.from, from) && !any(&rule.except_from, from))
-                    && (any(&rule.to, to) && !any(&rule.except_to, to))
+                selects(&rule.from, &rule.except_from, from)
+                    && selects(&rule.to, &rule.except_to, to)
                     && (rule.ports.is_empty() || rule.ports.iter().any(|it| has_port(it, leg)))
             })
         };
         let is_container = |end| matches!(end, End::Container(_));
         let ends = [leg.from, leg.to];
-        let is_allowed = || policies.iter().any(|policy| matches(&policy.allow, ends));
+        let is_allowed = || policies.iter().any(|policy| matches(&policy.allow, ends, true));
         policies.iter().filter(|policy| policy.covers_all() || !leg.is_on_gwbridge).any(|policy| {
             let is_isolated = (is_container(leg.from) && any(&policy.isolate.egress, leg.from))
                 || (is_container(leg.to) && any(&policy.isolate.ingress, leg.to));
             let released = || ends.map(|end| self.scene.released_end(end));
-            matches(&policy.deny, ends)
-                || (!policy.covers_all() && matches(&policy.deny, released()))
+            matches(&policy.deny, ends, false)
+                || (!policy.covers_all() && matches(&policy.deny, released(), false))
                 || (leg.is_on_gwbridge && !leg.is_detour && ends.into_iter().all(is_container))
                 || (is_isolated && (policy.covers_all() || !leg.is_detour) && !is_allowed())
         })

@@ -61,6 +61,19 @@ pub enum Via {
     PublishedPort(Role),
 }
 
+/// What selectors know about a Docker container, besides its name, `service` and `env`.
+#[derive(Debug, Clone, Default)]
+pub struct Identity {
+    /// The Swarm service, if the container is a task.
+    pub swarm_service: Option<&'static str>,
+    /// The value of `--hostname`.
+    pub host_name: Option<&'static str>,
+    /// The labels that the operator, Compose or the Swarm has set, each as `KEY=VALUE`.
+    pub labels: Vec<String>,
+    /// The labels that count as the image's.
+    pub image_labels: Vec<String>,
+}
+
 /// A client and server.
 #[derive(Debug)]
 pub struct Party {
@@ -78,6 +91,8 @@ pub struct Party {
     pub env: Option<&'static str>,
     /// The port of its host that is mapped to the first of [`PORTS`].
     pub mapped_port: Option<u16>,
+    /// Its further names and labels.
+    pub identity: Identity,
     pub(super) namespace: Namespace,
 }
 
@@ -114,7 +129,8 @@ impl Party {
         addresses.sort_by_key(|&(address, role)| (role, address));
         addresses.dedup();
         let (name, namespace) = (name.to_owned(), namespace.try_clone().expect("a descriptor"));
-        Self { name, kind, host, addresses, service: None, env: None, mapped_port: None, namespace }
+        let (service, env, mapped_port, identity) = Default::default();
+        Self { name, kind, host, addresses, service, env, mapped_port, identity, namespace }
     }
 
     /// Whether the party is a container of the network.

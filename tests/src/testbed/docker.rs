@@ -99,11 +99,23 @@ impl Docker {
         }
         let layer = self.testbed.path("image.tar");
         make_layer(&self.testbed.path("image"), &layer);
-        for engine in &mut self.engines {
-            engine.answers().await;
-            let layer = layer.to_str().expect("a path of ours");
-            engine.docker(&["import", "--change", r#"CMD ["sleep", "inf"]"#, layer, IMAGE]).line();
+        for engine in 0..self.engines.len() {
+            self.engines[engine].answers().await;
+            self.import(engine, IMAGE, &[]);
         }
+    }
+
+    /// Imports the test image under a name, with labels of the form `KEY=VALUE`.
+    ///
+    /// # Panics
+    /// The engine returns an error.
+    pub fn import(&self, engine: usize, name: &str, labels: &[&str]) {
+        let labels = Vec::from_iter(labels.iter().map(|label| format!("--change=LABEL {label}")));
+        let layer = self.testbed.path("image.tar");
+        let mut command = vec!["import", "--change", r#"CMD ["sleep", "inf"]"#];
+        command.extend(labels.iter().map(String::as_str));
+        command.extend([layer.to_str().expect("a path of ours"), name]);
+        self.engines[engine].docker(&command).line();
     }
 
     /// Starts one agent, as [`Docker::cluster`] does, and waits for it.

@@ -18,6 +18,8 @@ pub enum Release {
     V0_2_0,
     /// For tests of what only this version lacks or does.
     V0_3_0,
+    /// For tests of what only this version lacks or does.
+    V0_4_0,
 }
 
 impl Release {
@@ -51,6 +53,7 @@ impl Release {
             Self::V0_1_0 => "0.1.0".to_owned(),
             Self::V0_2_0 => "0.2.0".to_owned(),
             Self::V0_3_0 => "0.3.0".to_owned(),
+            Self::V0_4_0 => "0.4.0".to_owned(),
         };
         let mut script =
             Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released"));

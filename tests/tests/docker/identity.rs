@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use weft_tests::testbed::caller::{Caller, SERVER};
+use weft_tests::testbed::policy::Sink;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{
     Container, Docker, Engine, IMAGE, PATIENCE, Role, eventually, eventually_within,
@@ -70,8 +71,18 @@ pub(super) async fn swarm() -> (Docker, IpAddr) {
 
 /// Creates a service with one task on the worker.
 async fn start_task(engines: &[Engine], name: &str, alias: &str, script: &str) -> Container {
+    start_labelled_task(engines, (name, alias), "tier=none", script).await
+}
+
+/// Like [`start_task`], with an entry in `deploy.labels`.
+async fn start_labelled_task(
+    engines: &[Engine],
+    (name, alias): (&str, &str),
+    label: &str,
+    script: &str,
+) -> Container {
     let command = format!(
-        "service create --detach --no-resolve-image --constraint=node.role==worker \
+        "service create --detach --no-resolve-image --constraint=node.role==worker --label={label} \
          --endpoint-mode=dnsrr --name={name} --network=name=blue,alias={alias} {IMAGE} sh -c"
     );
     engines[0].docker(&command.split(' ').chain([script]).collect::<Vec<_>>()).done();
@@ -93,6 +104,38 @@ mod tier_long {
                 .await
         })
         .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn deploy_labels_match_from_a_tasks_first_packet_on_a_worker() {
+        let (mut docker, db) = swarm().await;
+        let mut sink = Sink::on(docker.engines[1].tasks("db")[0].sandbox().namespace(), 53);
+        docker.testbed.hosts[0].enforce(
+            "network: blue\nisolate: {ingress: label:tier=data, egress: label:tier=data}\n\
+             allow: [{from: label:tier=front, to: label:tier=data}]",
+        );
+        let send = format!("while true; do timeout 1 nslookup name {db}; done");
+        let data = start_labelled_task(&docker.engines, ("data", "a"), "tier=data", &send).await;
+        let front = start_labelled_task(&docker.engines, ("front", "b"), "tier=front", "sleep inf");
+        let (front, address) = (front.await.sandbox(), data.addresses("blue"));
+        front.reaches(&address).await;
+        assert_eq!(sink.count(""), 0, "an isolated task has sent a datagram");
+        let other = docker.engines[1].tasks("db")[0].sandbox();
+        other.reaches_none_of(&address).await;
+
+        let update = ["service", "update", "--detach", "--label-add=tier=none", "data"];
+        docker.engines[0].docker(&update).done();
+        sink.receives("", 1).await;
+        other.reaches(&address).await;
+        assert!(!format!("{:?}", docker.testbed.hosts[1].doctor()).contains("deploy.labels"));
+
+        // Without a manager's agent, a new service may have any label.
+        docker.testbed.hosts[0].stop();
+        let late = start_task(&docker.engines, "late", "c", "sleep inf").await.addresses("blue");
+        docker.testbed.hosts[1].finds("policy", "the `deploy.labels` of these tasks").await;
+        other.reaches_none_of(&late).await;
+        docker.start_packaged_agent(0).await;
+        other.reaches(&late).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

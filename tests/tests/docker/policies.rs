@@ -13,8 +13,11 @@ const SEEDS_PER_TOPOLOGY: u64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn clients_answers_and_the_model_agree_on_every_path() {
+    let start = std::time::Instant::now();
     let (docker, report) = (topology::cluster().await, Report::default());
-    let seeds: Vec<u64> = crate::seeds::selected(5..6).collect();
+    let mut seeds: Vec<u64> = crate::seeds::selected(5..6).collect();
+    // The engines form a Swarm once, after the topologies that need none.
+    seeds.sort_by_key(|seed| topology::has_swarm(seed / SEEDS_PER_TOPOLOGY));
     let mut previous: Option<Topology<'_>> = None;
     for seeds in seeds.chunk_by(|a, b| a / SEEDS_PER_TOPOLOGY == b / SEEDS_PER_TOPOLOGY) {
         if let Some(topology) = previous.take() {
@@ -24,7 +27,7 @@ async fn clients_answers_and_the_model_agree_on_every_path() {
         let (nodes, scene) = (&docker.testbed.hosts[..NODES], topology.create().await);
         let suite = Suite::start(nodes, scene, coverage::must_work).await;
         for &seed in seeds {
-            eprintln!("seed {seed}");
+            eprintln!("seed {seed} starts after {:.0?}", start.elapsed());
             suite.run(seed, &report).await;
         }
         coverage::check(&suite.kinds(), &topology.kinds());

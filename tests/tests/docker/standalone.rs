@@ -5,6 +5,7 @@ mod another_ipam;
 mod compose;
 mod connections;
 mod gateway_bridge;
+mod image_labels;
 mod label_ports;
 mod names;
 mod networks;

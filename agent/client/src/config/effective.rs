@@ -37,6 +37,7 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
             meaning,
         })
         .chain(limit_settings(sources))
+        .chain([image_setting(sources)])
         .chain([removal_setting(sources), vxlan_filter_setting(sources)])
         .collect();
     Ok((config, settings))
@@ -56,6 +57,16 @@ fn vxlan_filter_setting(sources: &Sources) -> Setting {
     let senders = if value { "only from members" } else { "from all but removed hosts" };
     let meaning = format!("VXLAN packets are accepted {senders}");
     Setting { key, value: value.into(), source: sources.of(key), meaning }
+}
+
+fn image_setting(sources: &Sources) -> Setting {
+    let (key, value) = ("trust_image_labels", sources.limits().trust_image_labels);
+    let meaning = match value {
+        Some(true) => "an image's labels can open ports and match allow rules",
+        Some(false) => "image labels and host names grant nothing",
+        None => "false, unless this host was upgraded from release 0.4.0 or earlier",
+    };
+    Setting { key, value: value.into(), source: sources.of(key), meaning: meaning.to_owned() }
 }
 
 fn limit_settings(sources: &Sources) -> [Setting; 3] {

@@ -80,6 +80,8 @@ layer! {
     max_flows: u32 = between::<2048, 524_288>, "a number from 2048 to 524288";
     /// Backends of all services.
     max_backends: u32 = between::<4096, 1_048_576>, "a number from 4096 to 1048576";
+    /// Whether image labels and host names count like the operator's labels and names.
+    trust_image_labels: bool = switch, "true or false";
     /// How long this node may be unreachable before the cluster removes it, in seconds.
     forget_after_seconds: u32 = between::<10, { u32::MAX }>,
         "a number of seconds from 10 to 4294967295";

@@ -9,6 +9,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use tokio::sync::watch;
 use weft_agent_client::config;
 use weft_agent_diagnostics::tunnels::Tunnels;
+use weft_agent_docker::engine::ImageTrust;
 
 use crate::app::api::Handlers;
 use crate::app::dispatch::EventRouter;
@@ -201,13 +202,13 @@ impl Controller {
         self.overlay.set_restored().await;
     }
 
-    pub(crate) fn new_plugin(&self, config: &config::Docker) -> Arc<Plugin> {
+    pub(crate) fn new_plugin(&self, config: &config::Docker, trust: ImageTrust) -> Arc<Plugin> {
         let handles = cloned!(self => Handles {
             core, journal, tasks, calls, access_changes, dns, definitions, addresses, routing,
             networks, engine_endpoints, holds;
             engine_state: self.engine.clone()
         });
-        Plugin::with_handles(handles, config)
+        Plugin::with_handles(handles, config, trust)
     }
 
     /// Creates the components that serve the control API and the requests of peers.

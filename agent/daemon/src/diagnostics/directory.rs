@@ -280,5 +280,5 @@ fn compose_projects<'a>(network: &'a str, topology: &'a Topology) -> SortedSet<&
 }
 
 fn is_in(member: &Member, project: &str) -> bool {
-    member.identity.as_ref().is_some_and(|it| it.labels.has(COMPOSE_PROJECT, project))
+    member.identity.as_ref().is_some_and(|it| it.labels.has_trusted(COMPOSE_PROJECT, project))
 }

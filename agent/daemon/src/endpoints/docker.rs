@@ -208,7 +208,7 @@ impl EngineEndpoints {
         &self,
         engine_endpoint: &str,
         names: Vec<String>,
-        labels: Vec<(String, String)>,
+        labels: weft_node::policies::EngineLabels,
     ) -> Answer<()> {
         match self.find(engine_endpoint).await? {
             Some(endpoint) => {
@@ -216,7 +216,7 @@ impl EngineEndpoints {
                     awaits_name(&self.engine, &endpoint) && endpoint.sandbox.is_some();
                 let (id, rename) = (endpoint.id, EndpointCommand::Rename(names.clone()));
                 requests::submit(&self.core, move |node, call, now| {
-                    node.set_labels(id, &labels);
+                    node.set_labels(id, labels);
                     node.order(id, rename, Some(call), now);
                 })
                 .await?;

@@ -5,13 +5,14 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_docker::engine::SwarmListing;
 use weft_agent_docker::engine::{
-    Container, EVENT_FILTER, Event, Failure, FailureKind, Inspection, Network, Part, Request,
-    Response,
+    Container, EVENT_FILTER, Event, Failure, FailureKind, Image, ImageTrust, Inspection, Network,
+    Part, Request, Response,
 };
 use weft_collections::SortedMap;
 
@@ -22,7 +23,8 @@ use crate::runtime::locks::locked;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The age of the oldest event that a new stream replays. Signals appear in no other response.
 const REPLAY_PERIOD: Duration = Duration::from_secs(60);
-const CACHED_NETWORKS_MAX: usize = 1024;
+/// The number of networks, and of images, that are cached.
+const CACHED_MAX: usize = 1024;
 
 /// The engine's event stream.
 pub(super) struct Events {
@@ -57,13 +59,19 @@ impl Events {
 }
 
 /// Sends the follower's requests.
-#[derive(Default)]
 pub(super) struct Reader {
-    /// The networks of inspected containers, by id. Their settings never change.
+    trust: ImageTrust,
+    /// The images of inspected containers, by path. An id is a hash of the configuration.
+    images: Mutex<SortedMap<String, Image>>,
+    /// The networks of inspected containers, by path. Their settings never change.
     networks: Mutex<SortedMap<String, Network>>,
 }
 
 impl Reader {
+    pub(super) fn new(trust: ImageTrust) -> Self {
+        Self { trust, images: Mutex::default(), networks: Mutex::default() }
+    }
+
     pub(super) async fn send(
         &self,
         api: &EngineApi,
@@ -109,23 +117,23 @@ impl Reader {
         id: &str,
     ) -> Result<Option<Box<Container>>, EngineError> {
         let path = format!("/containers/{}/json", segment(id));
-        let Some(container) = engine.find::<Inspection>(&path).await? else { return Ok(None) };
+        let Some(mut container) = engine.find::<Inspection>(&path).await? else { return Ok(None) };
+        if self.trust != ImageTrust::Trusted {
+            let image = match container.labelled_image() {
+                Some(id) => {
+                    cached(engine, &self.images, format!("/images/{}/json", segment(id))).await
+                }
+                None => Ok(Image::default()),
+            };
+            if let Err(error @ EngineError::Socket { .. }) = image {
+                return Err(error);
+            }
+            container.apply_trust(image.map_err(|error| describe(error).reason), self.trust);
+        }
         let mut networks = Vec::new();
         for id in container.network_ids() {
-            let cached = locked(&self.networks).get(&id).cloned();
-            if let Some(network) = cached {
-                networks.push(network);
-                continue;
-            }
-            match engine.read::<Network>(&format!("/networks/{}", segment(&id))).await {
-                Ok(network) => {
-                    let mut cache = locked(&self.networks);
-                    if cache.len() >= CACHED_NETWORKS_MAX {
-                        cache.clear();
-                    }
-                    cache.insert(id, network.clone());
-                    networks.push(network);
-                }
+            match cached(engine, &self.networks, format!("/networks/{}", segment(&id))).await {
+                Ok(network) => networks.push(network),
                 Err(error @ EngineError::Socket { .. }) => return Err(error),
                 // A socket proxy may allow only containers and events, and DNS must still work.
                 Err(error) => tracing::debug!(network = id, %error, "cannot inspect the network"),
@@ -133,6 +141,25 @@ impl Reader {
         }
         Ok(Some(Box::new(container.into_container(&networks))))
     }
+}
+
+/// Reads an object that never changes.
+async fn cached<T: Clone + DeserializeOwned>(
+    engine: &Engine,
+    cache: &Mutex<SortedMap<String, T>>,
+    path: String,
+) -> Result<T, EngineError> {
+    let known = locked(cache).get(&path).cloned();
+    if let Some(object) = known {
+        return Ok(object);
+    }
+    let object: T = engine.read(&path).await?;
+    let mut cache = locked(cache);
+    if cache.len() >= CACHED_MAX {
+        cache.clear();
+    }
+    cache.insert(path, object.clone());
+    Ok(object)
 }
 
 /// Reads the id of a manager's Swarm.

@@ -394,6 +394,12 @@ impl Surveys {
             });
             let (gaps, unmatched) = examined.await?;
             let members = network.topology.members.clone();
+            let mut selectors = network.scoped().flat_map(|it| it.selectors());
+            let uses_labels = selectors.any(|it| matches!(it, weft_policy::Selector::Label { .. }));
+            let unlabelled = members.iter().filter(|member| {
+                uses_labels && member.identity.iter().any(|it| it.labels.is_incomplete())
+            });
+            let unlabelled = unlabelled.map(|member| member.name.clone()).collect();
             let named = self.core.with_node(move |node, _| {
                 let own =
                     members.iter().filter(|it| it.node == node.id()).map(|it| it.name.clone());
@@ -409,6 +415,7 @@ impl Surveys {
                 error: network.error.clone(),
                 containers,
                 unidentified,
+                unlabelled,
                 gaps,
                 unmatched,
             });

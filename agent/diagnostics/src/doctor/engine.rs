@@ -84,6 +84,37 @@ pub fn names(engine: &Path, result: Result<(), String>) -> Check {
     }
 }
 
+/// Reports the containers whose images cannot be read, and those that rely on an upgraded host's
+/// trust in images. Each item is a container's name, and the error or the label.
+pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)]) -> Vec<Check> {
+    let name = "image labels";
+    let unreadable = unreadable.first().map(|(_, error)| {
+        let listed = super::policy::short_list(unreadable.iter().map(|it| format!("`{}`", it.0)));
+        Check::warn(
+            name,
+            format!(
+                "the labels of {listed} grant nothing, because the image cannot be read: {error}"
+            ),
+            "allow `GET /images` in a socket proxy, create the container again if its image was \
+             removed, or set `trust_image_labels = true`",
+        )
+    });
+    let listed =
+        Vec::from_iter(relying.iter().map(|(name, cause)| format!("`{name}` (`{cause}`)")));
+    let relying = (!listed.is_empty()).then(|| {
+        Check::warn(
+            name,
+            format!(
+                "these containers rely on an image's label or a host name: {}",
+                listed.join(", ")
+            ),
+            "move the labels from the images to the containers, replace host names with aliases, \
+             and set `trust_image_labels = false`; if you trust every image, set it to `true`",
+        )
+    });
+    unreadable.into_iter().chain(relying).collect()
+}
+
 /// Returns the warning that replaces the [`names`] check while Docker Engine is stopped.
 pub fn stopped() -> Check {
     Check::warn("docker names", "the engine is stopped", "run `systemctl start docker`")

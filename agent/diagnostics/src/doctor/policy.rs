@@ -35,6 +35,8 @@ pub struct NetworkObservation {
     pub containers: Vec<String>,
     /// The node and name of each container whose names and labels are unknown or untrusted.
     pub unidentified: Vec<(String, String)>,
+    /// The tasks whose `deploy.labels` are unknown, if a policy selects by label.
+    pub unlabelled: Vec<String>,
     /// The traffic of this node's containers that evades the policies.
     pub gaps: Gaps,
     /// The selectors that match no running container.
@@ -60,6 +62,13 @@ impl Unmatched {
         let names = identities.flat_map(|it| &it.names).map(String::as_str);
         let names: SortedSet<_> = names.filter(|name| !name.starts_with('.')).collect();
         let describe = |selector: &Selector| {
+            if topology.has_untrusted_match(selector) {
+                let text = format!(
+                    "`{selector}` matches only image labels or host names, which count in deny \
+                     rules and `isolate`, but not in allow rules"
+                );
+                return Self { text, is_typo: false };
+            }
             let mut text = format!("`{selector}` matches no running container");
             let (Selector::Name(name) | Selector::Service(name)) = selector else {
                 return Self { text, is_typo: false };
@@ -111,7 +120,7 @@ pub fn lost(network: &str, name: &str, cause: Loss) -> Check {
     )
 }
 
-fn short_list(items: impl ExactSizeIterator<Item = String>) -> String {
+pub(super) fn short_list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let rest = (more > 0).then(|| format!("and {more} more"));
     items.take(LISTED_MAX).chain(rest).collect::<Vec<_>>().join(", ")
@@ -198,6 +207,15 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
             ),
             "their node needs Weft 0.3.0 or later, eBPF, and access to the container engine's API; \
              until then, no allow rule matches them by name or label",
+        ));
+    }
+    if !network.unlabelled.is_empty() {
+        let listed = short_list(network.unlabelled.iter().map(|name| format!("`{name}`")));
+        checks.push(Check::warn(
+            "policy",
+            format!("the `deploy.labels` of these tasks of `{name}` are unknown: {listed}"),
+            "start the agent on a Swarm manager; until then, every `label:` selector in deny rules \
+             and `isolate` matches these tasks",
         ));
     }
     let typos = network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX);

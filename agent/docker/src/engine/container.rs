@@ -9,10 +9,11 @@ use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_collections::SortedMap;
 use weft_names::TASKS;
 
-use super::{ContainerNetwork, Details, Network, weft_labels};
+use super::details::COMPOSE_SERVICE;
+use super::{ContainerNetwork, Details, Image, ImageLabels, ImageTrust, Network, weft_labels};
 
 /// The label with the service name of a Swarm task.
-pub(super) const SERVICE: &str = "com.docker.swarm.service.name";
+pub(crate) const SERVICE: &str = "com.docker.swarm.service.name";
 pub(super) const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// The label with the name of a Swarm task's stack.
 const STACK: &str = "com.docker.stack.namespace";
@@ -22,8 +23,10 @@ const STACK: &str = "com.docker.stack.namespace";
 pub struct Container {
     /// The attachments that have an endpoint.
     pub places: Vec<ContainerNetwork>,
-    /// All labels.
+    /// All labels, except those of a distrusted image.
     pub labels: Vec<(String, String)>,
+    /// The image's labels, unless the operator has chosen to trust them.
+    pub image: ImageLabels,
     /// `None` unless the container is known to be running.
     pub details: Option<Details>,
 }
@@ -34,6 +37,10 @@ pub struct Container {
 pub struct Inspection {
     pub(super) id: String,
     pub(super) name: String,
+    #[serde(default)]
+    image: String,
+    #[serde(skip)]
+    pub(super) image_labels: ImageLabels,
     #[serde(default)]
     pub(super) config: ContainerConfig,
     #[serde(default)]
@@ -66,9 +73,10 @@ struct Health {
     status: String,
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Debug, Clone, Deserialize, Default)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerConfig {
+    pub(super) hostname: Option<String>,
     #[serde(default)]
     pub(super) labels: Option<BTreeMap<String, String>>,
     pub(super) stop_signal: Option<String>,
@@ -135,6 +143,17 @@ impl Inspection {
         self.network_settings.endpoints().map(|it| it.network_id.clone()).collect()
     }
 
+    /// Returns the image's id, unless the container has no label that could come from the image.
+    pub fn labelled_image(&self) -> Option<&str> {
+        self.config.labels.as_ref().filter(|labels| !labels.is_empty()).map(|_| self.image.as_str())
+    }
+
+    /// Separates the image's labels. Without this call, all labels and the host name are trusted.
+    pub fn apply_trust(&mut self, image: Result<Image, String>, trust: ImageTrust) {
+        let labels = self.config.labels.get_or_insert_default();
+        self.image_labels = ImageLabels::split((&self.name, labels), image, trust);
+    }
+
     /// Returns the container whose network namespace this one uses, if it runs under this name.
     pub fn namespace_owner(&self, name: &str) -> Option<&str> {
         // The engine also accepts short prefixes of ids, which a name such as `db` can match.
@@ -148,6 +167,7 @@ impl Inspection {
         let labels = self.config.labels.clone().into_iter().flatten().collect();
         let is_running = self.state.running && !self.state.restarting;
         let mut details = Details::of(&self);
+        let image = self.image_labels.clone();
         let mut places = places_of(self);
         for place in &mut places {
             let Some(network) = networks.iter().find(|it| it.id == place.network) else { continue };
@@ -158,7 +178,7 @@ impl Inspection {
                 details.network_labels.insert(place.network_name.clone(), misplaced);
             }
         }
-        Container { places, labels, details: is_running.then_some(details) }
+        Container { places, labels, image, details: is_running.then_some(details) }
     }
 }
 
@@ -176,6 +196,12 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
     let of_service = service.as_deref().into_iter().chain(alias);
     let of_service: Vec<String> =
         of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
+    // Compose 1 passes the short id among the aliases, in random order.
+    let compose_service = labels.remove(COMPOSE_SERVICE);
+    let chosen = of_service.iter().chain([&name, &short]).chain(&compose_service);
+    let host_name = container.config.hostname.unwrap_or_default();
+    let is_host_name = |name: &String| name.eq_ignore_ascii_case(&host_name);
+    let is_chosen = host_name.is_empty() || chosen.into_iter().any(is_host_name);
     let State { paused, health, .. } = container.state;
     let health = health.unwrap_or_default().status;
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
@@ -183,6 +209,12 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
     let udp_ports = container.network_settings.published_udp_ports();
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
     let places = places.map(|(network_name, entry)| {
+        // Older APIs append the short id and then the host name to the operator's aliases.
+        let mut aliases = entry.aliases.as_deref().unwrap_or_default();
+        if let Some((_, earlier)) = aliases.split_last().filter(|it| it.1.contains(&short)) {
+            aliases = earlier;
+        }
+        let is_chosen = is_chosen || aliases.iter().any(is_host_name);
         let others = entry.dns_names.or(entry.aliases).unwrap_or_default();
         let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
         let links = entry.links.unwrap_or_default();
@@ -191,6 +223,7 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
             network_name,
             endpoint: entry.endpoint_id,
             names: names.chain(of_service.clone()).collect(),
+            host_name: (!is_chosen).then(|| host_name.to_ascii_lowercase()),
             links: links.iter().filter_map(|link| parse_link(link)).collect(),
             priority: entry.gw_priority,
             is_internal: false,
@@ -241,6 +274,25 @@ mod tests {
             {"blue": {"EndpointID": "e1", "Aliases": ["a"], "DNSNames": ["one", "a", "host"]}}}}"#;
         assert_eq!(places(new)[0].names, texts(&["one", "one", "a", "host", "0123456789ab"]));
         assert!(places(r#"{"Id": "0", "Name": "", "NetworkSettings": {}}"#).is_empty());
+    }
+
+    #[test]
+    fn a_host_name_is_untrusted_unless_it_is_also_a_name_or_an_alias() {
+        let host_name = |name: &str, aliases: &str| {
+            let text = format!(
+                r#"{{"Id": "0123456789abcdef", "Name": "/one", "Config": {{"Hostname": "{name}"}},
+                "NetworkSettings": {{"Networks": {{"blue":
+                {{"EndpointID": "e1", "Aliases": [{aliases}]}}}}}}}}"#
+            );
+            places(&text).remove(0).host_name
+        };
+        for aliases in ["", r#""a""#, r#""a", "0123456789ab", "API""#] {
+            assert_eq!(host_name("API", aliases).as_deref(), Some("api"));
+        }
+        for aliases in [r#""api""#, r#""api", "0123456789ab""#] {
+            assert_eq!(host_name("api", aliases), None);
+        }
+        assert_eq!(["one", "0123456789ab"].map(|name| host_name(name, "")), [None, None]);
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub struct ContainerNetwork {
     pub endpoint: String,
     /// The container's DNS names in this network.
     pub names: Vec<String>,
+    /// The host name in lower case, unless it is also the container's name or an alias.
+    pub host_name: Option<String>,
     /// The targets of `--link` by alias, both in lower case.
     pub links: BTreeMap<String, String>,
     /// `gw-priority`, from engine 28 on.
@@ -185,7 +187,12 @@ impl Containers {
         self.all.values().filter_map(|it| Some((it.details.as_ref()?, it.places.as_slice())))
     }
 
-    fn of_endpoint(&self, endpoint: &str) -> Option<&Container> {
+    /// Lists the containers that are known to run, with their names.
+    pub(crate) fn inspected(&self) -> impl Iterator<Item = (&str, &Container)> {
+        self.all.values().filter_map(|it| Some((it.details.as_ref()?.name.as_str(), &**it)))
+    }
+
+    pub(crate) fn of_endpoint(&self, endpoint: &str) -> Option<&Container> {
         self.all.get(self.by_endpoint.get(endpoint)?).map(Arc::as_ref)
     }
 
@@ -209,7 +216,8 @@ impl Containers {
     /// network id and the endpoint id of its attachments.
     pub fn labelled(&self) -> Vec<(Details, Vec<(String, String)>)> {
         let labelled = self.running().filter(|(one, _)| {
-            one.swarm_service.is_some() || !one.labels.is_empty() || !one.network_labels.is_empty()
+            let has_labels = !one.labels.is_empty() || !one.image_labels.is_empty();
+            one.swarm_service.is_some() || has_labels || !one.network_labels.is_empty()
         });
         let ids = |place: &ContainerNetwork| (place.network.clone(), place.endpoint.clone());
         let all = labelled.map(|(one, places)| (one.clone(), places.iter().map(ids).collect()));
@@ -264,6 +272,7 @@ fn matches(known: &Container, listed: &ContainerSummary) -> bool {
     let health = (shows("(unhealthy)") || shows("(Paused)"), shows("(health: starting)"));
     let endpoints = listed.network_settings.endpoints().map(|it| &it.endpoint_id);
     listed.names.iter().any(|name| name.strip_prefix('/') == Some(&details.name))
+        && !known.image.needs_retry()
         && known.places.iter().all(|place| (place.is_unhealthy, place.is_starting) == health)
         && known.places.iter().map(|place| &place.endpoint).eq(endpoints)
 }

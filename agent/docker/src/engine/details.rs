@@ -9,7 +9,7 @@ use weft_policy::{Binding, Port, Publisher};
 
 use super::container::{Inspection, SERVICE, SERVICE_ID};
 
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
@@ -30,6 +30,8 @@ pub struct Details {
     pub service_names: Vec<String>,
     /// The `weft.*` labels.
     pub labels: Labels,
+    /// The `weft.*` labels that have no effect because they come from the image.
+    pub image_labels: Labels,
     /// Whether `docker compose run` created the container.
     pub is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
@@ -54,7 +56,10 @@ impl Details {
         let aliases = aliases.filter(|alias| Some(alias.as_str()) != short_id);
         let names = labels.get(COMPOSE_SERVICE).into_iter().chain(aliases).chain([&name]);
         let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
+        let distrusted = container.image_labels.distrusted();
+        let distrusted = distrusted.map(|(key, value)| (key.to_owned(), value.to_owned()));
         Self {
+            image_labels: weft_labels(distrusted.collect()),
             service_names: names.cloned().collect(),
             swarm_service: labels.get(SERVICE).cloned(),
             swarm_service_id: labels.get(SERVICE_ID).cloned(),

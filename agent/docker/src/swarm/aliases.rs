@@ -1,4 +1,4 @@
-//! Gives the local tasks the aliases of their services.
+//! Gives the local tasks the aliases and labels of their services.
 //!
 //! If no manager has published a service, its aliases are unknown, because a worker's API lists
 //! none. The engine's DNS server then confirms those that policies select, once the task is ready.
@@ -14,6 +14,7 @@ use weft_node::access::swarm_services::{SwarmServices, task_names};
 use weft_node::endpoints::{Endpoint, EndpointCommand};
 
 use super::lookups::Lookups;
+use crate::identity::labels_of;
 use crate::plan::{Inputs, Plan};
 
 /// The delay after a failed query.
@@ -63,8 +64,12 @@ impl Aliases {
                 }
                 self.0.insert(key, test);
             }
-            if names != task.hostnames {
-                let id = task.id;
+            let Some(container) = inputs.engine.containers.of_endpoint(&place.endpoint) else {
+                continue;
+            };
+            let labels = labels_of((node, records), task.network, container, place);
+            let (id, has_new_names) = (task.id, names != task.hostnames);
+            if node.set_labels(id, labels) || has_new_names {
                 node.order(id, EndpointCommand::Rename(names), None, now);
             }
         }

@@ -10,7 +10,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
 use weft_node::swarm::swarm_network_id;
-use weft_policy::{Binding, Publisher};
+use weft_policy::{Binding, Labels, Publisher};
 
 use super::vips;
 use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
@@ -60,7 +60,7 @@ impl ServiceRecords {
         if self.known != *stored {
             (self.known, self.changed_at) = (stored.clone(), Some(now));
         }
-        let networks = networks(node);
+        let networks = networks(node, engine);
         let wanted = services.values().flat_map(|service| records(service, &networks));
         let wanted: SwarmServices = wanted.map(|(id, it)| ((id, it.name.clone()), it)).collect();
         // A network without services here may belong to another Swarm in the same cluster.
@@ -106,7 +106,7 @@ pub fn unattached_labels(
     node: &Node,
     engine: &Snapshot,
 ) -> Vec<(String, BTreeMap<String, String>)> {
-    let networks = networks(node);
+    let networks = networks(node, engine);
     let all = engine.services.get().into_iter().flat_map(|all| all.values()).map(|it| &it.spec);
     let unattached =
         all.filter(|it| it.networks().iter().all(|to| !networks.contains_key(to.target.as_str())));
@@ -129,8 +129,15 @@ pub fn tasks_without_network(node: &Node, engine: &Snapshot) -> Vec<[String; 3]>
     tasks.collect()
 }
 
-fn networks(node: &Node) -> Networks<'_> {
-    node.db().definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id))).collect()
+fn networks<'a>(node: &'a Node, engine: &'a Snapshot) -> Networks<'a> {
+    let own = node.db().definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id)));
+    // With the option `network`, a Swarm network can share a network that was created otherwise.
+    let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
+    let shared = listed.filter(|one| one.is_swarms()).filter_map(|one| {
+        let target = node.db().definition(one.target()?)?;
+        swarm_network_id(target).is_none().then_some((one.id.as_str(), target.id))
+    });
+    shared.chain(own).collect()
 }
 
 /// Converts a service to one record for each of its Weft networks.
@@ -147,6 +154,7 @@ fn records(
             let port = format!("{}/{}", it.published_port, it.protocol).parse().ok()?;
             Binding::new(Publisher::Mesh, None, port, it.target_port.try_into().ok()?)
         });
+        let digests = Labels::of(spec.labels.iter().map(|(key, value)| (&**key, &**value)));
         let record = SwarmService {
             id: id.clone(),
             name: spec.name.clone(),
@@ -155,6 +163,7 @@ fn records(
             is_dnsrr: spec.is_dnsrr(),
             replicas: spec.replicas(),
             labels: weft_labels(spec.labels.clone()),
+            label_digests: Some(digests.unwrap_or_else(Labels::incomplete)),
             mesh_ports: Binding::merged(ports),
         };
         Some((network, record))

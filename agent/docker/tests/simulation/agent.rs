@@ -251,7 +251,7 @@ impl World {
                 for rename in renames(node, &new.containers, &old.containers) {
                     let Rename { endpoint, names, labels } = rename;
                     let id = node.endpoints().of_engine(&endpoint).expect("it was just found").id;
-                    node.set_labels(id, &labels);
+                    node.set_labels(id, labels);
                     node.order(id, EndpointCommand::Rename(names), None, now);
                 }
             });

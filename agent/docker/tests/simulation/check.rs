@@ -173,6 +173,10 @@ impl World {
             let own = identity.names.iter().filter(|name| !name.starts_with('.'));
             same("the policy names", &own.cloned().collect(), &names)?;
             let labels = container.labels.iter().map(|(key, value)| (&**key, &**value));
+            let service = container.task.as_ref().zip(self.swarm.as_ref());
+            let ports =
+                service.and_then(|(it, all)| all.services[it.service.name].ports.as_deref());
+            let labels = labels.chain(ports.map(|ports| ("weft.publish", ports)));
             same("the policy labels", &Some(identity.labels.clone()), &Labels::of(labels))?;
         }
         Ok(())

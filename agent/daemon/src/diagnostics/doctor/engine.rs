@@ -15,6 +15,7 @@ use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListene
 use weft_agent_diagnostics::doctor::swarm;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::{FailureKind, Part, Status};
+use weft_agent_docker::identity;
 use weft_agent_docker::swarm::tasks_without_network;
 use weft_api::NetworkId;
 use weft_api::control::{
@@ -79,7 +80,22 @@ impl Doctor {
         }
         checks.extend(engine::networks(&networks));
         checks.extend(self.docker.iter().flat_map(|plugin| plugin.provisioner.checks()));
+        checks.extend(self.image_labels().await);
         Ok(checks)
+    }
+
+    async fn image_labels(&self) -> Vec<Check> {
+        let (containers, networks) = (self.engine.containers(), self.surveys.enforcer.networks());
+        let checks = self.core.with_node(move |node, _| {
+            let policies = networks.iter().flat_map(|(id, network)| {
+                network.policies().into_iter().map(|policy| (*id, policy))
+            });
+            let relying =
+                identity::affected_by_distrust(node, &containers, &Vec::from_iter(policies));
+            engine::image_labels(&identity::unreadable_images(node, &containers), &relying)
+        });
+        // A node outside a cluster has no containers.
+        checks.await.unwrap_or_default()
     }
 
     async fn engine_networks(&self) -> Answer<EngineNetworks> {

@@ -1,0 +1,97 @@
+//! The labels by which policies know a container, and the effect of distrusting images (ADR 72).
+
+use weft_api::NetworkId;
+use weft_names::service_of_task;
+use weft_node::access::swarm_services::SwarmServices;
+use weft_node::policies::EngineLabels;
+use weft_node::{Node, release};
+use weft_policy::{Labels, Policy, Selector};
+
+use crate::engine::{Container, ContainerNetwork, Containers, ImageTrust, SERVICE, weft_labels};
+
+/// Returns a container's labels in one network.
+pub(crate) fn labels_of(
+    (node, records): (&Node, &SwarmServices),
+    network: NetworkId,
+    container: &Container,
+    place: &ContainerNetwork,
+) -> EngineLabels {
+    let service = place.service.as_ref().and(service_of_task(&place.names));
+    let record = service.and_then(|name| records.get(&(network, name.to_owned())));
+    let record = record.filter(|record| record.id == place.service_id);
+    let is_alias = |name: &&String| {
+        record.is_some_and(|it| it.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name)))
+    };
+    let is_distrusted = container.image.trust == ImageTrust::Distrusted;
+    let host_name = place.host_name.as_ref().filter(|name| is_distrusted && !is_alias(name));
+    let untrusted = Labels::untrusted(container.image.distrusted(), host_name.map(String::as_str));
+    let own = Labels::of(container.labels.iter().map(|(key, value)| (&**key, &**value)));
+    let own = own.and_then(|own| untrusted.with(&own));
+    // A manager of release 0.4.0 or earlier never publishes the labels, so waiting for them would
+    // block traffic during an upgrade.
+    let is_published = || match record {
+        Some(record) => record.label_digests.is_some(),
+        None => release::older_members(node).next().is_none(),
+    };
+    let needs_service = service.is_some() && is_published();
+    EngineLabels {
+        container: if needs_service {
+            own.and_then(|it| it.with(&Labels::incomplete()))
+        } else {
+            own
+        },
+        service: record.and_then(|record| record.label_digests.clone()),
+    }
+}
+
+/// Lists the containers on Weft networks whose images cannot be read, each with the reason.
+pub fn unreadable_images(node: &Node, containers: &Containers) -> Vec<(String, String)> {
+    let unreadable = containers.inspected().filter(|(_, container)| {
+        let mut places = container.places.iter();
+        container.image.needs_retry()
+            && places.any(|place| node.endpoints().of_engine(&place.endpoint).is_some())
+    });
+    unreadable.filter_map(|(name, it)| Some((name.to_owned(), it.image.error.clone()?))).collect()
+}
+
+/// On an upgraded host, lists the containers that `trust_image_labels = false` would affect, each
+/// with a label or host name on which it relies. `policies` has each policy's network.
+pub fn affected_by_distrust(
+    node: &Node,
+    containers: &Containers,
+    policies: &[(NetworkId, &Policy)],
+) -> Vec<(String, String)> {
+    let inherited =
+        containers.inspected().filter(|(_, it)| it.image.trust == ImageTrust::Inherited);
+    let affected = inherited.filter_map(|(name, container)| {
+        let labels = &container.image.labels;
+        let cause = container.places.iter().find_map(|place| {
+            let network = node.endpoints().of_engine(&place.endpoint)?.network;
+            let own = weft_labels(labels.clone()).into_keys().next();
+            let own = own.or_else(|| labels.contains_key(SERVICE).then(|| SERVICE.to_owned()));
+            let suffix = format!(".{}", node.network_name(network).to_ascii_lowercase());
+            let policies = policies.iter().filter(|(of, _)| *of == network);
+            let mut selectors = policies.flat_map(|(_, policy)| granting_selectors(policy));
+            let selected = selectors.find(|selector| {
+                if let Selector::Label { key, values } = selector {
+                    return labels
+                        .get(key)
+                        .is_some_and(|it| values.is_empty() || values.contains(it));
+                }
+                let Selector::Service(name) = selector else { return false };
+                let names = [name.as_str(), name.strip_suffix(&suffix).unwrap_or(name)];
+                place.host_name.as_deref().is_some_and(|own| names.contains(&own))
+            });
+            own.or_else(|| selected.map(ToString::to_string))
+        })?;
+        Some((name.to_owned(), cause))
+    });
+    affected.collect()
+}
+
+/// Lists the selectors whose match lets a connection pass.
+fn granting_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
+    let allowed = policy.allow.iter().flat_map(|rule| rule.from.iter().chain(&rule.to));
+    allowed
+        .chain(policy.deny.iter().flat_map(|rule| rule.except_from.iter().chain(&rule.except_to)))
+}
