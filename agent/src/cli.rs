@@ -40,7 +40,7 @@ pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
 };
-pub(crate) use cluster::{DoctorScope, ForgetFailed};
+pub(crate) use cluster::{DoctorScope, ForgetFailed, InitEncryption, MemberAddresses};
 pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
 #[cfg(not(weft_program_only))]
@@ -115,14 +115,14 @@ this host's agent through its control socket.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
     Agent(AgentArgs),
-    Init(InitArgs),
+    Init(Extended<InitArgs, InitEncryption>),
     Token(TokenArgs),
     Join(JoinArgs),
     Leave(LeaveArgs),
     #[command(mut_arg("nodes", |nodes| nodes.required(false).required_unless_present("failed")))]
     Forget(Extended<ForgetArgs, ForgetFailed>),
     Key(KeyArgs),
-    Members(MembersArgs),
+    Members(Extended<MembersArgs, MemberAddresses>),
     Ping(PingArgs),
     Trace(TraceArgs),
     Traffic(TrafficArgs),

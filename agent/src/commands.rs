@@ -31,6 +31,7 @@ mod network;
 mod output;
 mod paint;
 mod ping;
+mod plaintext;
 mod pod;
 mod policy;
 mod progress;
@@ -131,7 +132,7 @@ where
 {
     match invocation {
         Invocation::Agent(args) => agent::exec(&args, serve).await,
-        Invocation::Init(args) => init::exec(args).await,
+        Invocation::Init(Extended { args, flags }) => init::exec(args, flags).await,
         Invocation::Token(args) => token::exec(args).await,
         Invocation::Join(args) => join::exec(args).await,
         Invocation::Leave(args) => leave::exec(args).await,
@@ -140,7 +141,7 @@ where
         }
         Invocation::Forget(Extended { args, .. }) => forget::exec(args).await,
         Invocation::Key(args) => key::exec(args.command).await,
-        Invocation::Members(args) => members::exec(args).await,
+        Invocation::Members(Extended { args, flags }) => members::exec(args, flags).await,
         Invocation::Ping(args) => ping::exec(args).await,
         Invocation::Trace(args) => trace::exec(args).await,
         Invocation::Traffic(args) => traffic::exec(args).await,

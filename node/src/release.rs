@@ -8,6 +8,8 @@ use weft_networkdb::Member;
 use crate::Node;
 
 const MARKER: u64 = 0x57_4654;
+/// The marker's last bit, which nodes since 0.5.0 set in an encrypted cluster (ADR 71).
+const ENCRYPTS: u64 = 1 << MARKER_SHIFT;
 const RANDOM_BITS: u32 = 24;
 const MARKER_SHIFT: u32 = RANDOM_BITS + u16::BITS;
 
@@ -15,6 +17,16 @@ const MARKER_SHIFT: u32 = RANDOM_BITS + u16::BITS;
 pub fn boot_nonce(random: u64, host_boot: Option<&str>) -> u64 {
     let host_boot = u64::from(host_boot.map_or(0, host_boot_hash));
     (MARKER << MARKER_SHIFT) | (host_boot << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS))
+}
+
+/// Marks a boot nonce as that of a node that encrypts new networks by default.
+pub const fn mark_encrypting(nonce: u64) -> u64 {
+    nonce | ENCRYPTS
+}
+
+/// Returns whether a boot nonce has passed through [`mark_encrypting`].
+pub const fn is_encrypting(nonce: u64) -> bool {
+    !is_older(nonce) && nonce & ENCRYPTS != 0
 }
 
 /// Hashes a kernel's boot id. The result is never 0, which stands for an unknown id.
@@ -25,7 +37,7 @@ pub(crate) fn host_boot_hash(id: &str) -> u16 {
 /// Returns the hash of the kernel's boot id on a member's host, if the member has sent it.
 pub(crate) fn host_boot_of(member: &Member) -> Option<u16> {
     let hash = (member.boot.nonce >> RANDOM_BITS) as u16;
-    (member.boot.nonce >> MARKER_SHIFT == MARKER && hash != 0).then_some(hash)
+    (!is_older(member.boot.nonce) && hash != 0).then_some(hash)
 }
 
 /// Lists the peers, also failed ones, that last ran release 0.3.0 or earlier.
@@ -36,7 +48,7 @@ pub fn older_members(node: &Node) -> impl Iterator<Item = &Member> {
 
 /// Returns whether release 0.3.0 or earlier generated a boot nonce.
 pub const fn is_older(nonce: u64) -> bool {
-    nonce >> MARKER_SHIFT != MARKER
+    (nonce & !ENCRYPTS) >> MARKER_SHIFT != MARKER
 }
 
 /// Returns whether any peer is among the [`older_members`].

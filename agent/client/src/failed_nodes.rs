@@ -123,7 +123,8 @@ pub const fn remedy(needs_force: bool) -> &'static str {
     }
 }
 
-pub(crate) fn abridged(items: &[String]) -> String {
+/// Joins the first few items for a message, and counts the others.
+pub fn abridged(items: &[String]) -> String {
     let (listed, rest) = items.split_at(items.len().min(LISTED_MAX));
     match rest.len() {
         0 => listed.join(", "),

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use cni::types::{Code, NetConf, PluginError};
 use serde_json::{Map, Value};
 use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::network_options::{EncryptionRequest, encryption};
 use weft_agent_client::text::nearest;
 use weft_api::control::{AttachmentKey, AttachmentRef};
 
@@ -87,7 +88,9 @@ impl Configuration {
 
     /// Returns the keys that this plugin ignores.
     pub(super) fn unknown(&self) -> impl Iterator<Item = &str> {
-        self.members.keys().map(String::as_str).filter(|key| !is_known(key))
+        let is_unread =
+            |key: &&str| !is_known(key) && encryption(key, "") == EncryptionRequest::Unsaid;
+        self.members.keys().map(String::as_str).filter(is_unread)
     }
 
     /// Rejects a misspelt key, because ignoring it would create the network with the wrong

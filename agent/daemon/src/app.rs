@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, TryFutureExt};
@@ -235,6 +236,8 @@ impl App {
         if let Some(MetricsAt::Address(at)) = &config.metrics {
             controller.own_ports.metrics = Some(*at);
         }
+        let accept_plaintext = limits.accept_plaintext.unwrap_or(false);
+        controller.cluster.accept_plaintext.store(accept_plaintext, Ordering::Relaxed);
         controller.enforcer.inherit(&catalog).await;
         let trust = image_trust::select(limits.trust_image_labels, &config.data_dir);
         let docker = config

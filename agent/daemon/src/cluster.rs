@@ -2,10 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::firewall;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
@@ -23,11 +26,13 @@ use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
+use crate::host::WireGuard;
 use crate::networks::requests;
 use crate::runtime::errors::{Names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
+mod encryption;
 mod forget;
 mod invitations;
 mod keys;
@@ -46,6 +51,9 @@ pub(crate) struct Cluster {
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
     pub(crate) definitions: Arc<Definitions>,
+    pub(crate) wireguard: Arc<WireGuard>,
+    /// The setting of that name, which the released [`Settings`] lack.
+    pub(crate) accept_plaintext: AtomicBool,
     /// The agent's start time.
     pub(crate) started: Instant,
     /// Held while this node coordinates an eviction.
@@ -55,11 +63,18 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+    pub(crate) async fn init(
+        &self,
+        request: InitRequest,
+        is_encrypted: bool,
+    ) -> Answer<ClusterResource> {
         let pools = merge_pools(&self.settings.pools, &request)?;
+        if is_encrypted {
+            self.require_wireguard("create").await?;
+        }
         self.core
             .with_core(move |core, now| {
-                core.init(&pools, now)?;
+                core.init_with(&pools, is_encrypted, now)?;
                 Ok(cluster_resource(core))
             })
             .await?
@@ -68,7 +83,11 @@ impl Cluster {
     }
 
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        match request.token.reveal().parse().map_err(invalid_credential)? {
+        let credential: Credential = request.token.reveal().parse().map_err(invalid_credential)?;
+        if is_encrypted_cluster(credential.cluster()) {
+            self.require_wireguard("join").await?;
+        }
+        match credential {
             Credential::Token(token) => self.join_with_token(token, request.seeds).await?,
             Credential::Invitation(invitation) => {
                 self.join_invited(&invitation, request.seeds).await?
@@ -411,17 +430,18 @@ fn membership_error(error: MembershipError) -> ControlError {
         MembershipError::Refused(refusal) => {
             if let Some(reason) = refusal.dial_back_failure() {
                 return ControlError::unavailable(reason).with_hint(
-                    "open the gossip port (TCP and UDP) in this host's firewall; behind NAT, \
+                    "in this host's firewall, open the gossip port (TCP and UDP) only to the \
+                     addresses that `weft members --addresses` prints on a member; behind NAT, \
                      forward Weft's ports to this host and set `advertise` and `local_address`",
                 );
             }
+            let unreachable = format!(
+                "check the address and port, that the agent there is running and in the cluster, \
+                 and that the token belongs to that cluster; firewalls must {}",
+                firewall::allow("the gossip port (TCP and UDP 7950)")
+            );
             let (kind, hint) = match refusal {
-                JoinRefusal::Unreachable(_) => (
-                    ErrorKind::Unavailable,
-                    "check the address and port, that the agent there is running and in the \
-                     cluster, and that the token belongs to that cluster; firewalls must allow \
-                     the gossip port (TCP and UDP 7950) and the VXLAN port (UDP 4789)",
-                ),
+                JoinRefusal::Unreachable(_) => (ErrorKind::Unavailable, unreachable.as_str()),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
                     "run `weft invite -o FILE` on a node that `weft members` on \

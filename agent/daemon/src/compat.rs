@@ -9,9 +9,11 @@ use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_agent_client::views::Event;
 use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_ipam::ClusterPools;
 
 use crate::app::api::{HandlerSource, Handlers};
 use crate::app::controller::Controller;
+use crate::core::cluster::MembershipError;
 use crate::core::gossip::streams::{Incoming, SharedSecrets};
 use crate::core::store::Store;
 use crate::core::{Channels, Core, CoreEvent, CoreHandle, Inputs, Settings, Task};
@@ -117,6 +119,14 @@ impl Core {
         let (core, inputs, Channels { handle, events, operations }) =
             Self::open(settings, store, udp, secrets, incoming, now)?;
         Ok((core, inputs, Ends { handle, news: events, works: operations }))
+    }
+
+    /// Creates a cluster with this node as its only member.
+    ///
+    /// # Errors
+    /// [`MembershipError::Member`] if the node is already in a cluster.
+    pub fn init(&mut self, pools: &ClusterPools, now: Instant) -> Result<(), MembershipError> {
+        self.init_with(pools, false, now)
     }
 }
 

@@ -294,7 +294,7 @@ impl Networks {
     }
 
     /// Decides whether the requested network is encrypted. If the request does not specify it, an
-    /// existing network keeps its setting and a new one gets this host's default.
+    /// existing network keeps its setting and a new one gets the default.
     async fn resolve_encryption(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         let requested = network_options::settle_encryption(&mut request)?;
         let existing = self.definitions.named(&request.name).await?;
@@ -310,6 +310,7 @@ impl Networks {
             return Err(ControlError::conflict(error)
                 .with_hint("choose another name, or remove that network first"));
         }
+        let by_default = self.wireguard.is_default().await?;
         match requested {
             Some(true) => {}
             // Remove the option that disables encryption from the request. Keep the option only if
@@ -322,7 +323,7 @@ impl Networks {
                         == network_options::EncryptionRequest::Unsaid
             }),
             None if request.driver == Definition::OVERLAY
-                && existing.map_or(self.settings.encrypted, |n| n.is_encrypted()) =>
+                && existing.map_or(by_default, |n| n.is_encrypted()) =>
             {
                 Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
             }

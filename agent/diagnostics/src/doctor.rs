@@ -420,8 +420,8 @@ pub fn probes(sent: u32, missed: u32) -> Check {
 
 fn reach_hint(address: SocketAddr, forget: &str) -> String {
     format!(
-        "start its agent, or allow UDP and TCP port {} in the firewalls; if its address changed, \
-         run `weft join NEW_ADDRESS`; {forget}",
+        "start its agent, or allow UDP and TCP port {} only between the members; if its address \
+         changed, run `weft join NEW_ADDRESS`; {forget}",
         address.port()
     )
 }

@@ -19,6 +19,7 @@ use crate::cli::{Connection, Output};
 #[command(after_help = "\
 Examples:
   weft init
+  weft init --encrypted                   # for hosts with public addresses
   weft init --default4 172.20.0.0/14 --default4-prefix 24
   weft init --default6 fd12:3456:789a::/48")]
 pub struct InitArgs {
@@ -46,6 +47,14 @@ pub struct InitArgs {
     /// Last VXLAN network identifier of the cluster's range [default: 16777215]
     #[arg(long, value_name = "VNI")]
     pub vni_last: Option<u32>,
+}
+
+// A doc comment would replace the help text of `weft init`.
+#[derive(Debug, Args)]
+pub(crate) struct InitEncryption {
+    /// Encrypt new networks by default, on all nodes; each node needs WireGuard and Weft 0.5.0
+    #[arg(long)]
+    pub(crate) encrypted: bool,
 }
 
 /// Prints the join token.
@@ -183,6 +192,14 @@ pub struct MembersArgs {
     /// Include nodes that left or were removed with `weft forget`; `--json` always includes them
     #[arg(long)]
     pub all: bool,
+}
+
+// A doc comment would replace the help text of `weft members`.
+#[derive(Debug, Args)]
+pub(crate) struct MemberAddresses {
+    /// Print only the members' IP addresses, one per line, for firewall rules
+    #[arg(long, conflicts_with_all = ["all", "json"])]
+    pub(crate) addresses: bool,
 }
 
 /// Shows this node's state and counters.

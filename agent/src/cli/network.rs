@@ -67,8 +67,8 @@ pub struct NetworkCreateArgs {
     /// Disable egress, so that endpoints can only reach each other
     #[arg(long)]
     pub internal: bool,
-    /// Encrypt traffic between hosts with WireGuard; `--encrypted=false` overrides the agent's
-    /// `encrypted` setting
+    /// Encrypt traffic between hosts with WireGuard; `--encrypted=false` overrides the default
+    /// of the cluster and of the agent
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub encrypted: Option<bool>,
     /// Deliver broadcast and multicast traffic to endpoints on all hosts

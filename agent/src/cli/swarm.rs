@@ -61,6 +61,9 @@ pub(crate) struct SwarmSetupArgs {
     /// Create the Weft cluster, unless this node is in one
     #[arg(long, conflicts_with = "token_file")]
     pub(crate) init: bool,
+    /// With --init, encrypt new networks by default
+    #[arg(long, requires = "init", conflicts_with = "token_file")]
+    pub(crate) encrypted: bool,
     /// Join with the invitation or join token in this file; `-` for standard input
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,

@@ -205,7 +205,7 @@ fn pasted_values_are_accepted() {
 
     let members = parsed(&["weft", "members", "--socket", "\"/run/a.sock\""]);
     let Ok(Invocation::Members(members)) = members else { panic!("{members:?}") };
-    assert_eq!(members.connection.socket, std::path::Path::new("/run/a.sock"));
+    assert_eq!(members.args.connection.socket, std::path::Path::new("/run/a.sock"));
 }
 
 #[test]

@@ -1,15 +1,16 @@
 //! `weft init`.
 
 use weft_agent_client::client::Client;
+use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
-use crate::cli::InitArgs;
+use crate::cli::{InitArgs, InitEncryption};
 use crate::commands::progress::with_progress;
-use crate::commands::{advertised, output};
+use crate::commands::{advertised, output, plaintext};
 
 /// Creates a cluster, and prints its id and instructions for joining.
-pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
+pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Failure> {
     let request = InitRequest {
         default4: args.default4,
         default4_prefix: args.default4_prefix,
@@ -19,7 +20,9 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
         vni_last: args.vni_last,
     };
     let client = Client::new(args.connection.socket);
-    let cluster = with_progress("creating a cluster", client.init(&request)).await?;
+    let created = Encryption(&client).init(&request, flags.encrypted);
+    let cluster = with_progress("creating a cluster", created).await?;
+    plaintext::warn_after_init(&client).await;
     if args.output.json {
         return output::json(&cluster);
     }

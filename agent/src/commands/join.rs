@@ -4,7 +4,9 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use weft_agent_client::client::Client;
+use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::firewall;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{
     ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
@@ -12,7 +14,7 @@ use weft_api::control::{
 
 use crate::cli::JoinArgs;
 use crate::commands::progress::with_progress;
-use crate::commands::{advertised, output};
+use crate::commands::{advertised, output, plaintext};
 
 const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the output of \
                      `weft token` to `weft join ADDR`";
@@ -42,6 +44,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = Client::new(args.connection.socket);
     let cluster = with_progress("joining the cluster", client.join(&request)).await?;
+    plaintext::warn_after_join(&client).await;
     if args.output.json {
         return output::json(&cluster);
     }
@@ -57,9 +60,12 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns if the tunnel to a peer does not work. Joining tests only the gossip port.
+/// Warns if a needed VXLAN tunnel does not work. Joining tests only the gossip port.
 pub(super) async fn check_tunnel(socket: &Path) {
     let client = Client::new(socket);
+    if Encryption(&client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
+        return;
+    }
     let members = client.members().await.unwrap_or_default();
     let peer = members.iter().find(|member| !member.this && member.state == MemberState::Alive);
     let Some(peer) = peer.map(|peer| peer.id.to_string()) else { return };
@@ -76,9 +82,9 @@ pub(super) async fn check_tunnel(socket: &Path) {
     if let Some(ping) = with_progress("testing the tunnel", test).await {
         output::say(&format!(
             "warning: the tunnel to `{}` does not work, so containers cannot reach that host\n\
-             hint: allow UDP port {} between the hosts; `weft doctor` has the details",
+             hint: {}; `weft doctor` has the commands",
             output::printable(&ping.name),
-            ping.address.port()
+            firewall::allow(&format!("UDP port {}", ping.address.port()))
         ));
     }
 }

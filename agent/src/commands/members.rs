@@ -4,17 +4,20 @@ use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{MemberResource, MemberState};
 
-use crate::cli::MembersArgs;
+use crate::cli::{MemberAddresses, MembersArgs};
 use crate::commands::output::{self, or_dash};
 use crate::commands::tunnel;
 
 /// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
-pub(crate) async fn exec(args: MembersArgs) -> Result<(), Failure> {
+pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<(), Failure> {
     let members = Client::new(args.connection.socket).members().await?;
     if args.output.json {
         return output::json(&members);
     }
-    let shown = members.iter().filter(|member| args.all || !member.state.is_gone());
+    let mut shown = members.iter().filter(|member| args.all || !member.state.is_gone());
+    if flags.addresses {
+        return shown.try_for_each(|member| output::line(&member.address.ip().to_string()));
+    }
     let rows = shown.map(|member| (row(member), member.encrypted.as_ref()));
     tunnel::table(&["NAME", "ID", "ADDRESS", "STATE", "STARTS"], rows)
 }

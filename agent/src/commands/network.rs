@@ -23,7 +23,7 @@ use weft_datapath::routing::egress::stands_for_default;
 
 use super::output::{self, or_dash};
 use super::progress::with_progress;
-use super::{endpoint, tunnel};
+use super::{endpoint, plaintext, tunnel};
 use crate::cli::{
     Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
     NetworkRmArgs,
@@ -104,10 +104,13 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     report_creation(&network, engines)
 }
 
-/// Prints a warning if this host cannot use the new network, if the network lacks IPv6 egress, or
-/// if its name differs from another network's name only in case.
+/// Prints a warning if the new network is exposed on public addresses, if this host cannot use it,
+/// if it lacks IPv6 egress, or if its name differs from another network's name only in case.
 async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     let name = &network.name;
+    if network.driver == Definition::OVERLAY {
+        plaintext::warn_of_network(client, name).await;
+    }
     if network.driver == Definition::ENCRYPTED_OVERLAY
         && let Ok(status) = client.attachment_status(Some(name)).await
         && !status.ready

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use weft_agent_client::client::Client;
+use weft_agent_client::encryption::{Encryption, EncryptionStatus};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::{PAUSED, Quorum, QuorumStatus};
@@ -22,6 +23,8 @@ struct Report {
     failed_nodes: Option<FailedNodes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     quorum: Option<QuorumStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encryption: Option<EncryptionStatus>,
 }
 
 /// Prints this node's status.
@@ -34,10 +37,16 @@ pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     let ebpf_maps = Views(&client).ebpf_maps().await.ok();
     let quorum = Quorum(&client).status().await.ok();
     let quorum = quorum.map(|quorum| QuorumStatus { nodes: Vec::new(), ..quorum });
+    let encryption = Encryption(&client).status().await.ok();
     if args.output.json {
-        return output::json(&Report { status, ebpf_maps, failed_nodes, quorum });
+        return output::json(&Report { status, ebpf_maps, failed_nodes, quorum, encryption });
     }
     let mut fields = summary(&status);
+    if let Some(encryption) = encryption {
+        let default = if encryption.by_default { "on" } else { "off" };
+        let count = encryption.unencrypted_networks.len();
+        fields.push(("encryption", format!("{default} by default; unencrypted networks: {count}")));
+    }
     if let Some(quorum) = quorum {
         fields.push(("quorum", quorum.summary()));
         fields.extend(quorum.allocation_paused.then(|| ("warning", PAUSED.to_owned())));

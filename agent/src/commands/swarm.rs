@@ -1,13 +1,14 @@
 //! `weft swarm`.
 
 use serde_json::json;
+use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_agent_swarm::setup::Entry;
 use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup};
 
 use crate::cli::{SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
-use crate::commands::{join, output};
+use crate::commands::{join, output, plaintext};
 
 const READY: &str = "ready: use `weft network create NAME --docker` on a manager; the Swarm takes \
                      up to 20 s to notice the plugin";
@@ -30,6 +31,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
                 setup::run(node, &args.config, entry).await
             };
             on_node(&args.node, next, set_up).await?;
+            plaintext::warn_after_join(&Client::new(&args.node.connection.socket)).await;
             join::check_tunnel(&args.node.connection.socket).await;
             Ok(())
         }
@@ -60,7 +62,8 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
 
 fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {
     if args.token_file.is_none() {
-        return Ok(if args.init { Entry::Init } else { Entry::Member });
+        let init = Entry::Init { is_encrypted: args.encrypted };
+        return Ok(if args.init { init } else { Entry::Member });
     }
     let (token, warning) = read_credential(&TokenSource::given(args.token_file.clone()))?;
     if let Some(warning) = warning {

@@ -150,7 +150,7 @@ async fn enter_cluster(
         (None, Some(token)) => {
             node.join(&Credential::Token(token.clone()), status.advertise.port()).await?
         }
-        (None, None) if is_first => node.create_cluster().await?,
+        (None, None) if is_first => node.create_cluster(false).await?,
         (None, None) => return Ok(false),
     }
     Ok(true)

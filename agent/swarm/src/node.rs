@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use weft_agent_client::client::Client;
+use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::Engine;
 use weft_agent_client::engine::swarm::EngineHost;
 use weft_agent_client::failure::Failure;
@@ -83,7 +84,7 @@ impl LocalNode {
 
     /// Creates the Weft cluster on a Swarm manager. Fails if another ready node already runs Weft's
     /// plugin, because the Swarm then already has a cluster.
-    pub(crate) async fn create_cluster(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn create_cluster(&mut self, is_encrypted: bool) -> Result<(), Failure> {
         let nodes = self.engine.swarm_nodes().await?;
         let mut others = nodes.iter().filter(|other| other.id != self.host.swarm.node_id);
         if let Some(other) = others.find(|other| other.is_ready && other.has_plugin) {
@@ -91,7 +92,7 @@ impl LocalNode {
                 .with_hint("join its cluster with `weft swarm setup --token-file FILE`"));
         }
         self.step("creating the cluster");
-        self.agent.init(&InitRequest::default()).await?;
+        Encryption(&self.agent).init(&InitRequest::default(), is_encrypted).await?;
         Ok(())
     }
 

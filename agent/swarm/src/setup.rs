@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weft_agent_client::config::{Host, Layer, SystemHost, defaults};
 use weft_agent_client::docker_names::{PLUGIN_SOCKET, relay_socket};
+use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::Credential;
 use weft_api::control::StatusResource;
@@ -19,7 +20,10 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub enum Entry {
     /// The node creates the cluster.
-    Init,
+    Init {
+        /// Whether the cluster encrypts new networks by default.
+        is_encrypted: bool,
+    },
     /// The node joins the cluster through an invitation's issuer or the Swarm's managers.
     Join(Credential),
     /// The node must already be a member of a cluster.
@@ -36,7 +40,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         match entry {
             // Only a manager may create the cluster, because other nodes join through the managers'
             // addresses.
-            Entry::Init => node.require_manager()?,
+            Entry::Init { .. } => node.require_manager()?,
             Entry::Join(_) => {}
             Entry::Member => return Err(no_cluster()),
         }
@@ -49,7 +53,11 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         }
     }
     match (entry, status.cluster) {
-        (Entry::Init, None) => node.create_cluster().await?,
+        (Entry::Init { is_encrypted }, None) => node.create_cluster(is_encrypted).await?,
+        (Entry::Init { is_encrypted: true }, Some(cluster)) if !is_encrypted_cluster(cluster) => {
+            return Err(Failure::failed("this node's cluster was created without --encrypted")
+                .with_hint("set `encrypted = true` on each node, or run `weft leave` first"));
+        }
         (Entry::Join(token), None) => {
             node.step("joining the cluster");
             node.join(&token, status.advertise.port()).await?;
@@ -60,7 +68,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
             )
             .with_hint("run `weft leave`, then repeat this command"));
         }
-        (Entry::Init | Entry::Join(_), Some(_)) | (Entry::Member, _) => {}
+        (Entry::Init { .. } | Entry::Join(_), Some(_)) | (Entry::Member, _) => {}
     }
     relay::install(node).await
 }

@@ -9,7 +9,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weft_api::NodeId;
+use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
 
 use crate::db::NetworkDb;
@@ -55,7 +55,11 @@ pub(super) struct Admission {
     /// nor admits peers.
     unverified: bool,
     dial_back: bool,
+    boot_rule: Option<BootRule>,
 }
+
+/// A test that each peer's [`Boot`] must pass, and the refusal's text.
+type BootRule = (fn(Boot) -> bool, &'static str);
 
 impl JoinRefusal {
     /// Returns the reason if the node at a join address answered but could not connect back to the
@@ -74,6 +78,17 @@ impl NetworkDb {
     /// node's acceptance, so that node would block them all.
     pub fn require_dial_back(&mut self) {
         self.admission.dial_back = true;
+    }
+
+    /// Completes handshakes only with peers whose boot passes `accepts`. Other peers receive
+    /// `reason`, which every release can display.
+    #[doc(hidden)]
+    pub fn require_boot(&mut self, accepts: fn(Boot) -> bool, reason: &'static str) {
+        self.admission.boot_rule = Some((accepts, reason));
+    }
+
+    pub(super) fn refuses_boot(&self, boot: Boot) -> Option<&'static str> {
+        self.admission.boot_rule.and_then(|(accepts, reason)| (!accepts(boot)).then_some(reason))
     }
 
     /// Returns whether this node started at a new address and has not ruled out being a clone.

@@ -199,6 +199,9 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return Err(JoinRefusal::Unreachable("an eviction is in progress".to_owned()));
         }
+        if let Some(reason) = self.refuses_boot(identity.boot) {
+            return Err(JoinRefusal::Unreachable(reason.to_owned()));
+        }
         match self.membership.roster().gone(node) {
             Some(Gone::Left) => return Err(JoinRefusal::Left(node)),
             Some(Gone::Forgotten) => return Err(JoinRefusal::Forgotten(node)),
@@ -311,6 +314,9 @@ impl NetworkDb {
         let node = identity.node;
         if self.is_fenced(node) {
             return self.drop_stream(stream, "an eviction is in progress", now);
+        }
+        if let Some(reason) = self.refuses_boot(identity.boot) {
+            return self.drop_stream(stream, reason, now);
         }
         if self.keyring.lends_retired_key() {
             return self.refuse_retired_key(stream, now);

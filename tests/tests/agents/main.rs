@@ -19,6 +19,7 @@ mod docker_engine_calls;
 mod docker_redeployment;
 mod docker_swarm_calls;
 mod encrypted;
+mod encrypted_cluster;
 mod endpoints;
 mod events;
 mod fast_path;

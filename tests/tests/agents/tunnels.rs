@@ -39,6 +39,30 @@ mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn the_suggested_firewall_commands_admit_only_the_members() {
+        let testbed = Testbed::cluster(2).await;
+        let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
+        two.run("iptables", &["-A", "INPUT", "-p", "udp", "--dport", "4789", "-j", "DROP"]);
+        let hint = one.weft(&["ping", "h2", "--count", "1"]).stderr;
+        let commands = || hint.split('`').skip(1).step_by(2).filter(|code| code.contains("4789"));
+        assert!(commands().count() == 3 && commands().all(|code| code.contains("$ip")), "{hint}");
+        assert!(hint.contains("before a new host joins"), "{hint}");
+        let (header, _) = commands().find_map(|code| code.split_once("; do ")).expect("a loop");
+        let rule = commands().find(|code| code.starts_with("iptables")).expect("a rule");
+        let script = format!("weft() {{ \"$0\" \"$@\"; }}; {header}; do {rule}; done; iptables -S");
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-ec", &script]).arg(two.command(&[]).get_program());
+        shell.env("WEFT_SOCKET", two.client.socket());
+        let rules = two.run_there(shell).stdout;
+        let accepts = |rule: &&str| rule.ends_with("--dport 4789 -j ACCEPT");
+        let mut sources: Vec<_> =
+            rules.lines().filter(accepts).filter_map(|rule| rule.split(' ').nth(3)).collect();
+        sources.sort_unstable();
+        assert_eq!(sources, [one, two].map(|host| format!("{}/32", host.address())), "{rules}");
+        all_tunnels_carry(one, 1).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_blocked_vxlan_port_is_reported_even_without_a_network() {
         let mut testbed = Testbed::cluster(3).await;
         for host in &testbed.hosts {
@@ -57,7 +81,7 @@ mod tier_ci {
         testbed.hosts[1].finds("tunnel h1", "UDP port 4789").await;
         let ping = testbed.hosts[0].weft(&["ping", "h2", "--count", "1"]);
         assert_eq!(ping.code, 1, "{ping:?}");
-        ping.refuses(&["the path is blocked", "hint: ", "4789/udp"]);
+        ping.refuses(&["the path is blocked", "hint: ", "port 4789 proto udp"]);
         // A firewall that rejects instead of dropping.
         nft("flush chain inet wall in");
         nft("add rule inet wall in udp dport 4789 reject with icmpx type admin-prohibited");
@@ -198,7 +222,11 @@ mod tier_long {
             host.answers().await;
             let joined = host.weft(&["join", "--token-file", &token, &seed]);
             joined.done();
-            assert_eq!(joined.stderr.contains("allow UDP port 4789"), is_blocked, "{joined:?}");
+            assert_eq!(
+                joined.stderr.contains("allow UDP port 4789 only"),
+                is_blocked,
+                "{joined:?}"
+            );
         }
     }
 }

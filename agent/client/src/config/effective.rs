@@ -39,8 +39,16 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
         .chain(limit_settings(sources))
         .chain([image_setting(sources)])
         .chain([removal_setting(sources), vxlan_filter_setting(sources)])
+        .chain([plaintext_setting(sources)])
         .collect();
     Ok((config, settings))
+}
+
+fn plaintext_setting(sources: &Sources) -> Setting {
+    let (key, value) = ("accept_plaintext", sources.limits().accept_plaintext.unwrap_or(false));
+    let effect = if value { "no" } else { "a" };
+    let meaning = format!("unencrypted networks on public addresses cause {effect} warning");
+    Setting { key, value: value.into(), source: sources.of(key), meaning }
 }
 
 fn removal_setting(sources: &Sources) -> Setting {
@@ -153,14 +161,14 @@ fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
             if is_translated { "translated by NAT" } else { "same as `advertise`" }.into(),
         ),
         ("port", "gossip: allow UDP and TCP between the nodes".into()),
-        ("vxlan_port", "VXLAN: allow UDP; must be the same on all nodes".into()),
-        ("wireguard_port", "WireGuard, for encrypted networks: allow UDP".into()),
+        ("vxlan_port", "VXLAN: allow UDP between the nodes; must be the same on all nodes".into()),
+        ("wireguard_port", "WireGuard, for encrypted networks: allow UDP between the nodes".into()),
         (
             "encrypted",
             if config.encrypted {
                 "networks created on this node are encrypted by default"
             } else {
-                "networks created on this node are unencrypted by default"
+                "networks created on this node have the cluster's default (`weft init --encrypted`)"
             }
             .into(),
         ),

@@ -87,6 +87,8 @@ layer! {
         "a number of seconds from 10 to 4294967295";
     /// Accept VXLAN packets for Weft's networks only from members.
     vxlan_members_only: bool = switch, "true or false";
+    /// Do not warn about unencrypted networks on public addresses.
+    accept_plaintext: bool = switch, "true or false";
 }
 
 layer! {

@@ -132,7 +132,7 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
-        self.run(|api| async move { api.cluster.init(request).await }).await
+        self.run(|api| async move { api.cluster.init(request, false).await }).await
     }
 
     async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {

@@ -124,7 +124,8 @@ impl Controller {
             support: Default::default(), peers_changed: Default::default()
         }));
         let cluster = Arc::new(cloned!(Cluster {
-            core, settings, overlay, definitions;
+            core, settings, overlay, definitions, wireguard;
+            accept_plaintext: false.into(),
             started: now, evicting: Default::default(), redeeming: Default::default()
         }));
         let networks = Arc::new(cloned!(Networks {

@@ -79,7 +79,7 @@ pub(crate) async fn start_up(
     loop {
         let result = match &bootstrap.configured {
             StartUp::Wait => return,
-            StartUp::Init => cluster.init(InitRequest::default()).await,
+            StartUp::Init => cluster.init(InitRequest::default(), false).await,
             StartUp::Join { seeds, token_file } => {
                 join_at_start(&cluster, seeds, &bootstrap, token_file).await
             }

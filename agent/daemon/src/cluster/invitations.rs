@@ -235,8 +235,9 @@ fn unanswered(Invitation { id, issuer, .. }: &Invitation, error: &NoiseError) ->
             "cannot reach `{issuer}`, the issuer of invitation `{id}`: {error}"
         ))
         .with_hint(format!(
-            "check that its agent is running and that firewalls allow TCP and UDP port {}, then \
-             repeat the command; or run `weft invite` on another member",
+            "check that its agent is running, and that every member's firewall allows TCP and UDP \
+             port {} from this host's address, then repeat the command; or run `weft invite` on \
+             another member",
             issuer.port()
         ))
     }

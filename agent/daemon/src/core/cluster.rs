@@ -5,11 +5,13 @@ use std::time::Instant;
 
 use anyhow::Context;
 use tokio::sync::oneshot;
+use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::policies::waiting::end_after_rollback;
+use weft_node::release::is_encrypting;
 use weft_node::{Effect, Node, NodeConfig};
 
 use super::{Core, CoreEvent, Settings, quorum};
@@ -30,6 +32,10 @@ const CLUSTER_SPACES: [Space; 8] = [
     Space::Ipam,
     Space::Keys,
 ];
+
+/// The refusal that an encrypted cluster sends to nodes that would create unencrypted networks.
+const TOO_OLD: &str = "the cluster was created with `weft init --encrypted`, and needs Weft 0.5.0 \
+    or later on every node; upgrade this host, then join again";
 
 /// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
@@ -130,6 +136,9 @@ impl Core {
     fn run_node(&mut self, mut node: Node, identity: Identity, now: Instant) -> anyhow::Result<()> {
         node.with_db(now, NetworkDb::require_dial_back);
         node.with_db(now, |db| db.learn_source_addresses(now));
+        if is_encrypted_cluster(identity.cluster) {
+            node.with_db(now, |db| db.require_boot(|boot| is_encrypting(boot.nonce), TOO_OLD));
+        }
         self.tunnel_keys = match identity.boot.counter {
             // On a node identity's first start, generate new WireGuard keys. Any stored keys may
             // belong to a previous identity of this host.
@@ -151,13 +160,16 @@ impl Core {
         Ok(())
     }
 
-    /// Creates a cluster with this node as its only member.
-    ///
-    /// # Errors
-    /// [`MembershipError::Member`] if the node is already in a cluster.
-    pub fn init(&mut self, pools: &ClusterPools, now: Instant) -> Result<(), MembershipError> {
+    /// Creates a cluster with this node as its only member. `is_encrypted` is the default of the
+    /// cluster's networks.
+    pub(crate) fn init_with(
+        &mut self,
+        pools: &ClusterPools,
+        is_encrypted: bool,
+        now: Instant,
+    ) -> Result<(), MembershipError> {
         self.no_membership()?;
-        let identity = Identity::found().context("cannot get random bytes")?;
+        let identity = Identity::found_with(is_encrypted).context("cannot get random bytes")?;
         self.writes.push(identity.to_write());
         self.start_node(identity, now)?;
         if let Some(node) = &mut self.node {

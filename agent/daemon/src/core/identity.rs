@@ -3,9 +3,10 @@
 
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
+use weft_agent_client::encryption::{encrypted_cluster_id, is_encrypted_cluster};
 use weft_api::control::ControlError;
 use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
-use weft_node::release::boot_nonce;
+use weft_node::release::{boot_nonce, mark_encrypting};
 
 use crate::core::store::{Store, StoreError};
 
@@ -29,8 +30,9 @@ pub struct Identity {
     pub joined: bool,
 }
 
-fn new_nonce() -> Result<u64, getrandom::Error> {
-    Ok(boot_nonce(getrandom::u64()?, crate::runtime::boot::host_boot().as_deref()))
+fn new_nonce(cluster: ClusterId) -> Result<u64, getrandom::Error> {
+    let nonce = boot_nonce(getrandom::u64()?, crate::runtime::boot::host_boot().as_deref());
+    Ok(if is_encrypted_cluster(cluster) { mark_encrypting(nonce) } else { nonce })
 }
 
 impl std::fmt::Debug for Identity {
@@ -49,7 +51,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn new(cluster: ClusterId, key_id: u8, key: [u8; 32]) -> Result<Self, getrandom::Error> {
-        let boot = Boot { counter: 1, nonce: new_nonce()? };
+        let boot = Boot { counter: 1, nonce: new_nonce(cluster)? };
         Ok(Self { node: NodeId::from_bytes(random()?), cluster, key_id, key, boot, joined: false })
     }
 
@@ -58,7 +60,14 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn found() -> Result<Self, getrandom::Error> {
-        let mut identity = Self::new(ClusterId::from_bytes(random()?), 1, random()?)?;
+        Self::found_with(false)
+    }
+
+    /// Like [`Self::found`], with `is_encrypted` as the default of the cluster's networks.
+    pub(crate) fn found_with(is_encrypted: bool) -> Result<Self, getrandom::Error> {
+        let cluster = ClusterId::from_bytes(random()?);
+        let cluster = if is_encrypted { encrypted_cluster_id(cluster) } else { cluster };
+        let mut identity = Self::new(cluster, 1, random()?)?;
         identity.joined = true;
         Ok(identity)
     }
@@ -83,7 +92,7 @@ impl Identity {
     /// # Errors
     /// The system's random number generator fails.
     pub fn next_boot(&mut self) -> Result<(), getrandom::Error> {
-        self.boot = Boot { counter: self.boot.counter + 1, nonce: new_nonce()? };
+        self.boot = Boot { counter: self.boot.counter + 1, nonce: new_nonce(self.cluster)? };
         Ok(())
     }
 

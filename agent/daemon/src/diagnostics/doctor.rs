@@ -176,6 +176,7 @@ impl Doctor {
             checks.extend([gossip?, tunnels?].concat());
         }
         checks.extend(self.wireguard.checks(&networks, depth).await);
+        checks.extend(doctor::encryption::plaintext(&self.cluster.encryption_status().await?));
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;

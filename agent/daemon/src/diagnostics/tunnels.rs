@@ -136,7 +136,8 @@ impl Prober {
             };
             tried.retain(is_there);
         }
-        if !networks.is_empty() && networks.iter().all(encryption::is_encrypted) {
+        let is_decided = !networks.is_empty() || self.cluster.encryption_status().await?.by_default;
+        if is_decided && networks.iter().all(encryption::is_encrypted) {
             // All networks are encrypted and none uses the VXLAN port, so do not report that the
             // port is blocked.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));

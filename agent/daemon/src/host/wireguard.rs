@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
+use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_diagnostics::doctor::encryption as rules;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
@@ -211,7 +212,14 @@ impl WireGuard {
         silent
     }
 
-    async fn try_encryption(&self) -> Result<(), String> {
+    /// Returns whether a new network is encrypted unless its request says otherwise.
+    pub(crate) async fn is_default(&self) -> Answer<bool> {
+        let cluster = self.core.with_core(|core, _| core.identity().map(|own| own.cluster)).await?;
+        Ok(self.settings.encrypted || cluster.is_some_and(is_encrypted_cluster))
+    }
+
+    /// Tests whether this host can encrypt.
+    pub(crate) async fn try_encryption(&self) -> Result<(), String> {
         // If Weft's WireGuard device exists, it occupies the configured port. In that case, test
         // with port 0, which selects any free port.
         let exists = namespace::is_pinned(self.settings.run_dir.join("netns").join(NAMESPACE));

@@ -1,6 +1,8 @@
 //! Checks for encrypted networks.
 
-use weft_agent_client::network_options;
+use weft_agent_client::encryption::{ACCEPT_HINT, EncryptionStatus};
+use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::{firewall, network_options};
 use weft_api::Definition;
 use weft_api::control::{Check, NetworkResource};
 use weft_datapath::kernel::error::NetlinkError;
@@ -56,8 +58,9 @@ pub fn no_keys(member: &str, port: u16) -> Check {
         format!("encrypted tunnel {member}"),
         format!("the WireGuard handshake fails: no reply from the peer's UDP port {port}"),
         format!(
-            "allow UDP port {port} on both hosts and in the cloud's security groups; if it is open, \
-             check whether either host's clock was set back"
+            "on both hosts and in the cloud's security groups, {}; if the port is open, check \
+             whether either host's clock was set back",
+            firewall::allow(&format!("UDP port {port}"))
         ),
     )
 }
@@ -77,6 +80,15 @@ pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Check> {
         )
     });
     checks.collect()
+}
+
+/// Reports unencrypted networks in a cluster with public addresses.
+pub fn plaintext(status: &EncryptionStatus) -> Option<Check> {
+    let names = status.unencrypted_networks.iter().map(|name| format!("`{name}`"));
+    let names = Some(names.collect::<Vec<_>>()).filter(|names| !names.is_empty())?;
+    let risk = status.risk(&format!("the traffic of {}", abridged(&names)))?;
+    let hint = format!("create each network again with `--encrypted`; {ACCEPT_HINT}");
+    Some(Check::warn("plaintext", risk, hint))
 }
 
 /// Returns whether the network's traffic between hosts is encrypted.

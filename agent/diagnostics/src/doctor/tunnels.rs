@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use weft_agent_client::firewall;
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
 use weft_datapath::routing::uplink::Queue;
@@ -179,16 +180,8 @@ fn open(port: u16, fault: Fault) -> String {
     match fault {
         Fault::Closed => "run `weft doctor` on the peer".to_owned(),
         Fault::Unreachable => "run `ip route get` for the address in `weft members`".to_owned(),
-        Fault::Forbidden => {
-            format!(
-                "allow it, for example with `iptables -I OUTPUT -p udp --dport {port} -j ACCEPT`"
-            )
-        }
-        Fault::Silence | Fault::TooLong | Fault::Rejected => format!(
-            "allow the port in both directions on both hosts, and in the cloud's security groups: \
-             `firewall-cmd --add-port={port}/udp`, `ufw allow {port}/udp` or `iptables -I INPUT -p \
-             udp --dport {port} -j ACCEPT`"
-        ),
+        Fault::Forbidden => firewall::allow_outgoing(port),
+        Fault::Silence | Fault::TooLong | Fault::Rejected => firewall::allow_incoming(port),
     }
 }
 
@@ -217,9 +210,9 @@ mod tests {
             (narrow(false), CheckStatus::Fail, "up to 1350 bytes pass", "eth0"),
             (narrow(true), CheckStatus::Warn, "fragmented", "--mtu 1350"),
             (Outcome::OtherPort(4790), CheckStatus::Fail, "port 4790", "--vxlan-port 4789"),
-            (path(Path::Blocked(Fault::Silence)), CheckStatus::Fail, "port 4789", "4789/udp"),
+            (path(Path::Blocked(Fault::Silence)), CheckStatus::Fail, "port 4789", "from $ip"),
             (path(Path::Blocked(Fault::Closed)), CheckStatus::Fail, "does not listen", "doctor"),
-            (path(Path::Blocked(Fault::Forbidden)), CheckStatus::Fail, "outgoing", "OUTPUT"),
+            (path(Path::Blocked(Fault::Forbidden)), CheckStatus::Fail, "outgoing", "-d $ip"),
             (Outcome::Late, CheckStatus::Warn, "not probed", "weft ping b"),
         ];
         for (outcome, status, detail, hint) in cases {

@@ -1,5 +1,6 @@
 //! Combines the trace results of the source host and the destination host, and locates the fault.
 
+use weft_agent_client::firewall;
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_collections::SharedSort;
 
@@ -261,11 +262,7 @@ fn part_of(
         }
         HostResult::GossipBlocked(port) => {
             let detail = "the agent is running, but its gossip port is blocked";
-            vec![hops.fault(
-                AGENT,
-                detail,
-                format!("allow UDP and TCP port {port} in both directions"),
-            )]
+            vec![hops.fault(AGENT, detail, firewall::allow(&format!("UDP and TCP port {port}")))]
         }
         HostResult::Failed(why) => {
             let detail = format!("the host was not inspected: {why}");
@@ -312,7 +309,8 @@ fn blocked_encrypted_tunnel(
     let port = side.deaf_at.filter(|_| sends_without_reply(side) && sends_without_reply(others))?;
     let host = other.host.as_deref()?;
     let detail = format!("the WireGuard session with `{host}` is valid, but no packet arrives");
-    Some(hops.fault(ENCRYPTION, detail, format!("allow incoming UDP port {port} on this host")))
+    let hint = format!("on this host, {}", firewall::allow(&format!("incoming UDP port {port}")));
+    Some(hops.fault(ENCRYPTION, detail, hint))
 }
 
 /// Describes the underlay to a host whose agent does not respond to probes.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_agent_client::firewall;
 use weft_api::Mac;
 use weft_api::control::TraceHop;
 use weft_collections::{SortedMap, SortedSet};
@@ -586,8 +587,8 @@ fn underlay(hops: Hops<'_>, far: &Elsewhere) -> TraceHop {
         Underlay::Encrypted { agreed: false, port } => {
             let port = port.map_or_else(|| "of WireGuard".to_owned(), |port| port.to_string());
             let detail = format!("the WireGuard handshake with `{host}` fails");
-            let hint = format!("allow UDP port {port} on both hosts, and check that both are up");
-            hops.fault("encryption", detail, hint)
+            let hint = firewall::allow(&format!("UDP port {port}"));
+            hops.fault("encryption", detail, format!("check that both hosts are up, and {hint}"))
         }
         Underlay::Untried(why) => {
             hops.unknown("underlay", why.clone(), "run `weft doctor`, and see its `tunnels` check")

@@ -15,6 +15,9 @@ use crate::core::failed_nodes;
 /// Returns the routes that need no background tasks.
 pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
     routes! { api;
+        POST "/cluster/init-encrypted" (Body(body))
+            => created(api.run(|it| async move { it.cluster.init(body, true).await }));
+        GET "/cluster/encryption" () => found(api.cluster.encryption_status());
         GET "/cluster/quorum" () => found(api.cluster.quorum_status());
         POST "/cluster/quorum" () => found(api.cluster.enable_quorum());
         GET "/cluster/invitations" () => found(api.cluster.list_invitations());

@@ -1,0 +1,43 @@
+//! The requirement of an encrypted cluster, and the exposure of unencrypted networks.
+
+use std::sync::atomic::Ordering;
+
+use weft_agent_client::encryption::{EncryptionStatus, is_public};
+use weft_agent_diagnostics::doctor::encryption::remedy;
+use weft_api::Definition;
+use weft_api::control::ControlError;
+use weft_collections::SortedSet;
+
+use super::Cluster;
+use crate::control::Answer;
+use crate::host::kernel_release;
+
+impl Cluster {
+    /// Refuses to `action` an encrypted cluster if this host could not attach any container in it.
+    pub(super) async fn require_wireguard(&self, action: &str) -> Answer<()> {
+        if self.core.is_member().await {
+            return Ok(());
+        }
+        self.wireguard.try_encryption().await.map_err(|error| {
+            ControlError::forbidden(format!("cannot {action} an encrypted cluster: {error}"))
+                .with_hint(remedy(&error, &kernel_release()))
+        })
+    }
+
+    pub(crate) async fn encryption_status(&self) -> Answer<EncryptionStatus> {
+        let by_default = self.wireguard.is_default().await?;
+        let accept_plaintext = self.accept_plaintext.load(Ordering::Relaxed);
+        let status = self.core.with_node(move |node, _| {
+            let networks = node.db().definitions().filter(|one| one.driver == Definition::OVERLAY);
+            let names: SortedSet<String> = networks.map(|one| one.name.clone()).collect();
+            let members = node.db().members().filter(|member| !member.state.is_gone());
+            EncryptionStatus {
+                by_default,
+                unencrypted_networks: names.into_iter().collect(),
+                public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
+                accept_plaintext,
+            }
+        });
+        status.await
+    }
+}

@@ -1,0 +1,200 @@
+//! `weft init --encrypted`, and the warnings about unencrypted networks on public addresses. The
+//! traffic of an encrypted cluster is tested in a VM: `scripts/guest docker`.
+
+use serde_json::{Value, json};
+use weft_agent::control::Detail;
+use weft_agent::identity::Identity;
+use weft_agent::store::Store;
+use weft_agent_client::docker_networks::DOCKER_OPTION;
+use weft_agent_client::encryption::encrypted_cluster_id;
+use weft_api::control::{CheckStatus, NetworkCreate};
+use weft_overlay::netlink::{Namespace, wireguard};
+use weft_tests::callers::{plugins, start_again};
+use weft_tests::testbed::{Host, Release, Runtime, Testbed, Underlay, eventually, pod};
+
+/// Stops an agent, and gives its cluster the id that `weft init --encrypted` would have chosen.
+/// That command needs WireGuard, which this kernel may lack.
+fn stop_and_encrypt(host: &mut Host) {
+    host.stop();
+    let store = Store::open(&host.data_dir().join("weft.redb")).expect("the state file");
+    let mut identity = Identity::load(&store).expect("a readable file").expect("a member");
+    identity.cluster = encrypted_cluster_id(identity.cluster);
+    store.commit(&[identity.to_write()]).expect("a write");
+}
+
+async fn has_wireguard() -> bool {
+    wireguard::try_out(&Namespace::current().expect("a namespace"), 0).await.is_ok()
+}
+
+async fn driver(host: &Host, network: &str) -> String {
+    host.client.network(network, Detail::Plain).await.expect("the network").driver
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_host_with_wireguard_creates_or_joins_an_encrypted_cluster() {
+    let mut testbed = Testbed::cluster(1).await;
+    stop_and_encrypt(&mut testbed.hosts[0]);
+    testbed.add_host().await;
+    testbed.add_host().await;
+    for host in &mut testbed.hosts {
+        host.start(&[]);
+        host.answers().await;
+    }
+    let [member, founder, newcomer] = &testbed.hosts[..] else { panic!("three hosts") };
+    let invitation = testbed.path("invitation").display().to_string();
+    member.weft(&["invite", "-o", &invitation]).done();
+    for (host, ran) in [
+        (founder, founder.weft(&["init", "--encrypted"])),
+        (newcomer, newcomer.weft(&["join", "--token-file", &invitation])),
+    ] {
+        let status: Value = host.weft(&["status", "--json"]).json();
+        if has_wireguard().await {
+            ran.done();
+            assert_eq!(status["encryption"]["by_default"], true, "{status}");
+        } else {
+            ran.fails(1, "an encrypted cluster: this kernel has no WireGuard");
+            ran.refuses(&["modprobe wireguard"]);
+            assert_eq!(status["state"], "none");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_cluster_encrypts_by_default_through_every_interface() {
+    let (mut testbed, callers) = plugins(1, "local", "").await;
+    stop_and_encrypt(&mut testbed.hosts[0]);
+    start_again(&mut testbed, 0, "local").await;
+    let (host, docker, runtime) = (&testbed.hosts[0], &callers[0], Runtime::on(&testbed, 0));
+    let cases = [("default", "overlay-encrypted"), ("exempt", "overlay")];
+    for (number, (case, expected)) in cases.into_iter().enumerate() {
+        let is_exempt = case == "exempt";
+        let names = ["cli", "all-engines", "api", "cni", "docker"].map(|by| format!("{by}-{case}"));
+        let [cli, all_engines, api, cni, local] = &names;
+        let flag = Vec::from_iter(is_exempt.then_some("--encrypted=false"));
+        let options = if is_exempt { json!({"encrypted": "false"}) } else { json!({}) };
+
+        host.weft(&[&["network", "create", cli], &flag[..]].concat()).done();
+        let mut request = NetworkCreate::named(api);
+        request.options = serde_json::from_value(options.clone()).expect("options");
+        host.client.create_network(&request).await.expect("a network");
+        request.name.clone_from(all_engines);
+        request.options.insert(DOCKER_OPTION.to_owned(), "true".to_owned());
+        host.client.create_network(&request).await.expect("a `--docker` network");
+        let list = runtime.list(cni, "1.0.0", options.clone(), &[]);
+        let added = runtime.add(&list, &pod(case, &testbed.sandbox(case)));
+        assert_eq!(added.is_ok(), is_exempt || has_wireguard().await, "{added:?}");
+        let subnet = format!("10.7.{number}.0/24");
+        let gateway = docker.gateway(&docker.pool(local, &subnet), "");
+        let options = json!({"com.docker.network.generic": options});
+        docker.network(&format!("{number:012}{:052}", 0), &subnet, &gateway, options);
+        for name in &names {
+            assert_eq!(driver(host, name).await, expected, "{name}");
+        }
+    }
+
+    assert!(host.weft(&["status"]).stdout.contains("on by default; unencrypted networks: 5"));
+
+    testbed.hosts[0].stop();
+    start_again(&mut testbed, 0, "global").await;
+    for (number, (case, expected)) in cases.into_iter().enumerate() {
+        let name = format!("swarm-{case}");
+        let mut options = json!({"network": name});
+        if case == "exempt" {
+            options["encrypted"] = "false".into();
+        }
+        let data = json!([{"AddressSpace": "", "Pool": format!("10.8.{number}.0/24"),
+                           "Gateway": format!("10.8.{number}.1/24")}]);
+        let id = format!("l90db1umq2kdmpkbhk7z0gkz{number}");
+        let body = json!({"NetworkID": id, "Options": options, "IPv4Data": data});
+        docker.call("NetworkDriver.AllocateNetwork", body);
+        assert_eq!(driver(&testbed.hosts[0], &name).await, expected, "{name}");
+    }
+}
+
+/// The node has no peer and only advertises the address. A counter shows that nothing is sent.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts() {
+    const PUBLIC: &str = "11.0.0.1";
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    testbed.add_host().await;
+    let (config, host) = (testbed.config(), &mut testbed.hosts[0]);
+    let chain = format!("type filter hook output priority 0; ip daddr {PUBLIC} counter drop;");
+    host.run("nft", &[&format!("table ip wall {{ chain out {{ {chain} }}; }}")]);
+    let start = async |host: &mut Host, more: &str| {
+        let settings = format!("local_address = \"{}\"\n{more}", host.address());
+        std::fs::write(&config, settings).expect("a file");
+        host.start(&["--config", &config, "--advertise", PUBLIC]);
+        host.answers().await;
+    };
+    let warnings = |host: &Host, line: &str| {
+        let ran = host.weft(&line.split(' ').collect::<Vec<_>>());
+        ran.done();
+        let is_warning = |line: &&str| line.starts_with("warning: ") && line.contains(PUBLIC);
+        let has_remedies =
+            |line: &&str| line.contains("--encrypted") && line.contains("accept_plaintext");
+        ran.stderr.lines().filter(is_warning).filter(has_remedies).count()
+    };
+    let finding = |host: &Host| host.doctor().checks.into_iter().find(|it| it.check == "plaintext");
+
+    start(host, "").await;
+    assert_eq!(warnings(host, "init"), 1);
+    assert_eq!(warnings(host, "network create secret --encrypted"), 0);
+    assert_eq!(finding(host), None);
+    assert_eq!(warnings(host, "network create blue"), 1);
+    let found = finding(host).expect("a finding");
+    assert_eq!(found.status, CheckStatus::Warn);
+    assert!(found.detail.contains("of `blue` is unencrypted"), "{found:?}");
+
+    host.stop();
+    start(host, "accept_plaintext = true").await;
+    assert_eq!(warnings(host, "network create green"), 0);
+    assert_eq!(finding(host), None);
+    let counter = host.nft("list table ip wall").stdout;
+    assert!(counter.contains("packets 0 "), "{counter}");
+}
+
+mod tier_ci {
+    use super::*;
+
+    /// When 0.4.0 is no longer the last release, name it here and move the test to `tier_long`.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_encrypted_cluster_refuses_release_0_4_0_also_after_a_rollback() {
+        let mut testbed = Testbed::cluster(2).await;
+        let current = std::path::PathBuf::from(testbed.hosts[0].command(&[]).get_program());
+        testbed.hosts.iter_mut().for_each(stop_and_encrypt);
+        testbed.hosts.iter_mut().for_each(|host| host.start(&[]));
+        testbed.settled().await;
+        let starts_of_h2 = async |host: &Host| {
+            let members = host.client.members().await.expect("members");
+            assert_eq!(members.len(), 2, "{members:?}");
+            members.iter().find(|member| !member.this).expect("a peer").boot
+        };
+        let before = starts_of_h2(&testbed.hosts[0]).await;
+
+        testbed.hosts[1].stop();
+        testbed.add_host().await;
+        for host in &mut testbed.hosts[1..] {
+            host.install(&Release::Last.binary());
+            host.start(&[]);
+            host.answers().await;
+        }
+        let [member, _, newcomer] = &testbed.hosts[..] else { panic!("three hosts") };
+        let invitation = testbed.path("invitation").display().to_string();
+        member.weft(&["invite", "-o", &invitation]).done();
+        let join = ["join", "--token-file", &invitation];
+        newcomer.weft(&join).fails(1, "needs Weft 0.5.0 or later on every node; upgrade this host");
+        eventually("h1 refuses h2 repeatedly", async || {
+            let counters = member.client.status().await.ok()?.counters;
+            (*counters.get("gossip_joins_refused")? >= 4).then_some(())
+        })
+        .await;
+        assert_eq!(starts_of_h2(member).await, before);
+
+        testbed.hosts[2].stop();
+        testbed.hosts[1].stop();
+        testbed.hosts[1].install(&current);
+        testbed.hosts[1].start(&[]);
+        testbed.settled().await;
+        assert_eq!(starts_of_h2(&testbed.hosts[0]).await, before + 2);
+    }
+}
