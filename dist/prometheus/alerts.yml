@@ -57,8 +57,8 @@ groups:
         annotations:
           summary: The host at {{ $labels.instance }} drops tunnel packets to or from {{ $labels.peer }}
           description: >-
-            The host's firewall must allow the VXLAN port (UDP 4789, or `vxlan_port`) in and out.
-            Run `weft ping` to test connectivity to the peer.
+            The host's firewall must allow the VXLAN port (UDP 4789, or `vxlan_port`) to and from the
+            members only. Run `weft ping` to test connectivity to the peer.
 
       - alert: WeftTunnelDown
         expr: weft_tunnel_up{job="weft"} == 0

@@ -51,17 +51,17 @@ impl Labels {
         self.0.contains(&digest(key, value))
     }
 
-    /// Returns the digests of an image's labels, and of a DNS name that is only a host name. A
+    /// Returns the digests of an image's labels, and of untrusted names, such as a host name. A
     /// digest's complement marks it as untrusted. Two complements mark each other, so a chosen
     /// label cannot produce a trusted digest.
     #[doc(hidden)]
     pub fn untrusted<'a>(
         labels: impl IntoIterator<Item = (&'a str, &'a str)>,
-        host_name: Option<&str>,
+        names: impl IntoIterator<Item = &'a str>,
     ) -> Self {
         let labels = labels.into_iter().map(|(key, value)| digest(key, value));
-        let host_name = host_name.map(|name| digest(HOST_NAME, name));
-        Self(labels.flat_map(|digest| [digest, !digest]).chain(host_name).collect())
+        let names = names.into_iter().map(|name| digest(HOST_NAME, name));
+        Self(labels.flat_map(|digest| [digest, !digest]).chain(names).collect())
     }
 
     /// Returns the marker for a container that may have any further label.

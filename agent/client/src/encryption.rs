@@ -59,7 +59,7 @@ pub struct EncryptionStatus {
     pub unencrypted_networks: Vec<String>,
     /// The lowest public address that a member advertises.
     pub public_address: Option<IpAddr>,
-    /// This node's setting of that name.
+    /// Whether this node's operator has accepted the risk of unencrypted networks.
     pub accept_plaintext: bool,
 }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::firewall;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
@@ -52,7 +51,7 @@ pub(crate) struct Cluster {
     pub(crate) overlay: OverlayDriver,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) wireguard: Arc<WireGuard>,
-    /// The setting of that name, which the released [`Settings`] lack.
+    /// Whether unencrypted networks on public addresses cause no warning.
     pub(crate) accept_plaintext: AtomicBool,
     /// The agent's start time.
     pub(crate) started: Instant,
@@ -435,13 +434,11 @@ fn membership_error(error: MembershipError) -> ControlError {
                      forward Weft's ports to this host and set `advertise` and `local_address`",
                 );
             }
-            let unreachable = format!(
-                "check the address and port, that the agent there is running and in the cluster, \
-                 and that the token belongs to that cluster; firewalls must {}",
-                firewall::allow("the gossip port (TCP and UDP 7950)")
-            );
+            let unreachable = "check the address and port, that the agent there is running and in the cluster, \
+                 and that the token belongs to that cluster; every member's firewall must allow \
+                 the gossip port (TCP and UDP 7950) from this host's address";
             let (kind, hint) = match refusal {
-                JoinRefusal::Unreachable(_) => (ErrorKind::Unavailable, unreachable.as_str()),
+                JoinRefusal::Unreachable(_) => (ErrorKind::Unavailable, unreachable),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
                     "run `weft invite -o FILE` on a node that `weft members` on \

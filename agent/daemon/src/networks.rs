@@ -310,7 +310,7 @@ impl Networks {
             return Err(ControlError::conflict(error)
                 .with_hint("choose another name, or remove that network first"));
         }
-        let by_default = self.wireguard.is_default().await?;
+        let by_default = self.wireguard.encrypts_by_default().await?;
         match requested {
             Some(true) => {}
             // Remove the option that disables encryption from the request. Keep the option only if

@@ -17,6 +17,7 @@ pub use details::Details;
 pub(crate) use details::weft_labels;
 pub use follower::{Follower, Request, Response, Ticket};
 pub use gate::{Gate, Listener};
+pub(crate) use image::RESTRICTION;
 pub use image::{Image, ImageLabels, ImageTrust};
 pub use listing::SwarmListing;
 pub use objects::{ContainerSummary, EVENT_FILTER, Event, Network, Plugin, Service};

@@ -7,7 +7,9 @@ use weft_node::policies::EngineLabels;
 use weft_node::{Node, release};
 use weft_policy::{Labels, Policy, Selector};
 
-use crate::engine::{Container, ContainerNetwork, Containers, ImageTrust, SERVICE, weft_labels};
+use crate::engine::{
+    Container, ContainerNetwork, Containers, ImageTrust, RESTRICTION, SERVICE, weft_labels,
+};
 
 /// Returns a container's labels in one network.
 pub(crate) fn labels_of(
@@ -23,12 +25,13 @@ pub(crate) fn labels_of(
         record.is_some_and(|it| it.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name)))
     };
     let is_distrusted = container.image.trust == ImageTrust::Distrusted;
-    let host_name = place.host_name.as_ref().filter(|name| is_distrusted && !is_alias(name));
-    let untrusted = Labels::untrusted(container.image.distrusted(), host_name.map(String::as_str));
+    let names = place.host_name.iter().chain(&place.image_alias);
+    let names = names.filter(|name| is_distrusted && !is_alias(name));
+    let untrusted = Labels::untrusted(container.image.distrusted(), names.map(String::as_str));
     let own = Labels::of(container.labels.iter().map(|(key, value)| (&**key, &**value)));
     let own = own.and_then(|own| untrusted.with(&own));
     // A manager of release 0.4.0 or earlier never publishes the labels, so waiting for them would
-    // block traffic during an upgrade.
+    // block traffic during an upgrade. Without a record, only releases up to 0.3.0 are recognised.
     let is_published = || match record {
         Some(record) => record.label_digests.is_some(),
         None => release::older_members(node).next().is_none(),
@@ -67,7 +70,10 @@ pub fn affected_by_distrust(
         let labels = &container.image.labels;
         let cause = container.places.iter().find_map(|place| {
             let network = node.endpoints().of_engine(&place.endpoint)?.network;
-            let own = weft_labels(labels.clone()).into_keys().next();
+            if container.image.error.is_some() {
+                return Some("unreadable image".to_owned());
+            }
+            let own = weft_labels(labels.clone()).into_keys().find(|key| key != RESTRICTION);
             let own = own.or_else(|| labels.contains_key(SERVICE).then(|| SERVICE.to_owned()));
             let suffix = format!(".{}", node.network_name(network).to_ascii_lowercase());
             let policies = policies.iter().filter(|(of, _)| *of == network);

@@ -242,10 +242,13 @@ fn one_off((container, _): reader::Inspected) -> Subject {
 /// Reports the `weft.*` labels that a container has from its image.
 fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
     let labels = Some(container.image_labels.clone()).filter(|labels| !labels.is_empty())?;
-    let error = ControlError::invalid("the image has the same label, or cannot be read").with_hint(
-        "set the label on the container and not in its image, or set `trust_image_labels = true`",
-    );
-    let problems = labels.keys().map(|key| Problem::of_error(key, Cause::Syntax, error.clone()));
+    let problems = labels.keys().map(|key| {
+        let effect = if key == crate::engine::RESTRICTION { "still applies" } else { "is ignored" };
+        let error = format!("the label {effect}, but the image has it too, or cannot be read");
+        let hint = "set the label on the container and not in its image, or set \
+                    `trust_image_labels = true`";
+        Problem::of_error(key, Cause::Syntax, ControlError::invalid(error).with_hint(hint))
+    });
     let (name, problems) = (container.name.clone(), problems.collect());
     Some(Subject { noun: "container", name, network: None, labels, problems })
 }

@@ -64,6 +64,8 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
 pub(super) async fn check_tunnel(socket: &Path) {
     let client = Client::new(socket);
     if Encryption(&client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
+        let ports = firewall::allow("the WireGuard port (UDP 51820)");
+        output::say(&format!("encrypted tunnels are tested once containers use them; {ports}"));
         return;
     }
     let members = client.members().await.unwrap_or_default();

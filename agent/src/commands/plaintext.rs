@@ -2,10 +2,12 @@
 
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::{ACCEPT_HINT, Encryption};
+use weft_agent_client::failed_nodes::abridged;
 
 use crate::commands::output;
 
 const TRAFFIC: &str = "container traffic between hosts";
+const RECREATE: &str = "remove the network, and create it with `--encrypted`";
 
 /// Warns on the only node of a new cluster, which is easy to create again.
 pub(super) async fn warn_after_init(client: &Client) {
@@ -14,13 +16,18 @@ pub(super) async fn warn_after_init(client: &Client) {
 
 /// Warns on a node of an existing cluster.
 pub(super) async fn warn_after_join(client: &Client) {
-    warn(client, TRAFFIC, "create networks with `--encrypted`").await;
+    match Encryption(client).status().await {
+        Ok(status) if status.by_default => {
+            let names = abridged(&status.unencrypted_networks);
+            warn(client, &format!("the traffic of {names}"), RECREATE).await;
+        }
+        Ok(_) | Err(_) => warn(client, TRAFFIC, "create networks with `--encrypted`").await,
+    }
 }
 
 /// Warns about a network that is unencrypted.
 pub(super) async fn warn_of_network(client: &Client, name: &str) {
-    let remedy = "remove the network, and create it with `--encrypted`";
-    warn(client, &format!("the traffic of `{name}`"), remedy).await;
+    warn(client, &format!("the traffic of `{name}`"), RECREATE).await;
 }
 
 async fn warn(client: &Client, traffic: &str, remedy: &str) {

@@ -41,7 +41,9 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
         }
         SwarmCommand::Deploy(args) => {
             on_node(&args.node, READY, async |node| deployment::deploy(node, &args.image).await)
-                .await
+                .await?;
+            plaintext::warn_after_join(&Client::new(&args.node.connection.socket)).await;
+            Ok(())
         }
         SwarmCommand::Remove(args) => {
             let remove = async |node: &mut LocalNode| match deployment::remove(node).await? {

@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     pub(crate) async fn encryption_status(&self) -> Answer<EncryptionStatus> {
-        let by_default = self.wireguard.is_default().await?;
+        let by_default = self.wireguard.encrypts_by_default().await?;
         let accept_plaintext = self.accept_plaintext.load(Ordering::Relaxed);
         let status = self.core.with_node(move |node, _| {
             let networks = node.db().definitions().filter(|one| one.driver == Definition::OVERLAY);

@@ -136,8 +136,9 @@ impl Prober {
             };
             tried.retain(is_there);
         }
-        let is_decided = !networks.is_empty() || self.cluster.encryption_status().await?.by_default;
-        if is_decided && networks.iter().all(encryption::is_encrypted) {
+        let is_network_type_known =
+            !networks.is_empty() || self.cluster.encryption_status().await?.by_default;
+        if is_network_type_known && networks.iter().all(encryption::is_encrypted) {
             // All networks are encrypted and none uses the VXLAN port, so do not report that the
             // port is blocked.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));

@@ -213,7 +213,7 @@ impl WireGuard {
     }
 
     /// Returns whether a new network is encrypted unless its request says otherwise.
-    pub(crate) async fn is_default(&self) -> Answer<bool> {
+    pub(crate) async fn encrypts_by_default(&self) -> Answer<bool> {
         let cluster = self.core.with_core(|core, _| core.identity().map(|own| own.cluster)).await?;
         Ok(self.settings.encrypted || cluster.is_some_and(is_encrypted_cluster))
     }

@@ -87,7 +87,7 @@ pub fn plaintext(status: &EncryptionStatus) -> Option<Check> {
     let names = status.unencrypted_networks.iter().map(|name| format!("`{name}`"));
     let names = Some(names.collect::<Vec<_>>()).filter(|names| !names.is_empty())?;
     let risk = status.risk(&format!("the traffic of {}", abridged(&names)))?;
-    let hint = format!("create each network again with `--encrypted`; {ACCEPT_HINT}");
+    let hint = format!("remove each network, and create it with `--encrypted`; {ACCEPT_HINT}");
     Some(Check::warn("plaintext", risk, hint))
 }
 

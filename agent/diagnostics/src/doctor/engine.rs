@@ -109,7 +109,8 @@ pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)
                 listed.join(", ")
             ),
             "move the labels from the images to the containers, replace host names with aliases, \
-             and set `trust_image_labels = false`; if you trust every image, set it to `true`",
+             allow `GET /images` in a socket proxy, and set `trust_image_labels = false`; if you \
+             trust every image, set it to `true`",
         )
     });
     unreadable.into_iter().chain(relying).collect()

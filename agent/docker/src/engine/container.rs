@@ -191,8 +191,10 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
     let service = labels.remove(SERVICE);
     let service_id = labels.remove(SERVICE_ID).unwrap_or_default();
     // In the Docker stack `shop`, the service `shop_web` also has the alias `web`.
-    let alias = labels.remove(STACK).zip(service.as_ref());
-    let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
+    let alias_in = |stack: &str| service.as_ref()?.strip_prefix(&format!("{stack}_"));
+    let alias = labels.get(STACK).and_then(|stack| alias_in(stack));
+    let image_stack = container.image_labels.distrusted().find(|(key, _)| *key == STACK);
+    let image_alias = image_stack.and_then(|(_, stack)| alias_in(stack)).map(str::to_lowercase);
     let of_service = service.as_deref().into_iter().chain(alias);
     let of_service: Vec<String> =
         of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
@@ -222,7 +224,8 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
             network: entry.network_id,
             network_name,
             endpoint: entry.endpoint_id,
-            names: names.chain(of_service.clone()).collect(),
+            names: names.chain(of_service.clone()).chain(image_alias.clone()).collect(),
+            image_alias: image_alias.clone(),
             host_name: (!is_chosen).then(|| host_name.to_ascii_lowercase()),
             links: links.iter().filter_map(|link| parse_link(link)).collect(),
             priority: entry.gw_priority,

@@ -29,6 +29,8 @@ pub struct ContainerNetwork {
     pub names: Vec<String>,
     /// The host name in lower case, unless it is also the container's name or an alias.
     pub host_name: Option<String>,
+    /// A task's alias in lower case, if its stack's label counts as the image's.
+    pub image_alias: Option<String>,
     /// The targets of `--link` by alias, both in lower case.
     pub links: BTreeMap<String, String>,
     /// `gw-priority`, from engine 28 on.

@@ -10,6 +10,7 @@ use super::container::{ContainerConfig, SERVICE};
 type Labels = BTreeMap<String, String>;
 
 const TASK_ID: &str = "com.docker.swarm.task.id";
+const TASK_ID_LENGTH: usize = 25;
 /// The labels after `com.docker.swarm.` that a Swarm sets on every task.
 const SWARM_KEYS: [&str; 6] =
     ["node.id", "service.id", "service.name", "task", "task.id", "task.name"];
@@ -19,7 +20,7 @@ const COMPOSE_KEYS: [&str; 4] = ["oneoff", "project", "service", "version"];
 const COMPOSE_MARKS: [&str; 2] = ["com.docker.compose.config-hash", "com.docker.compose.oneoff"];
 /// This label only restricts. If it were ignored, an image could cancel the operator's restriction
 /// by repeating it.
-const RESTRICTION: &str = "weft.publish.from";
+pub(crate) const RESTRICTION: &str = "weft.publish.from";
 
 /// The effective value of the setting `trust_image_labels`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,9 +36,28 @@ pub enum ImageTrust {
 
 /// The response to `GET /images/ID/json`.
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(try_from = "ImageResponse")]
 pub struct Image {
+    labels: Labels,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ImageResponse {
+    architecture: Option<String>,
     config: Option<ContainerConfig>,
+}
+
+impl TryFrom<ImageResponse> for Image {
+    type Error = &'static str;
+
+    /// The containerd image store omits the configuration of an image whose content is incomplete.
+    fn try_from(response: ImageResponse) -> Result<Self, Self::Error> {
+        let has_platform = response.architecture.is_some_and(|it| !it.is_empty());
+        let config = response.config.filter(|_| has_platform);
+        let config = config.ok_or("the engine returned no configuration for the image")?;
+        Ok(Self { labels: config.labels.unwrap_or_default() })
+    }
 }
 
 /// The labels that a container has from its image.
@@ -57,15 +77,15 @@ impl ImageLabels {
         trust: ImageTrust,
     ) -> Self {
         let error = image.as_ref().err().cloned();
-        let known = image.ok().map(|it| it.config.and_then(|it| it.labels).unwrap_or_default());
+        let known = image.ok().map(|it| it.labels);
         let is_own = |key: &str| {
             all.contains_key(key) && known.as_ref().is_some_and(|it| it.get(key) != all.get(key))
         };
         // An image cannot choose its container's name, which for a task is `SERVICE.SLOT.ID`.
         let is_task = all.get(SERVICE).zip(all.get(TASK_ID)).is_some_and(|(service, id)| {
-            name.starts_with(&format!("/{service}."))
-                && name.ends_with(&format!(".{id}"))
-                && (known.is_none() || is_own(TASK_ID))
+            let rest = name.strip_prefix(&format!("/{service}."));
+            rest.and_then(|rest| rest.split_once('.')).is_some_and(|(_, end)| end == id)
+                && if known.is_some() { is_own(TASK_ID) } else { id.len() == TASK_ID_LENGTH }
         });
         let is_composed = COMPOSE_MARKS.into_iter().any(is_own);
         let is_overwritten = |key: &str| {
@@ -76,9 +96,9 @@ impl ImageLabels {
                 || (is_composed && is_among("com.docker.compose.", &COMPOSE_KEYS))
         };
         let mut labels = all.clone();
-        labels.retain(|key, _| !is_own(key) && !is_overwritten(key) && key != RESTRICTION);
+        labels.retain(|key, _| !is_own(key) && !is_overwritten(key));
         if trust == ImageTrust::Distrusted {
-            all.retain(|key, _| !labels.contains_key(key));
+            all.retain(|key, _| !labels.contains_key(key) || key == RESTRICTION);
         }
         Self { trust, labels, error }
     }
@@ -109,8 +129,7 @@ mod tests {
     /// Returns the labels that count for a container that was created with the labels `given`.
     fn trusted(name: &str, image: &str, given: &str, is_readable: bool) -> Labels {
         let mut all = labels(&format!("{image} {given}"));
-        let config = ContainerConfig { labels: Some(labels(image)), ..ContainerConfig::default() };
-        let image = is_readable.then_some(Image { config: Some(config) }).ok_or_else(String::new);
+        let image = is_readable.then_some(Image { labels: labels(image) }).ok_or_else(String::new);
         ImageLabels::split((name, &mut all), image, ImageTrust::Distrusted);
         all
     }
@@ -139,11 +158,23 @@ mod tests {
 
     #[test]
     fn swarm_labels_count_only_for_a_task() {
-        let [task, earlier] = [2, 1].map(|id| format!("swarm.service.name=api swarm.task.id={id}"));
+        let ids = ["2", "1"].map(|digit| digit.repeat(TASK_ID_LENGTH));
+        let name = format!("/api.1.{}", ids[0]);
+        let [task, earlier] = ids.map(|id| format!("swarm.service.name=api swarm.task.id={id}"));
         for is_readable in [true, false] {
-            assert_eq!(trusted("/api.1.2", &earlier, &task, is_readable), labels(&task));
+            assert_eq!(trusted(&name, &earlier, &task, is_readable), labels(&task));
             assert_eq!(trusted("/redis", &task, "", is_readable), labels(""));
+            let domain = "swarm.service.name=api swarm.task.id=com";
+            assert_eq!(trusted("/api.example.com", domain, "", is_readable), labels(""));
         }
-        assert_eq!(trusted("/api.1.2", &task, "", true), labels(""));
+        assert_eq!(trusted(&name, &task, "", true), labels(""));
+    }
+
+    #[test]
+    fn an_image_without_a_configuration_is_unreadable() {
+        let is_readable = |text: &str| serde_json::from_str::<Image>(text).is_ok();
+        assert!(is_readable(r#"{"Architecture": "amd64", "Config": {"Labels": null}}"#));
+        assert!(!is_readable(r#"{"Architecture": "", "Config": {}}"#));
+        assert!(!is_readable(r#"{"Architecture": "amd64", "Config": null}"#));
     }
 }
