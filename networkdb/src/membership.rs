@@ -14,7 +14,6 @@ mod packet;
 pub(crate) mod probing;
 pub(crate) mod removed_nodes;
 pub(crate) mod roster;
-pub(crate) mod source_addresses;
 mod swim;
 pub(crate) mod timers;
 mod update_filter;

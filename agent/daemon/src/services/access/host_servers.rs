@@ -36,7 +36,7 @@ mod tests {
         let client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
         let found = [server.local_addr(), client.local_addr()].map(|local| {
             let port = local.unwrap().port();
-            has_server(&PortMapping { address: None, port, target: 80, is_udp: false })
+            has_server(&format!("{port}:80").parse().unwrap())
         });
         assert_eq!(found, [true, false]);
     }

@@ -27,8 +27,9 @@ impl OwnPorts {
     pub(crate) fn check(self, mapping: &PortMapping) -> Answer<()> {
         let PortMapping { port, is_udp, .. } = *mapping;
         let is_metrics = self.metrics.is_some_and(|at| {
-            let address = Some(at.ip()).filter(|ip| !ip.is_unspecified());
-            mapping.overlaps(&PortMapping { address, port: at.port(), target: 0, is_udp: false })
+            let mut own = *mapping;
+            (own.address, own.port) = (Some(at.ip()).filter(|ip| !ip.is_unspecified()), at.port());
+            mapping.overlaps(&own)
         });
         let (purpose, setting) = match is_udp {
             _ if port == self.gossip => ("gossip", "port"),
