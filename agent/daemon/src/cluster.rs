@@ -434,9 +434,9 @@ fn membership_error(error: MembershipError) -> ControlError {
                      forward Weft's ports to this host and set `advertise` and `local_address`",
                 );
             }
-            let unreachable = "check the address and port, that the agent there is running and in the cluster, \
-                 and that the token belongs to that cluster; every member's firewall must allow \
-                 the gossip port (TCP and UDP 7950) from this host's address";
+            let unreachable = "check the address and port, that the agent there is running and in \
+                the cluster, and that the token belongs to that cluster; every member's firewall \
+                must allow the gossip port (TCP and UDP 7950) from this host's address";
             let (kind, hint) = match refusal {
                 JoinRefusal::Unreachable(_) => (ErrorKind::Unavailable, unreachable),
                 JoinRefusal::WrongKey => (

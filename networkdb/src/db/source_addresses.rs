@@ -76,8 +76,8 @@ impl SourceAddresses {
         self.learned(peer).is_some() && self.of(peer).any(|known| known == source)
     }
 
-    /// Records the source of a stream on which the peer has identified itself. A restart of the peer
-    /// ends its earlier sources, which may belong to other machines by now.
+    /// Records the source of a stream on which the peer has identified itself. A restart of the
+    /// peer ends its earlier sources, which may belong to other machines by now.
     pub(crate) fn on_stream(&mut self, peer: &Member, source: IpAddr) {
         let (advertised, known) = (peer.addr.ip(), self.learned(peer));
         let is_outdated = known.is_some_and(|it| it.boot != peer.boot && !it.sources.is_empty());

@@ -22,8 +22,8 @@ fn ipv4(party: &Party) -> Option<Ipv4Addr> {
 }
 
 impl Suite<'_> {
-    /// Sends one forged packet from outside, and then the same packet from a member. Only the second
-    /// may arrive. No policy may be in force, because it could drop both.
+    /// Sends one forged packet from outside, and then the same packet from a member. Only the
+    /// second may arrive. No policy may be in force, because it could drop both.
     pub(super) async fn compare_senders(&self, seed: u64, report: &Report) {
         let (parties, rng) = (&self.scene.parties, &mut ChaCha8Rng::seed_from_u64(seed));
         let containers: Vec<_> = parties.iter().filter(|party| party.is_container()).collect();
