@@ -243,8 +243,12 @@ fn one_off((container, _): reader::Inspected) -> Subject {
 fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
     let labels = Some(container.image_labels.clone()).filter(|labels| !labels.is_empty())?;
     let problems = labels.keys().map(|key| {
-        let effect = if key == crate::engine::RESTRICTION { "still applies" } else { "is ignored" };
-        let error = format!("the label {effect}, but the image has it too, or cannot be read");
+        let effect = if key == crate::engine::RESTRICTION {
+            "applies although"
+        } else {
+            "is ignored because"
+        };
+        let error = format!("the label {effect} the image has it too, or cannot be read");
         let hint = "set the label on the container and not in its image, or set \
                     `trust_image_labels = true`";
         Problem::of_error(key, Cause::Syntax, ControlError::invalid(error).with_hint(hint))

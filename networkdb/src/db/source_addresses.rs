@@ -130,6 +130,7 @@ impl SourceAddresses {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
 mod tests {
     use super::*;
     use crate::output::MemberState;

@@ -59,7 +59,7 @@ impl<'a> Round<'a> {
 
     fn query(&self, rng: &mut ChaCha8Rng, model: &Model<'_>, path: &'a Path) -> Query<'a> {
         let scene = self.scene;
-        let client = scene.end(path.client, path.source);
+        let client = scene.end(path.client, path.judged_source());
         let server = scene.end(pick(rng, &path.servers), path.to.ip());
         let is_exact = rng.random_bool(0.6);
         let [is_broad_from, is_broad_to] = [(); 2].map(|()| !is_exact && rng.random_bool(0.5));
@@ -78,7 +78,7 @@ impl<'a> Round<'a> {
                 && (is_broad_from || other.client == path.client)
                 && (!is_exact || !is_indirect || other.to == path.to)
                 && scene.parties[other.client].kind != Kind::Bridge
-                && scene.matches(&from, scene.end(other.client, other.source))
+                && scene.matches(&from, scene.end(other.client, other.judged_source()))
         };
         let covered = self.paths.iter().filter(is_covered);
         let pairs = covered.flat_map(|other| other.servers.iter().map(move |it| (other, *it)));

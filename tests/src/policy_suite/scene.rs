@@ -205,6 +205,14 @@ impl Path {
         matches!(self.via, Via::MappedPort(_) | Via::PublishedPort(_))
     }
 
+    /// The client's address as policies see it. A host replaces the address of its transit veth,
+    /// which all hosts share, with its own.
+    pub(super) fn judged_source(&self) -> IpAddr {
+        let is_transit = matches!(self.source, IpAddr::V4(source) if source.is_link_local());
+        let seen = self.seen.values().next().filter(|_| is_transit && !self.is_forwarded());
+        seen.copied().unwrap_or(self.source)
+    }
+
     /// Writes a port of the path's protocol as policies do.
     pub(super) fn port_text(&self, port: u16) -> String {
         format!("{port}/{}", if self.is_tcp { "tcp" } else { "udp" })

@@ -17,6 +17,9 @@ struct Claim<'a> {
     key: Option<ServiceKey>,
 }
 
+/// Returns whether a claim should get a record.
+type Preference<'a> = &'a dyn Fn(&Claim<'_>, &Published) -> bool;
+
 /// Returns the key of each existing or needed record of a service, with its declarations. Both
 /// lists of declarations are in their order of precedence.
 pub(super) fn assign(
@@ -38,7 +41,7 @@ pub(super) fn assign(
     let overlaps = |one: &Publication, other: &Publication| {
         one.ports.iter().any(|port| other.ports.iter().any(|it| it.overlaps(port)))
     };
-    let preferences: [&dyn Fn(&Claim<'_>, &Published) -> bool; 3] = [
+    let preferences: [Preference<'_>; 3] = [
         &|claim, record| record.publication == *claim.wanted,
         &|claim, record| holder(record).is_some_and(|origin| claim.origins.contains(&origin)),
         &|claim, record| holder(record).is_none() && overlaps(&record.publication, claim.wanted),

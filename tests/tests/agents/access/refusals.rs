@@ -54,7 +54,9 @@ async fn invalid_requests_are_refused() {
     weft(host, "service create web --network four -p [fd98::1]:8081:80").refuses(&["--ipv6"]);
     weft(host, &format!("{PUBLISH} -p 8080:81")).refuses(&["the same host port"]);
     weft(host, &format!("{PUBLISH} --ip 192.0.2.1")).refuses(&["not in a subnet of `blue`"]);
-    for (port, purpose) in [("51820:80/udp", "WireGuard"), ("4789:80/udp", "VXLAN")] {
+    for (port, purpose) in
+        [("51820:80/udp", "WireGuard"), ("4789:80/udp", "VXLAN"), ("7950:80", "gossip")]
+    {
         weft(host, &format!("{PUBLISH} -p {port}")).refuses(&[&format!("Weft's {purpose} port")]);
     }
     let taken = fixture.web.addresses[0];

@@ -42,3 +42,17 @@ impl OwnPorts {
         Err(ControlError::conflict(format!("port {port} is Weft's {purpose} port")).with_hint(hint))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_metrics_port_is_reserved_only_on_its_address() {
+        let metrics = "127.0.0.1:9464".parse().ok();
+        let own = OwnPorts { gossip: 7950, vxlan: 4789, wireguard: 51820, metrics };
+        let all = ["9464:80", "127.0.0.1:9464:80", "192.0.2.1:9464:80", "9464:80/udp"];
+        let is_free = all.map(|mapping| own.check(&mapping.parse().unwrap()).is_ok());
+        assert_eq!(is_free, [false, false, true, true]);
+    }
+}
