@@ -130,10 +130,14 @@ impl SourceAddresses {
 }
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
 mod tests {
     use super::*;
     use crate::output::MemberState;
+
+    #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
+    fn epoch() -> Instant {
+        Instant::now()
+    }
 
     fn ip(last: u8) -> IpAddr {
         IpAddr::from([10, 0, 0, last])
@@ -150,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_peer_needs_a_stream_for_each_source_and_gets_few_requests() {
-        let (mut sources, start) = (SourceAddresses::default(), Instant::now());
+        let (mut sources, start) = (SourceAddresses::default(), epoch());
         assert!(!sources.is_verified(&peer(1), ip(1)));
         sources.on_stream(&peer(1), ip(1));
         assert!(sources.is_verified(&peer(1), ip(1)) && !sources.is_verified(&peer(1), ip(9)));
@@ -160,7 +164,7 @@ mod tests {
 
     #[test]
     fn learned_addresses_are_stored_and_limited_and_end_with_a_move_restart_or_removal() {
-        let (mut sources, now) = (SourceAddresses::default(), Instant::now());
+        let (mut sources, now) = (SourceAddresses::default(), epoch());
         (10..30).for_each(|last| sources.on_stream(&peer(1), ip(last)));
         let mut sources = restored(sources.poll_write((true, false), now).unwrap());
         assert!(sources.of(&peer(1)).eq((22..30).rev().chain([1]).map(ip)));
@@ -175,7 +179,7 @@ mod tests {
 
     #[test]
     fn only_the_first_start_with_peers_has_a_learning_period() {
-        let (mut sources, now) = (SourceAddresses::default(), Instant::now());
+        let (mut sources, now) = (SourceAddresses::default(), epoch());
         sources.on_stream(&peer(1), ip(9));
         for (is_ready, seconds) in [(false, 0), (false, 10), (true, 10), (true, 12)] {
             let now = now + Duration::from_secs(seconds);
