@@ -111,7 +111,7 @@ async fn an_encrypted_cluster_encrypts_by_default_through_every_interface() {
     }
 }
 
-/// The node has no peer and only advertises the address. A counter shows that nothing is sent.
+/// The node only advertises the address, and no packet is sent to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts() {
     const PUBLIC: &str = "11.0.0.1";
@@ -151,6 +151,19 @@ async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts
     assert_eq!(finding(host), None);
     let counter = host.nft("list table ip wall").stdout;
     assert!(counter.contains("packets 0 "), "{counter}");
+
+    // The new host rewrites the public address to the private one before any packet leaves.
+    let (private, invitation) = (host.address(), testbed.path("invitation"));
+    let invitation = invitation.to_str().expect("a path");
+    testbed.hosts[0].weft(&["invite", "-o", invitation]).done();
+    let new = testbed.add_host().await;
+    let new = &mut testbed.hosts[new];
+    let chain = format!("type nat hook output priority 0; ip daddr {PUBLIC} dnat to {private};");
+    new.run("nft", &[&format!("table ip private {{ chain out {{ {chain} }}; }}")]);
+    new.run("ip", &["route", "add", PUBLIC, "via", &private.to_string()]);
+    new.start(&[]);
+    new.answers().await;
+    assert_eq!(warnings(new, &format!("join --token-file {invitation}")), 1);
 }
 
 mod tier_ci {
