@@ -5,7 +5,7 @@
 
 use weft_networkdb::Member;
 
-use crate::Node;
+use crate::{Node, tunnel_ends};
 
 const MARKER: u64 = 0x57_4654;
 /// The marker's last bit, which nodes since 0.5.0 set in an encrypted cluster (ADR 71).
@@ -44,6 +44,13 @@ pub(crate) fn host_boot_of(member: &Member) -> Option<u16> {
 pub fn older_members(node: &Node) -> impl Iterator<Item = &Member> {
     let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
     peers.filter(|one| is_older(one.boot.nonce))
+}
+
+/// Lists the peers, also failed ones, that are not known to run release 0.5.0 or later in their
+/// current boot. A peer that has just joined or restarted is listed until its record arrives.
+pub fn members_before_0_5(node: &Node) -> impl Iterator<Item = &Member> {
+    let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
+    peers.filter(|one| tunnel_ends::written_in(node.db(), one.id) != Some(one.boot))
 }
 
 /// Returns whether release 0.3.0 or earlier generated a boot nonce.

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::NodeId;
+use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState, NetworkDb};
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
@@ -83,6 +83,14 @@ pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Declaration {
     whole.map(|(.., declaration)| declaration).unwrap_or_default()
 }
 
+/// Returns the boot in which a node wrote its record. Releases before 0.5.0 omit this fourth part.
+pub(crate) fn written_in(db: &NetworkDb, node: NodeId) -> Option<Boot> {
+    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
+    let whole =
+        codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration, Boot)>(bytes);
+    whole.ok().map(|(.., boot)| boot)
+}
+
 /// Updates the declaration in this host's record, if the host has published one.
 pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> {
     let bytes = node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).unwrap_or_default();
@@ -90,7 +98,7 @@ pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> 
     publish(node, plain.port, (end.key, end.port), now)
 }
 
-/// Publishes this host's tunnel ports and key if they have changed.
+/// Publishes this host's tunnel ports and key, once in each boot and whenever they change.
 ///
 /// # Errors
 /// The replicated database refused the record.
@@ -103,7 +111,9 @@ pub fn publish(
     let subject = node.id().as_bytes().to_vec();
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
+    let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
     let is_known = declared(node.db(), node.id()) == declaration
+        && written_in(node.db(), node.id()) == Some(boot)
         && current
             .and_then(encrypted)
             .is_some_and(|known| (known.key, known.port) == (key, encrypted_port));
@@ -113,7 +123,7 @@ pub fn publish(
     }
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
-    let fact = codec::encode(&(TunnelEnd { version, port }, end, declaration));
+    let fact = codec::encode(&(TunnelEnd { version, port }, end, declaration, boot));
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 

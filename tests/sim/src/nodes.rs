@@ -114,6 +114,8 @@ pub struct Nodes {
     pub starts_with_quorum: bool,
     /// The `forget_after_seconds` of the agents that start from now on.
     pub forget_after_seconds: Option<u32>,
+    /// Hosts whose agents, like release 0.4.0, do not update their tunnel record when they start.
+    pub before_0_5: SortedSet<usize>,
     /// The VNIs that `weft init` gives the cluster.
     vnis: std::ops::RangeInclusive<u32>,
     /// Whether the caller catches invariant violations and reports them itself. Otherwise, a
@@ -153,6 +155,7 @@ impl Nodes {
             vanishing: false,
             starts_with_quorum: true,
             forget_after_seconds: None,
+            before_0_5: SortedSet::new(),
             vnis: Self::pools().vnis,
             is_watched: false,
         }

@@ -167,7 +167,9 @@ impl Nodes {
             }
         };
         let forget_after_seconds = self.forget_after_seconds;
-        node.declare(Declaration { forget_after_seconds, swarm: None }, self.local(host));
+        if !self.before_0_5.contains(&host) {
+            node.declare(Declaration { forget_after_seconds, swarm: None }, self.local(host));
+        }
         let stored = std::mem::take(&mut self.hosts[host].stored_catalog);
         if self.hosts[host].id() == Some(identity.node) {
             node.restore_catalog(&Catalog::decode(&stored), self.local(host));

@@ -147,6 +147,9 @@ impl Nodes {
 
     /// Publishes this node's public key.
     pub(super) fn publish_tunnel_end(&mut self, host: usize) {
+        if self.before_0_5.contains(&host) {
+            return;
+        }
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
         let end = (key_of(node.id()), WIREGUARD_PORT);

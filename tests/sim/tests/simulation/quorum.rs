@@ -32,6 +32,25 @@ fn voters(nodes: &Nodes, host: usize) -> usize {
 }
 
 #[test]
+fn peers_notice_a_rollback_to_0_4_and_an_upgrade() {
+    let (mut nodes, _) = cluster(3, None);
+    let older = |nodes: &Nodes| weft_node::release::members_before_0_5(nodes.node(0)).count();
+    assert_eq!(older(&nodes), 0);
+    for expected in [1, 0] {
+        nodes.before_0_5 = (0..expected).map(|_| 2).collect();
+        nodes.crash(2, Crash::Now);
+        nodes.restart(2);
+        nodes.run(seconds(5));
+        assert_eq!(older(&nodes), expected);
+        nodes.crash(2, Crash::Now);
+        nodes.run(seconds(30));
+        assert_eq!((nodes.failed_in(0), older(&nodes)), (1, expected));
+        nodes.restart(2);
+        nodes.run(seconds(10));
+    }
+}
+
+#[test]
 fn random_replacements_lose_no_capacity() {
     let sum = sweep(0..45, &Knobs { replacements: 5, ..Knobs::default() }, 2, |_, _| ());
     let failures: Vec<String> = sum.failures.iter().map(ToString::to_string).collect();
