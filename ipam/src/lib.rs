@@ -81,5 +81,7 @@ pub use error::{Error, RestoreError, Shortage};
 pub use machine::{Config, Counters, Holding, Ipam, Local};
 pub use output::{Alarm, FactKind, Output, Reason};
 pub use ranges::{JoinError, Span, join_ranges, read_ranges};
+#[doc(hidden)]
+pub use record::is_own_record;
 pub use request::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Ticket, Want};
 pub use space::{BlockPool, ClusterPools, Space};

@@ -119,6 +119,12 @@ impl Key {
     }
 }
 
+/// Returns `false` for a stored record that would change which node owns or holds an address, such
+/// as a grant to a peer.
+pub fn is_own_record(key: &[u8]) -> bool {
+    !matches!(Key::parse(key), Some(Key::Donation(..) | Key::Release(..) | Key::Inherited(_)))
+}
+
 fn at_key(tag: u8, space: &Space, at: u128) -> Vec<u8> {
     let mut bytes = vec![tag];
     bytes.extend(space.subject());

@@ -41,6 +41,7 @@ pub use message::{ClaimBody, ClaimId, Origin, Reach};
 #[cfg(test)]
 pub(crate) use message::{Refusal, Verdict};
 pub use outcome::{ClaimError, Outcome};
+pub(crate) use record::META_KEY;
 pub(crate) use view::{RotationStatus, Standing, View};
 
 /// Durations of the claim protocol.

@@ -8,6 +8,7 @@ mod fence;
 mod forget;
 mod keys;
 mod leave;
+mod lockout;
 mod networks;
 mod parts;
 mod source_addresses;
@@ -24,6 +25,7 @@ use weft_api::{NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 
 pub use keys::{KeyRole, KeyStatus, RetireError};
+pub use lockout::{is_own_record, readmission_key};
 
 use crate::claims::{Claims, DefinitionJoin, Definitions, DeletedJoin, GoneJoin};
 use crate::config::Config;
@@ -31,6 +33,7 @@ use crate::db::admission::Admission;
 use crate::db::datagrams::Channel;
 use crate::db::fence::Fence;
 use crate::db::leave::Leave;
+use crate::db::lockout::Lockout;
 use crate::db::source_addresses::SourceAddresses;
 use crate::facts::{FactKind, Join};
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
@@ -53,6 +56,7 @@ pub struct NetworkDb {
     dialer: Dialer,
     admission: Admission,
     fence: Fence,
+    lockout: Lockout,
     sources: SourceAddresses,
     /// See [`NetworkDb::learn_source_addresses`].
     learns_sources: bool,
@@ -187,6 +191,7 @@ impl NetworkDb {
             dialer: Dialer::new(config.node, timing.greet_first, timing.greet_longest),
             admission: Admission::default(),
             fence: Fence::restore(&restored)?,
+            lockout: Lockout::default(),
             sources: SourceAddresses::restore(&restored)?,
             learns_sources: false,
             asked_to_join: false,
@@ -277,6 +282,7 @@ impl NetworkDb {
     /// Cancels a join. The node continues with the peers that it knows.
     pub fn end_join(&mut self, now: Instant) {
         self.join = Joining::Idle;
+        lockout::end(self, now);
         self.keyring.lend(None);
         self.drop_seeds();
         self.settle(now);

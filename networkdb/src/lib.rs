@@ -73,6 +73,8 @@ pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
 pub use compat::Times;
 pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
+#[doc(hidden)]
+pub use db::{is_own_record, readmission_key};
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};

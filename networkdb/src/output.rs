@@ -157,10 +157,9 @@ pub enum JoinRefusal {
 /// Which of two nodes missed a key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outdated {
-    /// This node missed the rotation, since no other peer responds to this node either. Contains
-    /// the peer that rejected this node's keys.
+    /// This node missed the rotation, or an eviction. Contains the peer that rejected its keys.
     This(NodeId),
-    /// The given peer missed the rotation, since other peers still respond to this node.
+    /// The given peer missed the rotation.
     Other(NodeId),
 }
 

@@ -31,8 +31,8 @@ impl Node {
             "run `weft invite -o FILE` on a live member, then `weft join --token-file FILE`";
         match who {
             Outdated::This(node) => format!(
-                "member `{}` accepts none of this node's keys: the cluster key was rotated while \
-                 this node was unreachable; {rejoin} on this node, which keeps its endpoints",
+                "member `{}` accepts none of this node's keys: this node missed an eviction or a \
+                 key rotation; {rejoin} on this node, which keeps its endpoints",
                 self.member_name(node)
             ),
             Outdated::Other(node) => format!(

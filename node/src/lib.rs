@@ -29,6 +29,8 @@ mod orphans;
 #[doc(hidden)]
 pub mod policies;
 #[doc(hidden)]
+pub mod readmission;
+#[doc(hidden)]
 pub mod release;
 mod reservations;
 mod restart;

@@ -16,6 +16,7 @@ use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
+use crate::readmission::{self, Readmission};
 use crate::voting::{self, Voting};
 use crate::{counters, descriptions, joins, policies, services};
 
@@ -76,6 +77,9 @@ pub struct Node {
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
+    pub(crate) readmission: Option<Readmission>,
+    /// The stored endpoints may be from the time when this node was locked out.
+    pub(crate) is_readmitted: bool,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
     is_locality_outdated: bool,
@@ -109,6 +113,9 @@ impl Node {
         let kept = restored.iter().filter(|(space, ..)| *space == Space::Controller);
         let endpoints = Endpoints::restore(kept.map(|(_, key, value)| (&key[..], &value[..])))?;
         let quorum = voting::restore(id, &restored)?;
+        let is_readmitted = restored
+            .iter()
+            .any(|(space, key, _)| *space == Space::Node && key == readmission::UNCHECKED);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
@@ -130,6 +137,8 @@ impl Node {
             can_enforce: true,
             tracker,
             voting,
+            readmission: None,
+            is_readmitted,
             are_services_outdated: true,
             is_locality_outdated: true,
             are_policies_outdated: true,
@@ -262,6 +271,7 @@ impl Node {
 
     /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
+        readmission::handle_timeout(self, now);
         if self.db.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.db.handle_timeout(now);
         }
@@ -293,7 +303,8 @@ impl Node {
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
         let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
-        [db, ipam, endpoints, tracker, voting].into_iter().flatten().min()
+        let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
+        [db, ipam, endpoints, tracker, voting, readmission].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.
@@ -329,6 +340,7 @@ impl Node {
     /// Updates the policies' copies, and returns whether it wrote a record.
     fn repair_policies(&mut self, now: Instant) -> bool {
         if !self.can_repair_policies
+            || self.readmission.is_some()
             || !self.db.is_ready()
             || !std::mem::take(&mut self.are_policies_outdated)
         {
@@ -353,6 +365,7 @@ impl Node {
             let mut idle = true;
             while let Some(output) = self.db.poll_output() {
                 idle = false;
+                let Some(output) = readmission::filter(self, output) else { continue };
                 self.update_catalog(&output, now);
                 self.update_voting(&output, now);
                 self.handle_db_output(output, now);

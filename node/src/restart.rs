@@ -43,7 +43,11 @@ impl Node {
         for id in ids {
             self.queue(id, EndpointCommand::Resume { lost: lost.contains(&id) }, None);
         }
-        self.release_lost_addresses(now);
+        if self.is_readmitted {
+            crate::readmission::release_unconfirmed(self, now);
+        } else {
+            self.release_lost_addresses(now);
+        }
         self.end_resuming();
         self.settle(now);
     }

@@ -23,7 +23,7 @@ use weft_networkdb::{FactKind, MemberEvent, NetworkDb, Output};
 use crate::{Effect, Node, release, tunnel_ends};
 
 pub(crate) use messages::CHANNEL;
-pub(crate) use storage::restore;
+pub(crate) use storage::{KEY_PREFIX, restore};
 
 /// The interval between steps while a proposal or a takeover is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);

@@ -70,7 +70,7 @@ const VANISHED_QUEUED_MAX: usize = 256;
 /// Interval at which the kernel state is compared with the desired state and repaired.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 
-/// Runs the agent until `stop` is cancelled.
+/// Runs the agent until `stop` is cancelled. See [`App::run`].
 ///
 /// An `async fn` would be compiled in the calling crate, together with everything that it awaits.
 pub fn serve(
@@ -268,7 +268,8 @@ impl App {
         })
     }
 
-    /// Runs until `stop` is cancelled or an essential task fails.
+    /// Runs until `stop` is cancelled or an essential task fails. After `weft join` has readmitted
+    /// a node that was locked out, the agent cancels `stop` itself, and must be started again.
     ///
     /// On shutdown, the servers stop accepting calls and finish those in progress. The core then
     /// flushes its state and notifies its peers. The data path is left unchanged.
@@ -326,7 +327,12 @@ impl App {
         let note =
             |text| self.journal.record((Severity::Info, Topic::Agent), None, "the agent", text);
         note("started");
-        tasks.wait(&stop).await;
+        tokio::select! {
+            () = tasks.wait(&stop) => {}
+            Ok(true) = controller.core.wait_until_core(Duration::MAX, |it| it.needs_restart) => {
+                stop.cancel();
+            }
+        }
         tracing::info!("agent stopping");
         note("is stopping");
         controller.enforcer.save().await;

@@ -92,6 +92,10 @@ impl Cluster {
                 self.join_invited(&invitation, request.seeds).await?
             }
         }
+        if self.core.with_core(|core, _| core.needs_restart).await? {
+            // The client waits for the restart, so the marker must precede the response.
+            weft_agent_client::runtime_info::set_restart_marker(&self.settings.socket);
+        }
         // Wait for the sync, so that `weft attach blue` works right after `weft join`.
         self.definitions.wait_for_sync().await?;
         self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)

@@ -46,6 +46,7 @@ pub mod invitations;
 mod operations;
 pub(crate) mod quorum;
 mod rate_limit;
+mod readmission;
 pub(crate) mod state_guard;
 pub mod store;
 pub(crate) mod subscriptions;
@@ -162,6 +163,10 @@ pub struct Core {
     /// Fallback join addresses for a node that must rejoin because the cluster has removed it. They
     /// are used if the peer that reported the removal does not respond.
     other_seeds: Vec<SocketAddr>,
+    /// The addresses of the last `weft join` on this member, which a readmission uses again.
+    rejoin_seeds: Vec<SocketAddr>,
+    /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
+    pub(crate) needs_restart: bool,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,
     alarms: BTreeMap<String, u64>,
@@ -249,6 +254,8 @@ impl Core {
             peer_message_sender: None,
             joining: None,
             other_seeds: Vec::new(),
+            rejoin_seeds: Vec::new(),
+            needs_restart: false,
             leaving: None,
             counters: BTreeMap::new(),
             alarms: BTreeMap::new(),
@@ -284,20 +291,23 @@ impl Core {
         loop {
             let held = self.limit.held_until(Instant::now());
             let due = self.node.as_ref().and_then(Node::poll_timeout).into_iter().chain(held).min();
+            let is_serving = !readmission::is_running(&self);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 Some(input) = inputs.streams.recv() => self.take_stream(input, Instant::now()),
                 Some(incoming) = inputs.incoming.recv() => self.accept(incoming, Instant::now()),
                 ready = udp.readable(), if held.is_none() => drop(ready),
-                Some(call) = inputs.calls.recv() => call(&mut self, Instant::now()),
+                Some(call) = inputs.calls.recv(), if is_serving => call(&mut self, Instant::now()),
                 () = sleep_until(due) => {}
             }
             // Process a batch of every kind of input, so that a flood of one kind delays neither
             // the others nor the timeouts.
             self.take_more_streams(&mut inputs);
             self.take_datagrams(&mut buffer, Instant::now);
-            self.take_more_calls(&mut inputs);
+            if is_serving {
+                self.take_more_calls(&mut inputs);
+            }
             self.take_due();
             self.drain()?;
         }
@@ -380,6 +390,9 @@ impl Core {
         // Repeat, because applying an output can produce further outputs. For example, once a
         // leaving node has handed over its address ranges, it starts to leave the cluster.
         while self.drain_once()? {}
+        if readmission::is_running(self) {
+            return Ok(());
+        }
         let (mut waiters, now) = (std::mem::take(&mut self.waiters), Instant::now());
         waiters.retain_mut(|is_done| !is_done(self, now));
         self.waiters = waiters;
@@ -407,12 +420,14 @@ impl Core {
         // the replacement, the stream would be attributed to the new `Node`.
         let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
         for effect in rest.into_iter().chain(ends) {
-            self.apply_effect(effect);
+            readmission::apply(self, effect)?;
         }
         // If the cluster membership ended, commit the removal of its records before callers and
         // subscribers are notified.
         self.commit()?;
-        if let Some(catalog) = &mut self.catalog {
+        if !readmission::is_running(self)
+            && let Some(catalog) = &mut self.catalog
+        {
             catalog.publish(self.node.as_ref());
         }
         for answer in std::mem::take(&mut self.deferred) {

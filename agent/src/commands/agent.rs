@@ -74,11 +74,13 @@ where
         new = changed(old, reload) => {
             tracing::warn!(%old, %new, "the host's address changed; restarting the agent");
             stop_serving.cancel();
-            match serving.await {
-                Ok(()) if !stop.is_cancelled() => Err(restart()),
-                served => served,
-            }
+            serving.await
         }
+    };
+    let served = match served {
+        // The daemon also cancels its token itself, after a readmission.
+        Ok(()) if stop_serving.is_cancelled() && !stop.is_cancelled() => Err(restart()),
+        served => served,
     };
     if let Err(failure) = &served {
         ExitReason::keep(&socket, failure);
@@ -189,6 +191,5 @@ fn restart() -> Failure {
         .arg0(arguments.next().unwrap_or_default())
         .args(arguments)
         .exec();
-    Failure::failed(format!("cannot restart at the host's new address: {error}"))
-        .with_hint("start the agent again")
+    Failure::failed(format!("cannot restart the agent: {error}")).with_hint("start the agent again")
 }

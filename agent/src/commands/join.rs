@@ -2,12 +2,13 @@
 
 use std::io::{self, IsTerminal};
 use std::path::Path;
+use std::time::Duration;
 
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::firewall;
 use weft_agent_client::token::{TokenSource, read_credential};
+use weft_agent_client::{firewall, runtime_info};
 use weft_api::control::{
     ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
 };
@@ -16,6 +17,7 @@ use crate::cli::JoinArgs;
 use crate::commands::progress::with_progress;
 use crate::commands::{advertised, output, plaintext};
 
+const RESTART_POLL: Duration = Duration::from_millis(50);
 const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the output of \
                      `weft token` to `weft join ADDR`";
 
@@ -44,6 +46,10 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = Client::new(args.connection.socket);
     let cluster = with_progress("joining the cluster", client.join(&request)).await?;
+    // A node that was locked out restarts its agent. The marker expires, which bounds the wait.
+    while runtime_info::is_expected(client.socket()) {
+        tokio::time::sleep(RESTART_POLL).await;
+    }
     plaintext::warn_after_join(&client).await;
     if args.output.json {
         return output::json(&cluster);

@@ -14,6 +14,8 @@ use super::RestoreError;
 use super::message::{ClaimBody, ClaimId};
 use crate::wire::codec;
 
+pub(crate) const META_KEY: &[u8] = b"m";
+
 /// Counters that persist across claims.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Meta {
@@ -56,7 +58,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 pub(super) fn put_meta(meta: &Meta) -> Write {
-    write(b"m".to_vec(), Some(encode(meta)))
+    write(META_KEY.to_vec(), Some(encode(meta)))
 }
 
 pub(super) fn put_own(number: u64, body: &ClaimBody) -> Write {
@@ -78,7 +80,7 @@ pub(super) fn remove_held(claim: ClaimId) -> Write {
 pub(super) fn read(key: &[u8], value: &[u8]) -> Result<Record, RestoreError> {
     let damaged = || RestoreError(key.iter().map(|byte| format!("{byte:02x}")).collect());
     let record = match key {
-        b"m" => decode(value).map(Record::Meta),
+        META_KEY => decode(value).map(Record::Meta),
         [b'o', number @ ..] => read_number(number).zip(decode(value)).map(own),
         [b'h', claim @ ..] => read_claim(claim).zip(decode(value)).map(held),
         _ => None,

@@ -20,7 +20,7 @@ use crate::wire::{Message, codec};
 
 /// The key under which the eviction is stored in [`Space::Node`]. Earlier releases ignore unknown
 /// keys in that space.
-const STORE_KEY: &[u8] = b"eviction";
+pub(super) const STORE_KEY: &[u8] = b"eviction";
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {

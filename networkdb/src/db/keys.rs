@@ -7,13 +7,13 @@ use rand::seq::SliceRandom;
 use weft_api::NodeId;
 
 use crate::claims::{self, ClaimBody, ClaimId, Reach, View};
-use crate::db::{NetworkDb, parts};
+use crate::db::{NetworkDb, lockout, parts};
 use crate::facts::FactKind;
 use crate::keys::{
     self, Fingerprint, Key, KeyRing, KeysMessage, RING_SUBJECT, RingState, UseState,
 };
 use crate::membership::dialer::Target;
-use crate::output::{Outdated, Output, StreamId};
+use crate::output::{Output, StreamId};
 use crate::sync::Carrier;
 use crate::sync::message::{Relay, WireFact};
 use crate::wire::Message;
@@ -152,7 +152,13 @@ impl NetworkDb {
     /// Adds a key from an operator, to reach a cluster that rotated its keys while this node was
     /// unreachable. Call [`NetworkDb::join`] next. The key is kept until a peer sends the ring,
     /// until [`NetworkDb::end_join`], or until a restart.
+    ///
+    /// If either side has retired a key, the join fails with
+    /// [`JoinRefusal::WrongKey`](crate::JoinRefusal::WrongKey), because one side may have records
+    /// of an evicted node. Start again with an empty database then.
     pub fn readmit(&mut self, key: Key, now: Instant) {
+        lockout::end(self, now);
+        self.lockout.key = Some(key.clone());
         self.keyring.lend(Some(key));
         self.settle(now);
     }
@@ -314,10 +320,7 @@ impl NetworkDb {
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,
             Some(Phase::Opening(Target::Node(node))) if !self.outdated => {
                 self.outdated = true;
-                let mut others = self.membership.alive();
-                let answered = others.any(|member| member.id != node);
-                let who = if answered { Outdated::Other(node) } else { Outdated::This(node) };
-                self.outputs.push_back(Output::Outdated(who));
+                self.outputs.push_back(Output::Outdated(lockout::outdated_side(self, node)));
             }
             Some(
                 Phase::Opening(_)

@@ -88,13 +88,19 @@ impl NetworkDb {
         }
         if let Some(Phase::Opening(target)) = self.streams.phase(stream) {
             self.streams.set(stream, Phase::Greeting(target), now);
+            // Both first messages list members, which an evicted host may have added or removed.
+            let is_untrusted = self.lockout.is_possible(&self.keyring);
             if let Target::Forgotten(node) = target {
+                if is_untrusted {
+                    return self.drop_stream(stream, "this node may be locked out", now);
+                }
                 return self.notify_forgotten(stream, node);
             }
             let mut members = self.membership.list();
             if let Target::Node(node) = target {
                 members.extend(self.membership.unheard_record(node));
             }
+            members.retain(|_| !is_untrusted);
             let identity = self.membership.identity().clone();
             let hello = JoinMessage::Hello { cluster: self.config.cluster, identity, members };
             self.put_frame(stream, &Message::Join(hello));
@@ -158,7 +164,7 @@ impl NetworkDb {
                 Message::Join(JoinMessage::Welcome { identity, members }),
             ) => self.on_welcome(stream, target, identity, members, now),
             (Phase::Greeting(_), Message::Keys(message)) => {
-                if self.keyring.dates_lent_key_as_retired(&message) {
+                if self.lockout.separates(&self.keyring, &message) {
                     return self.refuse_retired_key(stream, now);
                 }
                 self.on_keys_message(None, message, now)
@@ -367,8 +373,8 @@ impl NetworkDb {
         }
     }
 
-    /// Closes a stream that may be encrypted with a retired key. The peer may be an evicted host,
-    /// so it must neither receive the current key nor supply a key to this node.
+    /// Closes a stream across a key retirement. One end may be an evicted host or have its records,
+    /// so the two must exchange neither keys nor records.
     fn refuse_retired_key(&mut self, stream: StreamId, now: Instant) {
         self.wrong_key = true;
         self.drop_stream(stream, "the join token's key is no longer in use in the cluster", now);
@@ -429,7 +435,7 @@ impl NetworkDb {
         }
     }
 
-    fn drop_stream(&mut self, stream: StreamId, reason: &str, now: Instant) {
+    pub(super) fn drop_stream(&mut self, stream: StreamId, reason: &str, now: Instant) {
         self.outputs.push_back(Output::CloseStream { stream });
         self.on_broken(stream, reason, now);
     }

@@ -63,6 +63,11 @@ impl RingState {
         rotation < self.floor
     }
 
+    /// Returns the lowest valid rotation number and the primary key's, which order two rings.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        (self.floor, self.primary().0)
+    }
+
     /// Returns the ring with only its primary key.
     pub(crate) fn without_others(&self) -> Self {
         let primary = self.primary();

@@ -263,19 +263,6 @@ impl Keyring {
         self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
     }
 
-    /// Returns whether the key that an operator supplied is retired. The peer's key ring in
-    /// `message` gives the key's rotation number, which is compared with the rotations retired on
-    /// this node.
-    pub(crate) fn dates_lent_key_as_retired(&self, message: &KeysMessage) -> bool {
-        let (Some(lent), KeysMessage::Ring { state, .. }) = (&self.spare, message) else {
-            return false;
-        };
-        let is_retired = |(rotation, key): &(u64, Fingerprint)| {
-            *key == lent.fingerprint() && self.state.is_retired(*rotation)
-        };
-        RingState::decode(state).is_ok_and(|ring| ring.keys().iter().any(is_retired))
-    }
-
     /// Updates the keys in memory, the keys on disk and the ring in use to match the replicated
     /// list of active keys.
     pub(crate) fn refresh(&mut self) {

@@ -73,6 +73,11 @@ fn record_key(network: NetworkId, owner: NodeId, at: &EntryKey) -> Vec<u8> {
     key
 }
 
+/// Returns the node whose log a row belongs to.
+pub(crate) fn owner(key: &[u8]) -> Option<NodeId> {
+    key.get(17..)?.first_chunk().copied().map(NodeId::from_bytes)
+}
+
 /// Decodes one row. Returns `None` if it is malformed.
 pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Line> {
     let (kind, rest) = key.split_first()?;

@@ -6,6 +6,8 @@ use weft_networkdb::quorum::{Decision, Epoch, Quorum, Vote};
 
 use crate::codec;
 
+/// All keys start with this prefix.
+pub(crate) const KEY_PREFIX: &[u8] = b"quorum/";
 const VOTE: &[u8] = b"quorum/vote";
 /// The encoded epoch follows.
 const DECISION: &[u8] = b"quorum/decision/";

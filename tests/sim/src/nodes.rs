@@ -16,6 +16,7 @@ mod diagram;
 mod disk;
 mod driver;
 mod embedding;
+mod eviction;
 mod fault;
 mod frames;
 mod host;
@@ -92,6 +93,8 @@ pub struct Nodes {
     rng: ChaCha8Rng,
     cluster: ClusterId,
     ledger: Ledger,
+    /// `Some` while hosts that an eviction has excluded may run.
+    aftermath: Option<eviction::Aftermath>,
     trace: Trace,
     history: VecDeque<String>,
     diagram: Diagram,
@@ -142,6 +145,7 @@ impl Nodes {
             rng,
             cluster: ClusterId::from_bytes(cluster),
             ledger: Ledger::default(),
+            aftermath: None,
             trace: Trace::default(),
             history: VecDeque::new(),
             diagram: Diagram::default(),

@@ -84,12 +84,20 @@ pub(crate) fn restore_node(
     settings: &Settings,
     now: Instant,
 ) -> anyhow::Result<Node> {
+    Ok(Node::new(node_config(identity, settings)?, load_records(store)?, now)?)
+}
+
+pub(super) fn load_records(store: &Store) -> anyhow::Result<Vec<(Space, Vec<u8>, Vec<u8>)>> {
     let mut restored = Vec::new();
     for space in CLUSTER_SPACES {
         let records = store.load(space)?;
         restored.extend(records.into_iter().map(|(key, value)| (space, key, value)));
     }
-    let config = NodeConfig {
+    Ok(restored)
+}
+
+pub(super) fn node_config(identity: &Identity, settings: &Settings) -> anyhow::Result<NodeConfig> {
+    Ok(NodeConfig {
         cluster: identity.cluster,
         node: identity.node,
         boot: identity.boot,
@@ -102,8 +110,7 @@ pub(crate) fn restore_node(
         },
         seed: identity::random().context("cannot get random bytes")?,
         rest: settings.rest,
-    };
-    Ok(Node::new(config, restored, now)?)
+    })
 }
 
 impl Core {
@@ -231,6 +238,7 @@ impl Core {
     ) {
         let Some(node) = &mut self.node else { return };
         self.joining = Some(answer);
+        self.rejoin_seeds = seeds.to_vec();
         node.with_db(now, |db| {
             db.readmit(key, now);
             db.join(seeds, now);
@@ -414,17 +422,11 @@ impl Core {
     }
 
     fn end_membership(&mut self) {
-        self.node = None;
+        drop_node(self);
         self.identity = None;
         self.invitations = Ledger::default();
         self.secrets.set(None);
-        self.streams.begin_life();
-        self.tickets.clear();
-        self.claims.clear();
-        self.answers.clear();
-        self.membership += 1;
         self.operations.clear();
-        self.watches.clear();
         self.other_seeds.clear();
         self.writes.clear();
         self.wipe(&CLUSTER_SPACES);
@@ -449,6 +451,17 @@ impl Core {
     pub fn persist(&mut self, writes: impl IntoIterator<Item = Write>) {
         self.writes.extend(writes);
     }
+}
+
+/// Drops the `Node` with its streams and pending requests. The data path stays unchanged.
+pub(super) fn drop_node(core: &mut Core) {
+    core.node = None;
+    core.streams.begin_life();
+    core.tickets.clear();
+    core.claims.clear();
+    core.answers.clear();
+    core.membership += 1;
+    core.watches.clear();
 }
 
 /// Explains to the operator why a node id is no longer used.

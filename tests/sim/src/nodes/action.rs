@@ -61,6 +61,9 @@ impl Nodes {
         let mut ids = seeds.iter().filter_map(|seed| self.hosts[*seed].id());
         let any_forgotten = ids.any(|id| self.ledger.forgotten.contains(&id));
         self.ledger.allowance.forced |= any_forgotten;
+        if let Some(seed) = seeds.iter().find(|seed| self.runs(**seed)) {
+            self.hosts[host].token = self.node(*seed).db().key_ring().primary().1.clone();
+        }
         let seeds: Vec<_> = seeds.iter().map(|seed| self.hosts[*seed].addr).collect();
         let identity = self.new_identity();
         self.start(host, identity);

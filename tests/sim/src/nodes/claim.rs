@@ -100,6 +100,9 @@ impl Nodes {
             let there = self.hosts.iter().find(|there| there.id() == Some(node));
             let Some(there) = there.filter(|there| !there.is_stale) else { continue };
             let index = there.index;
+            if self.is_outside(host) || self.is_outside(index) {
+                continue;
+            }
             let knows = self.knows_claim(index, subject);
             self.hold(ensure(knows, Invariant::ClaimsKnown, || {
                 format!("a claim of host {host} succeeded, but is not on the disk of host {index}")

@@ -1,15 +1,16 @@
 //! Crashes an agent at any step, and restarts it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weft_api::{Boot, NodeId};
-use weft_networkdb::{Key, KeyRing, StreamInput};
+use weft_networkdb::{KeyRing, StreamInput};
 use weft_node::catalog::Catalog;
 use weft_node::voting::Declaration;
-use weft_node::{Node, NodeConfig};
+use weft_node::{Node, NodeConfig, RestoreError};
 use weft_planner::{Host as OverlayHost, Planner};
 
+use super::eviction::Record;
 use super::host::{Identity, Process};
 use super::invariant::Invariant;
 use super::ledger::WriteCause;
@@ -133,6 +134,16 @@ impl Nodes {
     /// Starts a host's agent from its disk. The agent gets the node id of `identity`, and the next
     /// value of its boot counter, which counts the agent's starts.
     pub(super) fn start(&mut self, host: usize, identity: Identity) {
+        self.start_with(host, identity, Node::new);
+    }
+
+    /// Like [`Self::start`], with another constructor of the node.
+    pub(super) fn start_with(
+        &mut self,
+        host: usize,
+        identity: Identity,
+        new: impl FnOnce(NodeConfig, Vec<Record>, Instant) -> Result<Node, RestoreError>,
+    ) {
         let identity = Identity { boots: identity.boots + 1, ..identity };
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
@@ -148,7 +159,7 @@ impl Nodes {
             },
             name: format!("host-{host}"),
             advertise: self.hosts[host].addr,
-            keys: KeyRing::new(1, Key::from_bytes([7; 32])),
+            keys: KeyRing::new(1, self.hosts[host].token.clone()),
             seed,
             rest: if self.planted.is(Mutation::SkipsRest) { Duration::ZERO } else { REUSE_DELAY },
         };
@@ -159,7 +170,7 @@ impl Nodes {
             uplink_mtu: 1500,
         });
         let records = self.hosts[host].disk.records();
-        let mut node = match Node::new(config, records, self.local(host)) {
+        let mut node = match new(config, records, self.local(host)) {
             Ok(node) => node,
             Err(error) => {
                 let what = format!("host {host} does not start: {error}");
@@ -187,7 +198,8 @@ impl Nodes {
         // If the agent crashed right after storing a new network, the network exists although the
         // simulator never saw its creation. Record all stored networks for the invariant checks.
         let definitions: Vec<_> = self.node(host).db().definitions().cloned().collect();
-        for definition in definitions {
+        let is_outside = self.is_outside(host);
+        for definition in definitions.into_iter().filter(|_| !is_outside) {
             let held = self.ledger.define(&definition);
             self.hold(held);
         }

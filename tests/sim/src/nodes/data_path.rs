@@ -114,6 +114,10 @@ impl Nodes {
     /// Checks that all VXLAN devices with the same VNI belong to the same network. Otherwise frames
     /// would cross between networks.
     fn check_vni_is_unique(&mut self, host: usize, namespace: &str, vni: Vni) {
+        // A forced removal lets the successor reuse the VNIs that the removed node still uses.
+        if self.is_outside(host) {
+            return;
+        }
         self.hosts[host].tunnels.insert(vni, namespace.to_owned());
         let other = self.hosts.iter().find_map(|there| {
             let of = there.tunnels.get(&vni).filter(|of| *of != namespace)?;

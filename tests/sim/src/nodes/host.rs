@@ -7,7 +7,7 @@ use std::time::Instant;
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Directory;
-use weft_networkdb::ClaimId;
+use weft_networkdb::{ClaimId, Key};
 use weft_node::Node;
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{Call, Endpoint};
@@ -36,6 +36,8 @@ pub(super) struct Host {
     pub(super) addr: SocketAddr,
     pub(super) identity: Option<Identity>,
     pub(super) disk: Disk,
+    /// The key with which the host joined. Stored keys override it.
+    pub(super) token: Key,
     /// The writes that would undo all disk commits made since this host last sent a packet or
     /// response. A simulated crash can apply them to lose those commits.
     pub(super) unannounced: Vec<Write>,
@@ -77,6 +79,8 @@ pub(super) struct Process {
     pub(super) is_resumed: bool,
     /// Whether `weft leave` is waiting for the endpoints to be deleted.
     pub(super) leaves: bool,
+    /// The addresses of a `weft join` that is in progress on this member.
+    pub(super) rejoin_seeds: Option<Vec<SocketAddr>>,
     /// Endpoints that the driver detached because their container's network namespace was gone.
     pub(super) vanished: BTreeSet<EndpointId>,
     /// Table keys whose deletion this process has seen. The keys are endpoint ids, which are never
@@ -109,6 +113,7 @@ impl Host {
             addr: SocketAddr::from(([172, 16, high, low + 1], 7950)),
             identity: None,
             disk: Disk::default(),
+            token: Key::from_bytes([7; 32]),
             unannounced: Vec::new(),
             kernel: FakeKernel::new(),
             stored_catalog: Vec::new(),
@@ -181,6 +186,7 @@ impl Process {
             writes: Vec::new(),
             is_resumed: false,
             leaves: false,
+            rejoin_seeds: None,
             vanished: BTreeSet::new(),
             deleted_keys: SortedSet::new(),
             deleted: BTreeSet::new(),

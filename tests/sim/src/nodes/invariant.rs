@@ -31,6 +31,9 @@ pub enum Invariant {
     VersionsGrow,
     /// Deleted objects never reappear, nor do nodes that left or were removed with `weft forget`.
     NothingResurrects,
+    /// Nothing that a node writes after its eviction, and no node that joins with the revoked key,
+    /// reaches a node that has the new key.
+    EvictionIsFinal,
     /// Each name and pool belongs to one network. If a partition produced two conflicting networks,
     /// one of them accepts no new endpoints.
     OneNetworkAName,
@@ -62,7 +65,7 @@ pub enum Invariant {
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::OneEndpointAnAddress,
         Self::OneReachableHolder,
         Self::NoMutualRemoval,
@@ -75,6 +78,7 @@ impl Invariant {
         Self::OneDurableOwner,
         Self::VersionsGrow,
         Self::NothingResurrects,
+        Self::EvictionIsFinal,
         Self::OneNetworkAName,
         Self::VniForEver,
         Self::ClaimsKnown,

@@ -296,6 +296,7 @@ impl Ledger {
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
                 FactKind::ACCESS => (access_version(new), new) < (access_version(old), old),
+                FactKind::KEYS | FactKind::KEY_USE => false,
                 FactKind::POLICY => winning_edit(new) < winning_edit(old),
                 // A network's definition may change only after `weft forget` has removed a node.
                 // Another node may then have finished creating the removed node's network, and have

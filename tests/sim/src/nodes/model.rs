@@ -276,7 +276,7 @@ impl View {
 }
 
 /// Every kind of fact (a cluster-wide record that every node stores).
-const KINDS: [FactKind; 9] = [
+const KINDS: [FactKind; 11] = [
     FactKind::DEFINITION,
     FactKind::DELETED,
     FactKind::LEFT,
@@ -284,6 +284,8 @@ const KINDS: [FactKind; 9] = [
     FactKind::RANGES,
     FactKind::ALLOCATION,
     FactKind::HOST_ROUTES,
+    FactKind::KEYS,
+    FactKind::KEY_USE,
     FactKind::TUNNEL_END,
     FactKind::POLICY,
 ];

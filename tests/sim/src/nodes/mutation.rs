@@ -45,6 +45,8 @@ pub enum Mutation {
     WritesOldFact,
     /// A table entry is delivered again after the entry was deleted.
     ReplaysRecord,
+    /// The disk of a readmitted node keeps the networks from its lockout.
+    KeepsRecordsFromOutside,
     /// The simulator hides a partition from the invariant checks, so it looks to them as if
     /// networks were created without the agreement of the other members.
     UnseenSplit,
@@ -80,7 +82,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -95,6 +97,7 @@ impl Mutation {
         Self::KeepsWhatItGave,
         Self::WritesOldFact,
         Self::ReplaysRecord,
+        Self::KeepsRecordsFromOutside,
         Self::UnseenSplit,
         Self::TellsVniTwice,
         Self::LosesAcceptance,
@@ -129,6 +132,7 @@ impl Mutation {
             Self::KeepsWhatItGave => Invariant::OneDurableOwner,
             Self::WritesOldFact => Invariant::VersionsGrow,
             Self::ReplaysRecord => Invariant::NothingResurrects,
+            Self::KeepsRecordsFromOutside => Invariant::EvictionIsFinal,
             Self::UnseenSplit => Invariant::OneNetworkAName,
             Self::TellsVniTwice => Invariant::VniForEver,
             Self::LosesAcceptance => Invariant::ClaimsKnown,

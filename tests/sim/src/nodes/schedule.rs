@@ -1,5 +1,6 @@
 //! Random schedules of actions and faults, generated from one seed.
 
+mod eviction;
 mod knobs;
 mod replacement;
 mod turn;
@@ -113,6 +114,9 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.mend();
     nodes.quiet(CONVERGENCE_TIMEOUT);
     let quiet_after = nodes.now - begin;
+    if knobs.evictions != Faults::Never {
+        eviction::run(nodes, rng, knobs);
+    }
     if knobs.power_cuts != Faults::Never {
         nodes.restart_in_random_order();
     }

@@ -252,10 +252,15 @@ impl Nodes {
                 self.planted.write((host, node), write, old.as_deref())
             }
         };
-        let Some(write) = write else { return };
+        let Some(write) = write.filter(|write| !self.keeps_old_record(host, write)) else { return };
+        self.check_eviction(host, &write);
+        let is_outside = self.is_outside(host);
         self.trace.add(host, at, &write.key);
         self.trace.add(host, at, write.value.as_deref().unwrap_or_default());
         let undo = self.hosts[host].disk.exchange(write.clone());
+        if is_outside {
+            return self.hosts[host].unannounced.push(undo);
+        }
         self.ledger.allowance.forced |= self.is_uninformed_takeover(host, &write, &undo);
         let reuse_delay = REUSE_DELAY.mul_f64(1.0 - 2.0 * f64::from(self.drift_ppm) / 1e6);
         let node = node.filter(|_| !self.hosts[host].is_stale);
@@ -293,6 +298,9 @@ impl Nodes {
     }
 
     fn handle_effect(&mut self, host: usize, output: Effect) {
+        if self.continue_rejoin(host, &output) {
+            return;
+        }
         match output {
             Effect::Persist(write) => self.write(host, write, WriteCause::Written),
             Effect::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
@@ -316,6 +324,8 @@ impl Nodes {
                 self.answered(host, call, *answer);
             }
             Effect::TunnelEnds => self.update_encryption(host),
+            Effect::Keys(ring) => self.close_retired(host, &ring),
+            Effect::Defined(_) if self.is_outside(host) => {}
             Effect::Defined(definition) => {
                 let definition = self.planted.mutate_definition(definition);
                 self.stays_deleted(host, definition.id);
@@ -379,10 +389,7 @@ impl Nodes {
             Effect::Member(MemberEvent::Left(node) | MemberEvent::Forgotten(node)) => {
                 self.process_mut(host).gone.insert(node);
             }
-            Effect::Watch { .. }
-            | Effect::PeerMessage { .. }
-            | Effect::Keys(_)
-            | Effect::Member(_) => {}
+            Effect::Watch { .. } | Effect::PeerMessage { .. } | Effect::Member(_) => {}
             _ => unreachable!("clippy checks that this match names every effect"),
         }
     }
@@ -435,7 +442,9 @@ impl Nodes {
         let ledger = &self.ledger;
         let is_forgotten = ledger.forgotten.contains(&self.node(host).id());
         let is_taken_over = ledger.allowance.forced && alarm.contains("was taken over by");
-        is_forgotten || is_taken_over || ledger.allowance.disks_lost
+        let is_lockout = ["accepts none of", "locked out"].iter().any(|it| alarm.contains(it));
+        let is_expected = self.is_outside(host) || (ledger.tally.evictions > 0 && is_lockout);
+        is_expected || is_forgotten || is_taken_over || ledger.allowance.disks_lost
     }
 
     fn stays_deleted(&mut self, host: usize, network: NetworkId) {

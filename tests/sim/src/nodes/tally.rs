@@ -33,6 +33,12 @@ tally! {
     removals,
     /// Addresses that two members had at once, on different sides of a partition.
     duplicates,
+    /// Completed evictions.
+    evictions,
+    /// New records that an evicted node, or a node with the revoked key, wrote.
+    writes_after_eviction,
+    /// Locked-out nodes that replaced their records with the cluster's.
+    readmissions,
     /// Events processed.
     events,
     /// Endpoints whose record was committed.

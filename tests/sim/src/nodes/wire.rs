@@ -97,10 +97,17 @@ impl Nodes {
             self.draw((host, peer), "connection", 0, "refused");
             return self.schedule_input(host, latency, failed("connection refused"));
         }
+        let accepted_keys = self.node(peer).db().key_ring();
+        let keys = self.node(host).db().key_ring().to_call_with().map(|(_, key)| key);
+        let Some(key) = keys.into_iter().find(|key| accepted_keys.contains(key)).cloned() else {
+            self.draw((host, peer), "connection", 0, "wrong key");
+            return self.schedule_input(host, latency * 2, StreamInput::KeyRefused { stream });
+        };
         self.draw((host, peer), "connection", 0, "");
         self.hosts[peer].accepted += 1;
         let accepted = StreamId::accepted(self.hosts[peer].accepted);
         self.connections.connect((host, stream), (peer, accepted), self.now + latency);
+        self.connections.made_with((host, stream), (peer, accepted), key);
         let from = self.hosts[host].addr;
         self.schedule_input(peer, latency, StreamInput::Accepted { stream: accepted, from });
         self.schedule_input(host, latency * 2, StreamInput::Connected { stream });

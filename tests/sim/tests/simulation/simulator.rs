@@ -61,6 +61,7 @@ fn each_knob_shows_effect_and_none_without_it() {
         (&[("leaves", "always")], "left", |t| t.left),
         (&[("forgets", "always"), CRASHES, LONG], "forgotten", |t| t.forgotten),
         (&[("forgets", "always"), ("force", "always"), CRASHES, LONG], "forced", |t| t.forced),
+        (&[("evictions", "always")], "readmissions", |t| t.readmissions),
         (&[("lost_disks", "always")], "disks_lost", |t| t.disks_lost),
         (&[("old_disks", "always")], "disks_rolled_back", |t| t.disks_rolled_back),
         (&[("cloned_disks", "always"), ("leaves", "always")], "disks_cloned", |t| t.disks_cloned),
@@ -96,6 +97,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         Mutation::SkipsQuorum | Mutation::ForwardsToDuplicates => {
             with(&[("replacements", "4"), ("splits", "always")])
         }
+        Mutation::KeepsRecordsFromOutside => with(&[("evictions", "always")]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

@@ -2,9 +2,11 @@
 
 use std::process::Stdio;
 
-use weft_tests::testbed::{Host, Testbed, eventually};
+use weft_tests::testbed::{Host, Testbed, eventually, knows};
 
-use super::fixture::{Pair, accept, invite, ip, join, node_id, sees_failed, start, token_file};
+use super::fixture::{
+    Pair, accept, invite, ip, join, node_id, sees_failed, start, succeeds, token_file, weft,
+};
 
 async fn keys(host: &Host) -> Vec<String> {
     host.client.keys().await.expect("keys").into_iter().map(|key| key.id).collect()
@@ -40,6 +42,42 @@ async fn a_join_with_the_old_token_does_not_send_the_new_key_to_the_evicted_host
 
 mod tier_ci {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_readmitted_node_brings_nothing_from_the_evicted_host() {
+        let mut testbed = Testbed::cluster(3).await;
+        let (pair, absent) = (Pair::attach(&testbed).await, node_id(&testbed.hosts[1]).await);
+        let db = testbed.container(0, "db", "blue");
+        let intruder = testbed.container(1, "intruder", "blue");
+        intruder.sandbox.reaches(&db.addresses).await;
+        testbed.hosts[0].enforce("network: blue\nisolate: {ingress: name:db}\n");
+        let old_token = evict_while_one_is_down(&mut testbed).await;
+
+        succeeds(&testbed.hosts[2], "policy rm test").await;
+        succeeds(&testbed.hosts[2], "network create green").await;
+        start(&mut testbed.hosts[1], &[]).await;
+        knows(&testbed.hosts[1].client, "green").await;
+        testbed.hosts[1].finds("alarm", "this node missed an eviction").await;
+        let _stray = testbed.container(1, "stray", "green");
+        let newcomer = testbed.add_host().await;
+        start(&mut testbed.hosts[newcomer], &[]).await;
+        join(&testbed.hosts[newcomer], &old_token, &testbed.hosts[1]).line();
+
+        accept(&testbed.hosts[1], &invite(&testbed, "new", &[])).done();
+        assert_eq!(testbed.hosts[1].client.status().await.unwrap().node, Some(absent));
+        // A node creates a network only after it has synchronised with its peers.
+        succeeds(&testbed.hosts[1], "network create red").await;
+        for host in &testbed.hosts[..2] {
+            knows(&host.client, "red").await;
+            assert!(!weft(host, "network ls").stdout.contains("green"));
+            assert!(weft(host, "policy ls").stdout.contains("test"));
+            let members = host.client.members().await.unwrap();
+            assert_eq!(members.iter().filter(|one| !one.state.is_gone()).count(), 2);
+        }
+        testbed.hosts[1].finds("alarm", "`stray` was detached from network `green`").await;
+        pair.connects().await;
+        intruder.sandbox.reaches_none_of(&db.addresses).await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {

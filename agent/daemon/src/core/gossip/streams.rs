@@ -334,9 +334,11 @@ async fn relay(
         }
     };
     tokio::select! {
-        () = receive => {}
-        () = send => {}
+        // A stream that was accepted just before its key was retired must deliver no frame.
+        biased;
         () = secrets.retired(key) => tracing::debug!(%stream, %key, "closing stream: key retired"),
+        () = send => {}
+        () = receive => {}
     }
     events.send(StreamInput::Closed { stream }).await;
 }

@@ -93,6 +93,8 @@ knobs! {
     forgets: 0.6,
     /// Whether some nodes are removed with `weft forget --force`.
     force: 0.1,
+    /// Whether the run ends with the eviction of a node that keeps writing, while others are down.
+    evictions: 0.2,
     /// Whether disks are lost.
     lost_disks: 0.25,
     /// Whether disks are rolled back.

@@ -1,0 +1,57 @@
+//! Runs the readmission of a locked-out node (ADR 75) in place of the `Node`.
+//!
+//! Other tasks see nothing of the temporary node: their calls wait, and the data path stays as it
+//! is. Afterwards the agent restarts, which restores the endpoints from the new records.
+
+use std::time::Instant;
+
+use weft_networkdb::{JoinRefusal, Key, KeyRing};
+use weft_node::{Effect, readmission};
+
+use super::Core;
+use super::cluster::{MembershipError, drop_node, load_records, node_config};
+use super::store::StoreError;
+
+pub(super) fn is_running(core: &Core) -> bool {
+    core.node.as_ref().is_some_and(readmission::is_running)
+}
+
+/// Starts or ends a readmission if `effect` calls for that, and otherwise applies the effect.
+pub(super) fn apply(core: &mut Core, effect: Effect) -> Result<(), StoreError> {
+    let key = core.node.as_ref().and_then(|node| weft_networkdb::readmission_key(node.db()));
+    let result = match (effect, key.cloned()) {
+        (Effect::JoinFailed(_), Some(key)) => start(core, key, Instant::now()),
+        (Effect::JoinFailed(refusal), None) if is_running(core) => finish(core, Err(refusal)),
+        (Effect::Joined, None) if is_running(core) => finish(core, Ok(())),
+        (effect, _) => {
+            core.apply_effect(effect);
+            Ok(())
+        }
+    };
+    result.map_err(|error| StoreError::Commit(format!("cannot readmit this node: {error:#}")))
+}
+
+fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
+    let Some(identity) = &mut core.identity else { return Ok(()) };
+    tracing::warn!("this node was locked out; replacing its records with the cluster's");
+    identity.next_boot().map_err(anyhow::Error::new)?;
+    core.writes.push(identity.to_write());
+    let mut config = node_config(identity, &core.settings)?;
+    config.keys = KeyRing::of_token(identity.key_id, key);
+    core.commit()?;
+    drop_node(core);
+    core.use_keys(config.keys.clone());
+    let stored = load_records(&core.store)?;
+    core.node = Some(readmission::start(config, stored, &core.rejoin_seeds, now)?);
+    Ok(())
+}
+
+fn finish(core: &mut Core, result: Result<(), JoinRefusal>) -> anyhow::Result<()> {
+    drop_node(core);
+    core.resume(Instant::now())?;
+    core.needs_restart = true;
+    if let Some(answer) = core.joining.take() {
+        core.deferred.push(Box::new(|| drop(answer.send(result.map_err(MembershipError::from)))));
+    }
+    Ok(())
+}
