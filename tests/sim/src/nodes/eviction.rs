@@ -149,7 +149,9 @@ impl Nodes {
         match (seeds, key.filter(|_| *effect != Effect::Joined), self.hosts[host].identity) {
             (Some(seeds), Some(key), Some(identity)) => {
                 self.note_on(host, "is locked out, and fetches the cluster's records");
+                let crash_point = self.hosts[host].crash_point;
                 self.drop_process(host);
+                self.hosts[host].crash_point = crash_point;
                 self.hosts[host].stored_catalog.clear();
                 self.start_with(host, identity, |mut config, stored, now| {
                     config.keys = KeyRing::of_token(1, key);

@@ -32,8 +32,9 @@ fn attach(nodes: &mut Nodes, host: usize, network: NetworkId) {
 /// Returns five nodes, of which one missed the eviction of another and has since reached it.
 fn locked_out() -> Nodes {
     let mut nodes = Nodes::new(1, 6);
-    nodes.init(0);
-    (1..NEWCOMER).for_each(|host| nodes.join(host, &[0]));
+    // The first node keeps enough VNIs to create networks after its eviction.
+    nodes.init(EVICTED);
+    (0..EVICTED).for_each(|host| nodes.join(host, &[EVICTED]));
     nodes.quiet(seconds(30));
     let blue = create(&mut nodes, 0, "blue");
     nodes.quiet(seconds(30));
